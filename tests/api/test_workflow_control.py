@@ -207,12 +207,12 @@ def test_a_loop_is_one_job_with_new_keys_in_each_round_and_loses_no_signal(log: 
 def test_started_jobs_start_once_and_outlive_the_workflow(client: tiflow.Client, log: Path):
     def starter():
         jobs = [run.start(lambda: tiflow.signal("go").result()), same.options(delay=0.1).start(same.submit(5))]
-        jobs += [same.start(Basket(["book"])), note.start(log, "once")]
+        jobs += [same.start(Basket(["book" * 50_000])), note.start(log, "once")]
         tiflow.sleep(0.2)
         return [job.id for job in jobs]
 
     jobs = [client.job(id) for id in run.start(starter).result(LONG_S)]
     jobs[0].signal("go", "alive")
 
-    assert tiflow.gather(jobs, LONG_S)[:3] == ["alive", 5, Basket(["book"])]
+    assert tiflow.gather(jobs, LONG_S)[:3] == ["alive", 5, Basket(["book" * 50_000])]
     assert names(log) == ["once"]

@@ -251,11 +251,11 @@ class Replay:
         id = spec.child_id(self._attempt.job_key)
         try:
             args, kwargs = workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
-            if function.is_workflow:
-                item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=spec.kind == JOB)
+            if spec.kind == JOB:
+                item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=True)
                 child = specs.child(self._attempt, function, item, id)
             else:
-                child = specs.started_call(self._attempt, function, args, kwargs, id)
+                child = specs.started(self._attempt, function, args, kwargs, id, self._store.keep)
             child = workflows.with_argument_keys(child, function, args, kwargs)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)

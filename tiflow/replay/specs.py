@@ -1,24 +1,23 @@
 """The specs of the tasks and jobs that a workflow starts. They get its code, files, packages and secrets."""
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
-from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.python import calls
-from tiflow.python.encoding import ARGUMENTS, encode_plain
-from tiflow.python.pickling import pickler
+from tiflow.python.encoding import call_item
+from tiflow.python.pickling import packing, pickler
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt
 from tiflow.python.specs import dependent_group
-from tiflow.python.workflows import PLAIN_BYTES_MAX, Arguments, name_of, with_items, with_jobs
+from tiflow.python.workflows import Arguments, dump, job_arguments, name_of, with_items, with_jobs
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Blob, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
 
@@ -44,11 +43,7 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
     function = callable_of(workflow)
     given = _job_options(attempt, workflow, id)
     work = work_of(attempt, function)
-    call = None
-    is_detached = bool(id) and not item.is_child
-    if work.deployed and not is_detached:  # a retry may move the child to another version of the app
-        own = {name: given[name] for name in workflow.caller_options if name in given}
-        call = recorded(Call(), workflow.caller_options, own)
+    call = _call_by_name(work, workflow, given)
     group = dependent_group(attempt.spec, replace(work, deployed=""), given)
     group = replace(group, scheduled=attempt.spec.scheduled)
     spec = job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True, call=call)
@@ -57,20 +52,48 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
     return spec
 
 
-def started_call(attempt: Attempt, task: Function, args: Any, kwargs: Any, id: str) -> JobSpec:
-    """Return the job of a task that a workflow starts. Raises InvalidArgument, and the errors of pickling."""
-    function, given = callable_of(task), _job_options(attempt, task, id)
-    work = replace(work_of(attempt, function), durable=False, deployed="")
-    plain = encode_plain([list(args), kwargs])
-    if plain is None or len(plain) > PLAIN_BYTES_MAX:
-        function, plain = partial(function, *args, **kwargs), msgpack.encode([[], {}])
-    if not calls.has_name(function):
-        work = replace(work, functions=(pickler.dump_for_call(function)[0],))
-    if attempt.functions is not None:
-        attempt.functions[work.function, work.functions] = function
-    group = replace(dependent_group(attempt.spec, work, given), scheduled=attempt.spec.scheduled)
-    group = replace(group, name="main", count=1, items=items_encode([msgpack.Ext(ARGUMENTS, plain)]))
-    return job_spec((group,), given, is_call=True)
+def started(
+    attempt: Attempt, function: Function, args: Any, kwargs: Any, id: str, keep: Callable[[bytes], Data]
+) -> JobSpec:
+    """Return a job that a workflow starts. In an app, it is an ordinary call by name. `keep`: see `Store.keep`.
+
+    Raises InvalidArgument, and the errors of pickling.
+    """
+    if function.is_workflow:
+        spec = child(attempt, function, job_arguments(args, kwargs, keep), id)
+    else:
+        spec = _started_call(attempt, function, Arguments(pickled=keep(dump((args, kwargs))[0])), id)
+    if spec.call is None:
+        return spec
+    keys = argument_keys([value] for value in (*args, *kwargs.values()))
+    return replace(spec, call=replace(spec.call, positional=len(args), keywords=tuple(kwargs), keys=keys))
+
+
+def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: str) -> JobSpec:
+    given = _job_options(attempt, task, id)
+    work = work_of(attempt._replace(definitions={}), callable_of(task))  # only steps get the globals of the script
+    call = _call_by_name(work, task, given)
+    pickled = arguments.pickled
+    if isinstance(pickled, Blob):
+        pickled = packing.encode(packing.Package([pickled]))
+    group = dependent_group(attempt.spec, replace(work, durable=False, deployed="", main=pickler.dump_main()), given)
+    group = replace(
+        group,
+        name="main",
+        count=1,
+        items=items_encode([call_item(0, pickled)]),
+        attachments=group.attachments + arguments.attachments(0),
+        scheduled=attempt.spec.scheduled,
+    )
+    return job_spec((group,), given, is_call=True, call=call)
+
+
+def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> Call | None:
+    """Return what moves a job to another version of its app. The leader looks up the name of the function."""
+    if not work.deployed:
+        return None
+    own = {name: given[name] for name in function.caller_options if name in given}
+    return recorded(Call(), function.caller_options, own)
 
 
 def _job_options(attempt: Attempt, function: Function, id: str) -> dict[str, Any]:

@@ -5,7 +5,6 @@ functions that take other steps each time, and keeps the total work linear in th
 `with` or before `finally` is the exception: a cluster gives up the process there, and this module pauses the thread.
 """
 
-import pickle
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from typing import Any, Never, Protocol
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.python.encoding import POSITION_BYTES
 from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.raised import CallFailed
 from tiflow.python.running import Attempt, Leaving
@@ -280,7 +280,8 @@ class EagerWorkflow:
         if spec.durable:
             return self._masters.start_child(spec, EagerCall(function, b""), _items(group)[0])
         (item,) = msgpack.decode(group.items[0])
-        return self._masters.start_child(spec, EagerCall(function, pickle.dumps(msgpack.decode(item.data))), None)
+        pickled = next((one.blob for one in group.attachments if one.stop), bytes(item.data[POSITION_BYTES:]))
+        return self._masters.start_child(spec, EagerCall(function, self._store.read(pickled)), None)
 
     def _begin(self, spec: StepSpec, outcome: Outcome | None, child_id: str) -> None:
         if spec.kind == CANCEL:

@@ -140,8 +140,6 @@ class Model:
             steps = self._state().steps.of(process.uid).steps.values()
             positions = [step for step in steps if step.spec.kind == CANCELED]
             self.require(len(positions) == 1, "Canceled has no single recorded position", process, positions)
-            running = [step for step in steps if step.group and not (step.outcome or step.spec.is_cleanup)]
-            self.require(not running, "a workflow cleans up while its calls run", running)
 
     def check_signal(self, process: Process, name: str, value: int) -> None:
         sent, at = self.jobs[process.uid].signals.get(name, []), process.signals.count(name)
@@ -158,6 +156,10 @@ class Model:
         request, job = msgpack.decode(data, type=StepRequest), self.jobs[process.uid]
         self.require(not (process.has_strayed and request.begin), "a replay that differs begins a step", process)
         self.counts["calls moved to a task"] += request.has_failed
+        if request.begin and request.begin[0].kind == CANCELED and process.placement.id in self._state().placements:
+            calls = [step for step in self._state().steps.of(process.uid).steps.values() if step.group]
+            unknown = [step for step in calls if step.outcome is None or step.order > request.after]
+            self.require(not unknown, "Canceled is raised before the calls have stopped", unknown)
         if request.begin and request.begin[0].kind == CONTINUE and process.placement.id in self._state().placements:
             job.received_at_end = process.signals
         if request.begin and request.begin[0].kind == END:

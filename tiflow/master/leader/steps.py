@@ -254,8 +254,7 @@ class StepRequests:
 
     def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:
         """A child has the code of its parent."""
-        if child.call is not None:
-            child = named_child(self._machine.state, child, parent)
+        child = named_child(self._machine.state, child, parent)
         version = {key: value for key, value in parent.labels.items() if key == "version"}
         return with_retry_policy(replace(child, labels=version | child.labels), DEFAULT_RETRY)
 

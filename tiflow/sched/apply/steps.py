@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, ResourceExhausted
+from tiflow.sched.apply.calls import bound
 from tiflow.sched.apply.jobs import cancel, close_job, find_job, holder_of_key, resume_job, start_job
 from tiflow.sched.apply.limits import check_not_held, held_by_workflow
 from tiflow.sched.apply.pools import drop_groups, insert_group, revoke
@@ -132,6 +133,7 @@ def _start_detached(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, sp
     if job is None or job.key != key:
         job = holder_of_key(state, spec)
     if job is None:
+        spec = bound(state, spec)
         job = start_job(draft, spec, spec_bytes, f"{parent.uid}/{state.revision}", state.now_ms, key, Level.ADDED)
     _add(draft, parent.uid, step, 1, child_id=job.id)
     end_step(draft, parent.uid, step.number, Outcome())
