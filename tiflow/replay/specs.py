@@ -13,7 +13,7 @@ from tiflow.python.running import Attempt
 from tiflow.python.specs import dependent_group
 from tiflow.python.workflows import Arguments, dump, job_arguments, name_of, with_items, with_jobs
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.deployed.call_options import recorded
+from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import MASTER_GROUP, Blob, Call, GroupSpec, JobSpec, Python

@@ -34,9 +34,7 @@ PLANTS = {
     "cleanup-beside-calls": Plant(
         (Edit(Replay, "begin", "if ledger.cancel_order:", "if False:"),), changes=_CANCELS, seeds=(0,)
     ),
-    "children-not-canceled": Plant(
-        (Edit(jobs, "cancel", "steps.open_steps()", "()"),), changes=_CANCELS, seeds=(13,)
-    ),
+    "children-not-canceled": Plant((Edit(jobs, "cancel", "steps.open_steps()", "()"),), changes=_CANCELS, seeds=(0,)),
     "old-replay-goes-on": Plant((Edit(jobs, "cancel", "state.next_placement", "0"),), changes=_CANCELS, seeds=(0,)),
     "round-repeats-keys": Plant((Edit(Replay, "begin", "1, first.spec.round", "1, 0"),), changes=_KILLS, seeds=(0,)),
     "round-keeps-groups": Plant((Edit(steps, "begin_round", "groups[1:]", "()"),), changes=_KILLS, seeds=(0,)),

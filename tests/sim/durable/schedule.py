@@ -62,7 +62,12 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
             held = limits.add_limits(rng, program, number) if has_limits else ()
             if changes.get("guards"):
-                program = [["map", {}, 3, False], ["guard", program, programs.draw(rng, 2), rng.random() < 0.5]]
+                world.stops_slowly = True
+                program = [
+                    ["map", {}, 3, False],
+                    ["child", [["sleep", 5]], []],
+                    ["guard", program, programs.draw(rng, 2), rng.random() < 0.5],
+                ]
             world.trace("program", *program)
             world.submit(f"job-{number}", program, held)
         for _ in range(steps // 4 if has_disasters else steps):  # disasters keep jobs from ending early

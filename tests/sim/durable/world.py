@@ -109,6 +109,7 @@ class World:
         self.sent: list[tuple[str, pb.StepCall]] = []  #: all requests so far
         self.proposed: deque[tuple[c.AnyCommand, asyncio.Future[Any] | None]] = deque()
         self.on_boundary: Callable[[Process], None] = lambda process: None
+        self.stops_slowly = False  #: whether a stopped step is reported only when nothing else can happen
         self._tasks: list[asyncio.Task[None]] = []
         self._slots, self._backlog = rng.choice((1, 2, 4)), rng.choice((0, 0, 2))
         self._checked = (0, 0)  #: revision and time at which the leader has last looked for work
@@ -315,9 +316,11 @@ class World:
     def step(self) -> bool:
         """Let a random one of the possible events happen. Return whether there was one."""
         events: list[Event] = []
+        late: list[Event] = []
         for process in self.processes:
             if process.end is not None:
-                events.append(partial(self._report, process))
+                is_late = self.stops_slowly and process.stopped and process.placement.group != MASTER_GROUP
+                (late if is_late else events).append(partial(self._report, process))
                 continue
             if not process.is_waiting:
                 events += [partial(self._run, process)] * 3
@@ -335,6 +338,7 @@ class World:
             events.append(self._look_for_work)
         if self.loop.next_due() <= self.clock.now:
             events.append(self._turn)
+        events = events or late
         if events:
             self.rng.choice(events)()
         self.model.raise_violation()

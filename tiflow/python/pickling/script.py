@@ -167,7 +167,7 @@ def set_argv(argv: Sequence[bytes]) -> None:
 def enter(main: bytes) -> None:
     """Give this worker process the script of a client, as returned by `pickler.dump_main`."""
     global _current_main
-    if main != _current_main:
+    if main and main != _current_main:  # a call by name has no script
         origin = msgpack.decode(main, type=Origin)
         set_argv(origin.argv)
         replace_main()
