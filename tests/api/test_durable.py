@@ -166,7 +166,7 @@ def test_what_depends_on_timing_is_the_same_in_a_replay(tmp_path: Path):
             r"step 2 was call same at test_durable.py:\d+, and now is call same at .* other arguments",
         ),
         (lambda: tiflow.sleep(1), r"step 2 was call same at .*, and now is sleep at test_durable.py:\d+"),
-        (lambda: sys.exit("early"), "step 2 was call same at .*, and now is SystemExit: early"),
+        (lambda: sys.exit("early"), "step 2 was call same at .*, and now is SystemExit: early at test_durable.py:"),
     ],
     ids=["arguments", "kind", "end"],
 )

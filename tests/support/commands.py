@@ -74,7 +74,7 @@ LINES = (
     Line("app get shop", AppInfo),
     Line("job run -d shop/ask answer --id asked", StartedJob),
     Line("job upgrade asked", _Job),
-    Line("job signal asked answer 42", SentSignal),
+    Line("job signal asked answer 42 --key first", SentSignal),
     Line("job get asked long", list[attempts.JobDetails]),
     Line("status", overview.ClusterOverview),
     Line("events --tail 20", list[ClusterEvent]),

@@ -73,7 +73,7 @@ def run_job(
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_caller()
             raised = Raised.capture(error, attempt.mask)
-            replay.ledger.check_complete(raised.description[:300])
+            replay.ledger.check_complete(raised.description[:300] + _where(error))
             replay.finish_calls()
             if isinstance(error, Canceled) and replay.ledger.cancel_order:
                 replay.record_end(lambda: JOB_CANCELED)
@@ -155,6 +155,14 @@ def _finalize_locals(error: BaseException | None) -> None:
         traceback.clear_frames(error.__traceback__)
         error = error.__context__
     gc.collect(2 if handlers.has_old_objects() else 1)  # a full collection takes longer than a short replay
+
+
+def _where(error: BaseException) -> str:
+    """Return " at FILE:LINE" for the line of the user's code that has raised an exception, or ""."""
+    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
+        if not str(frame.f_globals.get("__name__")).startswith("tiflow."):
+            return f" at {os.path.basename(frame.f_code.co_filename)}:{line}"
+    return ""
 
 
 def _takes_argument(function: Callable[..., Any]) -> bool:
