@@ -145,7 +145,7 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
         assert (overview.tasks_waiting, overview.problems, job.info().error) == (0, (), "")
         stuck = client.function("shop/stuck").start()  # it is younger, and the overview looks at only one job
         eventually(lambda: any("gpu=1" in one.reason for one in client.admin.overview().problems))
-        stuck.cancel()
+        stuck.cancel(force=True)
         for _ in range(2):
             http("POST", f"jobs/{id}/signal", {"name": "later"}, idempotency_key="one")
         cluster.cli("job", "signal", id, "approved", '{"by": "ada"}', check=True)

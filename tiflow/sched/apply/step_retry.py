@@ -62,7 +62,7 @@ def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step
     )
     newest = max(others, default=0) if has_raised or last is None else math.inf
     for number, step in steps.steps.items():
-        if 0 < from_step <= number:
+        if 0 < from_step <= number and not step.spec.begins_round:  # that step has the arguments
             yield step
             continue
         if step.outcome == FUTURE_CANCELED and step is not last:
