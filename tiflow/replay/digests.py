@@ -128,14 +128,14 @@ class Digest:
         return _hash_cycles(cyclic) if cyclic else root.hash
 
     def _node(self, value: Any) -> _Node:
-        kind: type = type(value)
+        kind: Any = type(value)
         if kind is list or kind is tuple or kind in _VIEWS:
             return _Node(value, "list", value)
         if kind is dict or kind is MappingProxyType:
             return _Node(value, "dict", [*value, *value.values()])
         if kind is set or kind is frozenset:
             return _Node(value, "set", value)
-        if issubclass(kind, workflows.Input):
+        if isinstance(value, workflows.Input):
             return _Node(value, "step", [value.step_number()])
         name = value.name if kind is Changeable else class_name(kind)
         if kind is not Changeable and (name not in self._skipped or not _pickles_itself(kind)):
