@@ -24,10 +24,10 @@ PLANTS = {
     "switch-after-a-stale-check": Plant(
         (Edit(repairs, "_require_check", "plan_digest(state, plan) != checked", "False"),),
         changes=_UPGRADES,
-        seeds=(0,),
+        seeds=(26,),
     ),
     "upgrade-while-running": Plant(
-        (Edit(repairs, "plan_upgrade", "move.job.uid in state.of_job", "False"),), changes=_UPGRADES, seeds=(0,)
+        (Edit(repairs, "plan_upgrade", "move.job.uid in state.of_job", "False"),), changes=_UPGRADES, seeds=(3,)
     ),
     "upgrade-forgets-children": Plant(
         (Edit(repairs, "upgrade_job", "for move in plan:", "for move in plan[:1]:"),), changes=_UPGRADES, seeds=(0,)
@@ -41,7 +41,7 @@ PLANTS = {
                 "draft.jobs[move.job.id] = _moved(draft, move)",
             ),
         ),
-        changes=_UPGRADES,
+        changes=_UPGRADES | {"first": [["forward", "a"]] * 3, "signal": 0},
         seeds=(0,),
     ),
     "check-accepts-a-difference": Plant(

@@ -60,6 +60,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
             program = programs.draw(rng, rng.randint(3, 12))
             if rng.random() < changes.get("strays", 0.1) and not upgrades:
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
+            program = [*changes.get("first", ()), *program]
             held = limits.add_limits(rng, program, number) if has_limits else ()
             world.trace("program", *program)
             world.submit(f"job-{number}", program, held)
