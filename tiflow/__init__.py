@@ -34,15 +34,17 @@ if TYPE_CHECKING:
     from tiflow.client.shipping.refs import Ref
     from tiflow.errors import Canceled, NotFound, RemoteError, TaskFailed, TiflowError
     from tiflow.python.future import Future
+    from tiflow.python.scheduled import SCHEDULED
     from tiflow.sdk.current import current
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
-    from tiflow.sdk.workflow import Workflow, continue_as_new, signal, sleep, timer, workflow
+    from tiflow.sdk.workflow import Workflow, continue_as_new, now, signal, sleep, timer, uuid, workflow
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
 
 __version__ = "0.1.0.dev0"
 __all__ = [
+    "SCHEDULED",
     "Canceled",
     "Client",
     "Future",
@@ -61,11 +63,13 @@ __all__ = [
     "current",
     "gather",
     "load_job",
+    "now",
     "put",
     "signal",
     "sleep",
     "task",
     "timer",
+    "uuid",
     "wait",
     "workflow",
 ]
@@ -80,6 +84,7 @@ _MODULES = {
     "NotFound": "tiflow.errors",
     "Ref": "tiflow.client.shipping.refs",
     "RemoteError": "tiflow.errors",
+    "SCHEDULED": "tiflow.python.scheduled",
     "Task": "tiflow.sdk.task",
     "TaskFailed": "tiflow.errors",
     "TiflowError": "tiflow.errors",
@@ -89,12 +94,14 @@ _MODULES = {
     "current": "tiflow.sdk.current",
     "gather": "tiflow.sdk.waiting",
     "load_job": "tiflow.spec.job_file",
+    "now": "tiflow.sdk.workflow",
     "put": "tiflow.client.connect",
     "signal": "tiflow.sdk.workflow",
     "sleep": "tiflow.sdk.workflow",
     "timer": "tiflow.sdk.workflow",
     "continue_as_new": "tiflow.sdk.workflow",
     "task": "tiflow.sdk.task",
+    "uuid": "tiflow.sdk.workflow",
     "wait": "tiflow.sdk.waiting",
     "workflow": "tiflow.sdk.workflow",
 }

@@ -18,6 +18,7 @@ from tiflow.python import calls, handlers, running
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import workflow_runner
 from tiflow.python.running import Attempt, CurrentAttempt, Process
+from tiflow.python.scheduled import scheduled_at
 from tiflow.python.workflows import Arguments
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.data import Store
@@ -59,7 +60,9 @@ def run_job(
     try:
         replay = Replay(process, attempt, store, ledger)
         job_id = task_variables().get("TIFLOW_JOB_ID", "")
-        running.set_current(CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence))
+        running.set_current(
+            CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence, scheduled_at=scheduled_at())
+        )
         workflow_runner.set(replay)
         try:
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
@@ -77,7 +80,7 @@ def run_job(
             else:
                 replay.record_end(lambda: store.failure(raised))
             raise CallFailed(raised, final=True) from None
-        if item.is_child:  # its parent takes the outcome from this step
+        if item.is_child or replay.unclaimed_signals():  # a parent takes the outcome from this step
             replay.record_end(lambda: store.success(result))
         return result
     except running.Leaving as leaving:

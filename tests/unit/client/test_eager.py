@@ -140,3 +140,21 @@ def test_submit_follows_the_rules_of_a_cluster(monkeypatch: pytest.MonkeyPatch):
         with pytest.raises(FailedPrecondition, match=r"write echo\.start"):
             echo.submit(1)
         assert tiflow.task(lambda: echo.submit(1).result()).start().result() == 1
+
+
+def test_a_repeated_signal_is_ignored_and_one_that_is_left_is_reported():
+    @tiflow.workflow
+    def cart():
+        began = tiflow.now()
+        tiflow.signal("pay").result()
+        tiflow.sleep("3d")
+        return tiflow.signal("add").result(), (tiflow.now() - began).days, echo(tiflow.uuid()).version
+
+    with eager():
+        job = cart.start()
+        for item in ("book", "book", "pen"):
+            job.signal("add", item, key=item)
+        job.signal("pay")
+
+        assert job.result() == ("book", 3, 4)
+        assert job.info().warnings == ("the workflow ended without receiving these signals: add (1)",)

@@ -85,7 +85,9 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimit,
     SetProject,
+    StartBackfill,
     StartWorkers,
+    StopBackfill,
     StopWorkers,
     SubmitJob,
     SuspendJob,
@@ -141,6 +143,7 @@ from tiflow.spec.model import (
     Program,
     Python,
     RetryPolicy,
+    ScheduledTime,
     Selector,
     Ulimits,
 )
@@ -432,11 +435,20 @@ class Recorder:
         spec = JobSpec("", (GroupSpec("a", work, 0, items_glob="/in/*"), GroupSpec("b", work, 0, items_file="/f")))
         put = PutSchedule("rare", spec, "* * * * *", "UTC", "s", "allow", "skip", now_ms, paused=True)
         items = {name: (1, (msgpack.encode(["x"]),)) for name in "ab"}
-        trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",))
+        trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",), local_time="2026-11-25")
         self.propose(put, trigger, PauseSchedule("rare", False, now_ms))
         uid = state.schedules["rare"].uid
         self.propose(FireSchedule("rare", uid, now_ms, now_ms, "rare-1", now_ms + 1, items))
         self.propose(FireSchedule("rare", uid, now_ms + 1, now_ms + 1, "rare-2", 0, failure="cannot be read"))
+        self.propose(StartBackfill("rare", uid, "backfill", ((10, 40),), 3, 2, True))
+        past = FireSchedule("rare", uid, 10, 10, "rare-10", 20, items, local_time="1970", backfill=state.revision)
+        self.propose(past, CancelJob("rare-10"), replace(past, at_ms=20, next_at_ms=30, failure="cannot be read"))
+        self.propose(StopBackfill("rare"))
+        copy = GroupSpec("a", work, scheduled=ScheduledTime("1970", "UTC", "rare-10", 10, 20))
+        self.propose(PutSchedule("stuck", JobSpec("", (copy,)), "@daily", "UTC", "stuck", "skip", "skip", now_ms))
+        late = FireSchedule("stuck", state.revision, now_ms, now_ms, "stuck-2", now_ms + 86_400_000)
+        self.propose(TriggerSchedule("stuck", "stuck-1", "stuck", now_ms), late)
+        self.propose(CancelJob("stuck-1"), DeleteSchedule("stuck"))
         self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
         self.propose(replace(put, runs=(state.jobs["rare-now"].uid,)), DeleteSchedule("rare"))
         self.propose(*(RegisterExecutor("uid-9", at, "e9", "h9:1", 1, location=at, key_id="key") for at in "ab"))
@@ -738,6 +750,7 @@ class Recorder:
         self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
         calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
         calls = [replace(one, ordinal=one.number - 1) for one in calls]
+        calls[1] = replace(calls[1], uncompared=("Handle",))
         three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
         for command in (
             RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value"), run_ms=7),
@@ -818,7 +831,7 @@ class Recorder:
             RecordSteps(own, begin=(StepSpec(3, CANCEL, FORCE, needs=(2,)),)),
             RecordSteps(own, begin=(StepSpec(4, SIGNAL, "go"),)),
             SendSignal("loop", uid, "one", "go", b"\x01"),
-            RecordSteps(own, begin=(StepSpec(5, CONTINUE, needs=(4,)),), outcome=Outcome(b"arguments")),
+            RecordSteps(own, begin=(StepSpec(5, CONTINUE, unclaimed=(4,)),), outcome=Outcome(b"arguments")),
             TaskEvents(*on, (TaskEvent(own, 0, 1, "released"),)),
             CancelJob("loop"),
             PlaceTasks((Place(uid, "master", 0, 1, 2, *on),)),

@@ -75,6 +75,8 @@ WRITES = {
     "UpdateJob",
     "StopWorkers",
     "SubmitJob",
+    "StartBackfill",
+    "StopBackfill",
     "TriggerSchedule",
     "UndrainExecutor",
 }
