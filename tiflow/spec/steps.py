@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis, ScheduledTime
 from tiflow.spec.record import Record
 
 CALL: Final = "call"
@@ -262,6 +262,7 @@ class RunInput(Record, frozen=True):
     key: str
     items: bytes  #: the block with the only item of the job
     blobs: tuple[Blob, ...]  #: the large values in that item
+    scheduled: ScheduledTime | None = None
 
 
 class StepPage(Record, frozen=True):

@@ -113,13 +113,16 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
     attempt = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
     steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
+    variables = attempt_variables(recording.id, key, 0, 1)
+    if scheduled := recording.input.scheduled:
+        variables.update(TIFLOW_SCHEDULED_AT=scheduled.local, TIFLOW_SCHEDULED_ZONE=scheduled.timezone)
     process = _LocalProcess()
 
     def check() -> None:
         with suppress(Leaving):
             check_job(process, attempt, function, item, store, CheckLedger(process, steps, process.verdicts.append))
 
-    process.stack = Stack(lambda: as_attempt(attempt_variables(recording.id, key, 0, 1), attempt.spec, check))
+    process.stack = Stack(lambda: as_attempt(variables, attempt.spec, check))
     process.stack.run()
     verdict = process.verdicts[0]
     if verdict.difference:

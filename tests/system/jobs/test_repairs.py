@@ -13,6 +13,8 @@ import tiflow
 import tiflow.testing
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
+from tests.support.rest import Http
+from tests.system.storage.test_retention import PATCH, archive
 from tiflow.errors import FailedPrecondition
 
 pytestmark = pytest.mark.tier(2)
@@ -182,3 +184,22 @@ def test_an_upgrade_reaches_children_and_calls_that_wait(app: App, cluster: Clus
     child.signal("price", "1,5")
     assert job.result() == 1.5
     assert app.effects()[0] == ["extract", "transform", "finally"]
+
+
+def test_an_archived_run_of_another_project_is_retried_with_its_child_over_http(new_cluster, tmp_path: Path):
+    config = {"metadata": {"retention": "0s"}}
+    cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"m1": PATCH})
+    cluster.cli("project", "set", "sales", check=True)
+    with tiflow.connect(cluster.master_addrs, project="sales") as client:
+        app = App(client, tmp_path, "etl")
+        app.deploy(CODE)
+        job = app.start("order")
+        eventually(lambda: job.info(details=True).steps.total)
+        client.job(f"{job.id}-child").signal("price", "1,5")
+        job.wait()
+        archive(cluster, client, 2)
+        version = app.deploy(FIXED)
+
+        assert Http.of(cluster)("POST", f"jobs/sales:{job.id}/retry", {})["repair"]["version"] == version
+        assert job.result() == 1.5
+        assert app.effects()[0].count("extract") == 1

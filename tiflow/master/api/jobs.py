@@ -403,7 +403,7 @@ class JobService:
                 raise PermissionDenied(f"reading the arguments of job {job.id} needs the role submitter")
             group = job.spec.groups[0]
             blobs = tuple(one.blob for one in group.attachments if one.stop)
-            page = replace(page, input=RunInput(job.key, b"".join(group.items), blobs))
+            page = replace(page, input=RunInput(job.key, b"".join(group.items), blobs, group.scheduled))
         return replace(
             page, steps=shown_steps(page.steps, caller.principal), states=open_steps(state, job, page.steps)
         )
