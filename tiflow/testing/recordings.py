@@ -113,15 +113,15 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
     attempt = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
     steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
-    variables = attempt_variables(recording.id, key, 0, 1)
-    if scheduled := recording.input.scheduled:
-        variables.update(TIFLOW_SCHEDULED_AT=scheduled.local, TIFLOW_SCHEDULED_ZONE=scheduled.timezone)
     process = _LocalProcess()
 
     def check() -> None:
         with suppress(Leaving):
             check_job(process, attempt, function, item, store, CheckLedger(process, steps, process.verdicts.append))
 
+    variables = attempt_variables(recording.id, key, 0, 1)
+    if scheduled := recording.input.scheduled:
+        variables |= {"TIFLOW_SCHEDULED_AT": scheduled.local, "TIFLOW_SCHEDULED_ZONE": scheduled.timezone}
     process.stack = Stack(lambda: as_attempt(variables, attempt.spec, check))
     process.stack.run()
     verdict = process.verdicts[0]
@@ -136,7 +136,7 @@ def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> A
     """A call by name has its arguments in one of the encodings of tasks."""
     if not isinstance(item, msgpack.Ext):
         return convert(item, Arguments)
-    pickled = bytes(item.data)[POSITION_BYTES:]
+    pickled = bytes(item.data[POSITION_BYTES:])
     if item.code == JSON:
         args, kwargs = from_json(function, store.read(json_text_of(item)))
     elif item.code == ARGUMENTS:

@@ -205,7 +205,7 @@ def test_workflows_wait_without_a_slot_and_only_as_many_continue_as_fit(cluster)
     assert (cluster.schedule(), due_wakes(cluster.state)) == ((), None)
     assert [(cause, "--jobs N" in text) for cause, text in reasons(cluster, parents[0].uid)] == [("room", True)]
 
-    cluster.apply(CancelJob("x"))
+    cluster.apply(CancelJob("x", force=True))
     cluster.apply(due_wakes(cluster.state))
 
     assert [row.job_id for row in cluster.schedule()] == ["y"]
