@@ -136,7 +136,7 @@ def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> A
     """A call by name has its arguments in one of the encodings of tasks."""
     if not isinstance(item, msgpack.Ext):
         return convert(item, Arguments)
-    pickled = bytes(item.data[POSITION_BYTES:])
+    pickled = bytes(item.data)[POSITION_BYTES:]
     if item.code == JSON:
         args, kwargs = from_json(function, store.read(json_text_of(item)))
     elif item.code == ARGUMENTS:

@@ -69,7 +69,7 @@ PLANTS = {
     "check-accepts-a-difference": Plant(
         (Edit(CheckLedger, "diverge", "difference(recorded.spec, instead)", ""),),
         changes=_UPGRADES | {"first": [["call", {}, [], 0], ["signal", "a", None]] * 6, "signal": 0},
-        seeds=(0,),
+        seeds=(1,),
     ),
     "rate-forgets-grants": Plant(
         (Edit(Grants, "_unstarted", "usage.unstarted.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)

@@ -190,7 +190,7 @@ def test_an_archived_run_of_another_project_is_retried_with_its_child_over_http(
     config = {"metadata": {"retention": "0s"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"m1": PATCH})
     cluster.cli("project", "set", "sales", check=True)
-    with tiflow.connect(cluster.master_addrs, project="sales") as client:
+    with tiflow.Client(cluster.master_addrs, project="sales") as client:
         app = App(client, tmp_path, "etl")
         app.deploy(CODE)
         job = app.start("order")
