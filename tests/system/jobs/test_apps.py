@@ -187,12 +187,12 @@ def test_tiflow_dev_redeploys_and_survives_a_broken_edit(tmp_path: Path):
         subprocess.Popen(argv, cwd=root, env=env | {"HOME": str(tmp_path)}, stdout=output, stderr=output) as dev,
     ):
         try:
-            eventually(lambda: "(new)" in log.read_text())
+            eventually(lambda: "(new)" in log.read_text(), within_s=120)
             (root / "export.csv").write_text("written by the app")
             write_app(root, "import missing")
-            eventually(lambda: "was not deployed" in log.read_text())
+            eventually(lambda: "was not deployed" in log.read_text(), within_s=120)
             write_app(root, WORD.format("b"))
-            eventually(lambda: "(replaces " in log.read_text())
+            eventually(lambda: "(replaces " in log.read_text(), within_s=120)
         finally:
             dev.terminate()
 

@@ -82,7 +82,10 @@ async def test_the_largest_entry_passes_and_a_larger_one_is_refused(cluster):
 
 
 @pytest.mark.tier(2)
-async def test_proposals_are_rejected_when_too_many_are_pending(make_cluster):
+async def test_proposals_are_rejected_when_too_many_are_pending(make_cluster, monkeypatch):
+    # The proposals block the event loop of all members. That must not look like a dead leader or a stalled disk.
+    monkeypatch.setattr("tiflow.raft.network.transport.PEER_TIMEOUT_S", 600)
+    monkeypatch.setattr("tiflow.raft.consensus.election.DISK_STALL_S", 600)
     cluster = make_cluster(**NO_TIMEOUTS)
     await cluster.start()
     leader = await cluster.leader()
