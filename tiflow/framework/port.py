@@ -52,6 +52,7 @@ RESERVED_ROUTES: Final = frozenset(
         "steps",
         "tasks",
         "timeline",
+        "upgrade",
     }
 )
 

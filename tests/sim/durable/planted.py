@@ -44,10 +44,10 @@ PLANTS = {
     "switch-after-a-stale-check": Plant(
         (Edit(repairs, "_require_check", "plan_digest(state, plan) != checked", "False"),),
         changes=_UPGRADES,
-        seeds=(0,),
+        seeds=(26,),
     ),
     "upgrade-while-running": Plant(
-        (Edit(repairs, "plan_upgrade", "move.job.uid in state.of_job", "False"),), changes=_UPGRADES, seeds=(0,)
+        (Edit(repairs, "plan_upgrade", "move.job.uid in state.of_job", "False"),), changes=_UPGRADES, seeds=(3,)
     ),
     "upgrade-forgets-children": Plant(
         (Edit(repairs, "upgrade_job", "for move in plan:", "for move in plan[:1]:"),), changes=_UPGRADES, seeds=(0,)
@@ -61,11 +61,13 @@ PLANTS = {
                 "draft.jobs[move.job.id] = _moved(draft, move)",
             ),
         ),
-        changes=_UPGRADES,
+        changes=_UPGRADES | {"first": [["forward", "a"]] * 3, "signal": 0},
         seeds=(0,),
     ),
     "check-accepts-a-difference": Plant(
-        (Edit(CheckLedger, "diverge", "difference(recorded.spec, instead)", ""),), changes=_UPGRADES, seeds=(0,)
+        (Edit(CheckLedger, "diverge", "difference(recorded.spec, instead)", ""),),
+        changes=_UPGRADES | {"first": [["call", {}, [], 0], ["signal", "a", None]] * 6, "signal": 0},
+        seeds=(1,),
     ),
     "rate-forgets-grants": Plant(
         (Edit(Grants, "_unstarted", "usage.unstarted.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)
