@@ -11,7 +11,7 @@ from tiflow.sched.state import commands as c
 from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.snapshot import encode_state
-from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP
 
 #: methods of `Faults`, and the highest probability of each per event
 RATES = {
@@ -97,6 +97,12 @@ class Faults:
         for job in self._job(is_root=True) if self._rng.random() < 0.7 else self._job():
             self._world.model.jobs[job.uid].was_canceled = True
             self._world.apply(c.CancelJob(job.id, force=self._rng.random() < 0.3))
+
+    def cancel_during_a_call(self) -> None:
+        for placement in list(self._world.state.placements.values()):
+            if placement.group != MASTER_GROUP:
+                self._world.model.jobs[placement.uid].was_canceled = True
+                self._world.apply(c.CancelJob(placement.job_id))
 
     def retry(self, uid: int = 0) -> None:
         """As in `RepairService.retry`."""

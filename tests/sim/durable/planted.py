@@ -20,7 +20,7 @@ _RESTORES = {"back_up": 0.02, "restore": 0.01}
 _REBUILDS = {"rebuild": 0.01}
 _LIMITS = {"limits": True}
 _UPGRADES = {"upgrades": True, "pause": 0.02, "retry": 0, "archive": 0}
-_CANCELS = {"cancel": 0.02, "kill": 0.02, "guards": True}
+_CANCELS = {"cancel": 0.002, "kill": 0.02, "guards": True}
 PLANTS = {
     "canceled-not-recorded": Plant(
         (Edit(Ledger, "check_canceled", "if known is None:", "if False:"),), changes=_CANCELS, seeds=(0,)

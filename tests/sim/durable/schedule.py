@@ -75,6 +75,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
             for name in rng.choices(list(rates), list(rates.values())) if rng.random() < sum(rates.values()) else ():
                 world.trace("fault", name)
                 getattr(faults, name)()
+            if changes.get("guards") and chance.random() < 0.03:
+                faults.cancel_during_a_call()
             if chance.random() < sum(risks.values()):
                 (name,) = chance.choices(list(risks), list(risks.values()))
                 world.trace("disaster", name)
