@@ -63,6 +63,14 @@ def approval():
         log("finally")
 
 @tiflow.workflow
+def undoing():
+    extract()
+    try:
+        tiflow.signal("go").result()
+    finally:
+        load("undo")
+
+@tiflow.workflow
 def order():
     return approval.options(id=tiflow.current().job_id + "-child").submit()
 """
@@ -164,6 +172,22 @@ def test_a_repeated_child_starts_again_with_new_keys_when_its_id_is_free(app: Ap
     assert len(set(app.effects()[1])) == 6
 
 
+def test_a_run_that_has_undone_its_work_repeats_both_with_new_keys(app: App):
+    job = app.start("undoing")
+    for is_first in (True, False):
+        eventually(lambda: job.info(details=True).steps.total == 2)
+        job.cancel()
+        job.wait()
+        if is_first:
+            with pytest.raises(FailedPrecondition, match="--from STEP"):
+                job.retry()
+            job.retry(from_step="extract")
+
+    names, keys = app.effects()
+    assert (names, len(set(keys))) == (["extract", "load"] * 2, 4)
+    tiflow.testing.replay(app.local("undoing"), job)
+
+
 def test_an_upgrade_reaches_children_and_calls_that_wait(app: App, cluster: Cluster):
     job = app.start("order")
     eventually(lambda: job.info(details=True).steps.total)
@@ -186,11 +210,14 @@ def test_an_upgrade_reaches_children_and_calls_that_wait(app: App, cluster: Clus
     assert app.effects()[0] == ["extract", "transform", "finally"]
 
 
-def test_an_archived_run_of_another_project_is_retried_with_its_child_over_http(new_cluster, tmp_path: Path):
+def test_an_archived_run_of_another_project_is_retried_with_its_child_over_http(
+    new_cluster, tmp_path: Path, monkeypatch
+):
     config = {"metadata": {"retention": "0s"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"m1": PATCH})
     cluster.cli("project", "set", "sales", check=True)
-    with tiflow.Client(cluster.master_addrs, project="sales") as client:
+    monkeypatch.setenv("TIFLOW_PROJECT", "sales")
+    with tiflow.connect(cluster.master_addrs) as client:
         app = App(client, tmp_path, "etl")
         app.deploy(CODE)
         job = app.start("order")
