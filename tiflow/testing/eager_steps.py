@@ -280,7 +280,7 @@ class EagerWorkflow:
         if spec.durable:
             return self._masters.start_child(spec, EagerCall(function, b""), _items(group)[0])
         (item,) = msgpack.decode(group.items[0])
-        pickled = next((one.blob for one in group.attachments if one.stop), bytes(item.data[POSITION_BYTES:]))
+        pickled = next((one.blob for one in group.attachments if one.stop), bytes(item.data)[POSITION_BYTES:])
         return self._masters.start_child(spec, EagerCall(function, self._store.read(pickled)), None)
 
     def _begin(self, spec: StepSpec, outcome: Outcome | None, child_id: str) -> None:
