@@ -1,6 +1,7 @@
 """`Job`: every operation on a job. The functions at the end are for the command line."""
 
 import math
+import sys
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
@@ -405,6 +406,8 @@ class Job(HasFuture[R_co]):
         tasks: Iterable[int] = (),
         same_version: bool = False,
         from_step: int | str | None = None,
+        dry_run: bool = False,
+        progress: bool = False,
     ) -> JobInfo:
         """Run the failed and canceled tasks of the ended job again, or restart a long-running job.
 
@@ -423,6 +426,8 @@ class Job(HasFuture[R_co]):
             same_version: Continue a workflow with the code that it has.
             from_step: Also repeat the step with this number or name, and all later steps. Children, and calls that
                 had succeeded, get new idempotency keys.
+            dry_run: Only check that the workflow can continue.
+            progress: Show the progress of the check on stderr.
 
         Raises:
             FailedPrecondition: The job has not ended, has no task or step to retry, does not fit the current version,
@@ -431,9 +436,10 @@ class Job(HasFuture[R_co]):
         """
         ranges = tuple((index, index + 1) for index in sorted(set(tasks)))
         token = ids.new_uid(self._client._rng)  # generated once, so that a repeated request has no further effect
-        return self._after_checks(api.RetryJob(self.id, token, group, ranges, self.uid, same_version, from_step))
+        request = api.RetryJob(self.id, token, group, ranges, self.uid, same_version, from_step, dry_run)
+        return self._after_checks(request, progress)
 
-    def upgrade(self, *, dry_run: bool = False) -> JobInfo:
+    def upgrade(self, *, dry_run: bool = False, progress: bool = False) -> JobInfo:
         """Move the waiting workflow and its children to the current version of their app.
 
         This method first waits until an executor has checked that the version fits the recorded steps.
@@ -441,20 +447,24 @@ class Job(HasFuture[R_co]):
 
         Args:
             dry_run: Only check the version.
+            progress: Show the progress of the check on stderr.
 
         Raises:
             FailedPrecondition: The job is not a waiting workflow of an app, or does not fit the current version.
                 Nothing has changed.
         """
-        return self._after_checks(api.UpgradeJob(self.id, ids.new_uid(self._client._rng), dry_run, self.uid))
+        request = api.UpgradeJob(self.id, ids.new_uid(self._client._rng), dry_run, self.uid)
+        return self._after_checks(request, progress)
 
-    def _after_checks(self, request: api.RetryJob | api.UpgradeJob) -> JobInfo:
+    def _after_checks(self, request: api.RetryJob | api.UpgradeJob, progress: bool) -> JobInfo:
         while True:
             info = self._client._masters.call(replace(request, returns_check=True))
             if info.repair or not info.durable:
                 return info
+            if progress:
+                print(f"checking job {self.id} with a replay in job {info.id}", file=sys.stderr, flush=True)
             with suppress(NotFound):  # another caller has used the same check
-                Job(self._client, info.id, info.uid).wait()
+                Job(self._client, info.id, info.uid).wait(progress=progress)
 
     def delete(self) -> None:
         """Delete the ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""

@@ -47,11 +47,11 @@ class _Node:
 
     __slots__ = ("hash", "inner", "is_final", "key", "label", "parts", "unvisited", "value")
 
-    def __init__(self, value: object, label: str, parts: Iterable[Any]) -> None:
+    def __init__(self, value: object, label: str, parts: Iterable[Any], root: str) -> None:
         self.value = value  #: keeps its id from being reused
         self.label = label
         self.parts = list(parts)
-        self.key = _pickle_key(label, self.parts) if len(self.parts) >= _LONG else b""
+        self.key = _pickle_key(label, self.parts) if len(self.parts) >= _LONG and not root else b""
         self.hash = _remembered.get(self.key, b"")
         if self.hash:
             self.parts = []
@@ -81,14 +81,16 @@ class _Node:
 
 
 class Digest:
-    """Reads a value. Objects of the classes in `skipped` count only by their class.
+    """Reads a value. Objects of the classes in `skipped` count only by their class. The directory `root` counts
+    as the working directory of a worker.
 
     Attributes:
         number: The digest, below 2^63.
         uncompared: The classes of the objects whose content is not a part of the digest.
     """
 
-    def __init__(self, value: object, skipped: Collection[str] = ()) -> None:
+    def __init__(self, value: object, skipped: Collection[str] = (), root: str = "") -> None:
+        self._root = root
         self.uncompared: set[str] = set()
         self._skipped = skipped
         self._samples: dict[str, object] = {}  #: one object of each class that pickles itself in its own way
@@ -109,7 +111,7 @@ class Digest:
             node = path[-1]
             for at, part in node.unvisited:
                 if type(part) is str:
-                    node.parts[at] = _portable(part)
+                    node.parts[at] = _portable(part, self._root)
                 elif type(part) in SCALARS:
                     continue
                 elif id(part) in nodes:
@@ -128,23 +130,27 @@ class Digest:
         return _hash_cycles(cyclic) if cyclic else root.hash
 
     def _node(self, value: Any) -> _Node:
+        label, parts = self._read(value)
+        return _Node(value, label, parts, self._root)
+
+    def _read(self, value: Any) -> tuple[str, Iterable[Any]]:
         kind: Any = type(value)
         if kind is list or kind is tuple or kind in _VIEWS:
-            return _Node(value, "list", value)
+            return "list", value
         if kind is dict or kind is MappingProxyType:
-            return _Node(value, "dict", [*value, *value.values()])
+            return "dict", [*value, *value.values()]
         if kind is set or kind is frozenset:
-            return _Node(value, "set", value)
+            return "set", value
         if isinstance(value, workflows.Input):
-            return _Node(value, "step", [value.step_number()])
+            return "step", [value.step_number()]
         name = value.name if kind is Changeable else class_name(kind)
         if kind is not Changeable and (name not in self._skipped or not _pickles_itself(kind)):
             try:
-                return _Node(value, "object", [name, *(_known_parts(value) or self._pickled_parts(value))])
+                return "object", [name, *(_known_parts(value) or self._pickled_parts(value))]
             except Exception:  # noqa: BLE001  whatever the user's __reduce__ raises
                 pass
         self.uncompared.add(name)
-        return _Node(value, "object", [name])
+        return "object", [name]
 
     def _pickled_parts(self, value: Any) -> list[Any]:
         kind: type = type(value)
@@ -263,8 +269,10 @@ def _hash_cycles(nodes: list[_Node]) -> bytes:
             node.hash = new
 
 
-def _portable(text: str) -> str:
+def _portable(text: str, root: str) -> str:
     """Remove the parts of a text that depend on the process or on the version of the code."""
+    if root:
+        text = text.replace(root, ".")
     if " at 0x" in text:
         text = _ADDRESS.sub("", text)
     if '  File "' in text:

@@ -87,6 +87,7 @@ class Ledger:
         self.cancel_order = 0  #: see `StepReply`. It never changes, because canceling a job stops its process
         self.has_raised = False  #: whether the function has received `Canceled`
         self.round = 0  #: see `StepSpec`
+        self.local_root = ""  #: in a replay outside the cluster: the directory of the project
         self.callers = Callers()
         self.is_active = True  #: whether the function runs, and none of its steps
         self._caller = os.getpid(), threading.get_ident()

@@ -185,6 +185,8 @@ class Replay:
         values = [len(args), *args, kwargs or None, *bound_values(function.function)]
         known = self.ledger.steps.get(self.ledger.count + 1)
         digest = Digest.reliable(values) if known is None else Digest(values, known.spec.uncompared)
+        if self.ledger.local_root and known is not None and digest.number != known.spec.digest:
+            digest = Digest(values, known.spec.uncompared, self.ledger.local_root)
         spec = self.ledger.next(kind, workflows.name_of(function), digest.number)
         if digest.uncompared:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))

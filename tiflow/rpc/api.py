@@ -269,6 +269,7 @@ class RetryJob(Request[JobInfo], frozen=True):
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
     same_version: bool = False  #: whether a workflow of an app keeps its version
     from_step: Count | Text | None = None  #: number or name of a step that is repeated, with all later steps
+    dry_run: bool = False  #: whether to only check that a workflow can continue
     returns_check: bool = False  #: see `UpgradeJob`
 
 

@@ -1,12 +1,15 @@
 """Replays a run of a cluster against the code of this process, with the check that `tiflow job upgrade` makes."""
 
+import inspect
 import pickle
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Never
 
 from msgspec import Struct, convert, msgpack
 
+from tiflow.client.apps.settings import find_root
 from tiflow.client.job import Job
 from tiflow.python.encoding import ARGUMENTS, JSON, POSITION_BYTES, json_text_of
 from tiflow.python.handlers import stack_has_handlers
@@ -116,8 +119,10 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     process = _LocalProcess()
 
     def check() -> None:
+        ledger = CheckLedger(process, steps, process.verdicts.append)
+        ledger.local_root = str(_project_of(function))
         with suppress(Leaving):
-            check_job(process, attempt, function, item, store, CheckLedger(process, steps, process.verdicts.append))
+            check_job(process, attempt, function, item, store, ledger)
 
     variables = attempt_variables(recording.id, key, 0, 1)
     if scheduled := recording.input.scheduled:
@@ -130,6 +135,14 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     errors = [step.outcome.error for step in recording.steps if step.spec.kind == END and step.outcome]
     if verdict.error and verdict.error not in errors:
         raise AssertionError(f"{workflow.__name__} fails after the steps of job {recording.id}: {verdict.error}")
+
+
+def _project_of(function: Callable[..., Any]) -> Path:
+    """Return the directory whose copy is the working directory of the function on a cluster."""
+    file = Path(inspect.getfile(inspect.unwrap(function)))
+    if not file.is_file():
+        return Path.cwd()
+    return find_root(file.parent) or Path.cwd()
 
 
 def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> Arguments:

@@ -156,6 +156,7 @@ class Repair(Struct, frozen=True):
     previous: str = ""  #: version that it had before; "" also in the reply to a repeated request
     from_step: int = 0  #: number of the step from which all steps are repeated; 0 if none was given
     new_keys: int = 0  #: number of repeated steps that get new idempotency keys
+    signals: tuple[str, ...] = ()  #: names of the signals that repeated steps had received, and wait for again
 
 
 class JobInfo(Struct, frozen=True):

@@ -122,6 +122,18 @@ class Faults:
         if (job := world.state.job_of(uids[0])) and job.ended_at_ms and not job.done:
             world.apply(c.RetryTasks(job.id, f"retry-{world.state.revision}", same_version=True))
 
+    def retry_from(self, uid: int) -> None:
+        """Repeat the last steps of a function that has raised an exception. The model cannot repeat children."""
+        world = self._world
+        job, steps = world.state.job_of(uid), world.state.steps.of(uid)
+        if job is None or steps.end is None or world.state.archived_jobs.uids:
+            return
+        kept = [number for number, step in steps.steps.items() if step.child_id or step.spec.begins_round]
+        numbers = range(max(kept, default=0) + 1, steps.end.spec.number)
+        if numbers:
+            token, first = f"retry-{world.state.revision}", self._rng.choice(numbers)
+            world.apply(c.RetryTasks(job.id, token, uid, same_version=True, from_step=first))
+
     def archive(self) -> None:
         state = self._world.state
         for job in self._job(has_ended=True):

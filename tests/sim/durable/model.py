@@ -40,6 +40,7 @@ class KnownJob(Struct):
     signals: dict[str, list[int]] = {}  #: the accepted values, by name
     effects: dict[tuple[int, int], tuple[int, ...]] = {}  #: by step and attempt: its value
     attempts: dict[int, int] = {}  #: by step: the highest one that had an effect
+    names: dict[int, str] = {}  #: by step: the name of its effect
     strays: bool = False  #: whether its replays differ from now on
     was_canceled: bool = False  #: by a user
     known_at_end: int = 0  #: the last `Step.order` that the function can have seen before it has ended
@@ -104,6 +105,7 @@ class Model:
             self.require(number not in job.ended or is_stopping, "a recorded step runs again", process, step)
             self.require(step.attempt > job.attempts.get(number, 0), "attempts do not rise", process, step)
             self.require(step.fence > self._fences.get(name, 0), "the fence of an effect does not rise", step, name)
+        job.names[number] = name
         self._fences[name] = max(step.fence, self._fences.get(name, 0))
         self.counts["repeated effects" if number in job.attempts else "effects"] += 1
         job.attempts[number] = max(step.attempt, job.attempts.get(number, 0))
@@ -238,6 +240,22 @@ class Model:
             self.require(step.attempt == known.attempts[spec.number], "an outcome of an old attempt", step)
             inputs = [known.ended.get(number) for number in spec.needs]
             self.require(None not in inputs, "a step has run before one that it needs", step)
+
+    def repeat_from(self, state: State, uid: int, from_step: int) -> None:
+        """A retry repeats these steps. Effects that had succeeded need new keys, and received signals are used up."""
+        known, steps = self.jobs[uid], state.steps.of(uid).steps
+        unclaimed = {number for step in known.ended.values() for number in step.spec.unclaimed}
+        for number, step in list(known.ended.items()):
+            is_revived = step.outcome == FUTURE_CANCELED and number not in steps
+            if step.spec.kind == END or (number < from_step and not is_revived):
+                continue
+            self.require(number not in steps, "a retry from an earlier step keeps this", step)
+            del known.ended[number]
+            if step.spec.kind == CALL and not step.outcome.error:
+                self._effects[self._keys.pop(known.names[number])] = "an effect before --from"
+                self.counts["renewed keys"] += 1
+            if step.arrival and number not in unclaimed:
+                known.signals[step.spec.name].remove(calls.decode(step.outcome.data))
 
     def check_retry(self, state: State, uid: int) -> None:
         """A job was continued. Only failures are repeated: none on which a step depends, and all that came late."""

@@ -19,6 +19,7 @@ _RETRIES = {"retry": 0.06, "cancel": 0.004}
 _RESTORES = {"back_up": 0.02, "restore": 0.01}
 _REBUILDS = {"rebuild": 0.01}
 _LIMITS = {"limits": True}
+_REPEATS = {"repeats": 3, "last": [["fail"]], "archive": 0}
 _UPGRADES = {"upgrades": True, "pause": 0.02, "retry": 0, "archive": 0}
 _CANCELS = {"cancel": 0.002, "kill": 0.02, "guards": True}
 PLANTS = {
@@ -62,6 +63,11 @@ PLANTS = {
             ),
         ),
         changes=_UPGRADES | {"first": [["forward", "a"]] * 3, "signal": 0},
+        seeds=(0,),
+    ),
+    "from-keeps-the-keys": Plant(
+        (Edit(step_retry, "renewed_keys", "has_succeeded or step.child_id", "step.child_id"),),
+        changes=_REPEATS,
         seeds=(0,),
     ),
     "check-accepts-a-difference": Plant(

@@ -60,7 +60,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
             program = programs.draw(rng, rng.randint(3, 12))
             if rng.random() < changes.get("strays", 0.1) and not upgrades:
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
-            program = [*changes.get("first", ()), *program]
+            program = [*changes.get("first", ()), *program, *changes.get("last", ())]
             held = limits.add_limits(rng, program, number) if has_limits else ()
             if changes.get("guards"):
                 world.stops_slowly = True
@@ -90,5 +90,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
         for uid in world.roots:
             faults.retry(uid)
         world.settle()
+        for uid in world.roots * changes.get("repeats", int(not changes and seed % 10 == 6)):
+            faults.retry_from(uid)
+            world.settle()
         world.model.counts["finished"] = sum(job.done for job in world.state.jobs.values())
         return world.model.counts

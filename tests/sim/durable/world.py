@@ -151,6 +151,8 @@ class World:
         if isinstance(reply.error, Internal):
             raise Violation(str(reply.error))
         check(self.state)
+        if isinstance(command, c.RetryTasks) and command.from_step and not reply.error:
+            self.model.repeat_from(self.state, command.uid, command.from_step)
         for uid in ended if isinstance(command, c.RetryTasks | c.RecordSteps) else ():
             if all(uid != ended for _, ended in self.state.finished):
                 self.model.check_retry(self.state, uid)

@@ -20,7 +20,7 @@ from tiflow.errors import FailedPrecondition
 pytestmark = pytest.mark.tier(2)
 
 CODE = """
-import datetime
+import datetime, pathlib, random
 
 def log(name):
     with open(LOG, "a") as file:
@@ -43,7 +43,7 @@ def load(value):
 
 @tiflow.workflow
 def nightly(day: datetime.date):
-    text = extract(day, tiflow.current().job_id, tiflow.current().key)
+    text = extract(day, tiflow.current().job_id, tiflow.current().key, pathlib.Path(__file__).parent / "a.csv")
     return load(transform(text))
 
 @tiflow.workflow
@@ -73,6 +73,34 @@ def undoing():
 @tiflow.workflow
 def order():
     return approval.options(id=tiflow.current().job_id + "-child").submit()
+
+@tiflow.workflow
+def patient():
+    child = nightly.options(id=tiflow.current().job_id + "-child").submit(1)
+    tiflow.signal("go").result()
+    return child.result()
+
+@tiflow.workflow
+def hasty():
+    try:
+        price = tiflow.signal("price").result(0)
+    except TimeoutError:
+        price = load("missing")
+    tiflow.signal("go").result()
+    return transform(price)
+
+@tiflow.workflow
+def regretting():
+    loaded = load.submit(tiflow.signal("price"))
+    price = transform.submit(loaded)
+    extract()
+    loaded.cancel()
+    return price.result()
+
+@tiflow.workflow
+def straying():
+    load(random.random())
+    tiflow.signal("go").result()
 """
 FIXED = CODE.replace("float(text)", 'float(text.replace(",", "."))')
 BOTH_LINES = r"step 1 was call extract at tasks.py:\d+, and now is call load at tasks.py:\d+"
@@ -118,6 +146,10 @@ def test_a_retry_uses_the_fix_unless_the_code_does_not_fit(app: App, cluster: Cl
         job.retry()
     with pytest.raises(AssertionError, match=BOTH_LINES):
         tiflow.testing.replay(app.local("nightly"), recording)
+    for selection in ([job.id], ["--all", "--search", job.id]):
+        done = cluster.cli("job", "retry", *selection, "--dry-run")
+        assert (done.returncode, done.stdout) == (FailedPrecondition.exit_code, "")
+        assert re.search(BOTH_LINES, done.stderr)
     info = job.info(details=True)
     assert (info.ended_at_ms, info.version, info.steps) == (failed.ended_at_ms, failed.version, steps)
     assert job.retry(same_version=True).repair.version == failed.version
@@ -125,7 +157,9 @@ def test_a_retry_uses_the_fix_unless_the_code_does_not_fit(app: App, cluster: Cl
 
     version = app.deploy(FIXED)
     tiflow.testing.replay(app.local("nightly"), job)
-    assert f"continues with version {version}" in cluster.cli("job", "retry", job.id, "--wait", check=True).stderr
+    assert job.retry(dry_run=True).state == "failed"
+    done = cluster.cli("job", "retry", job.id, "--wait", check=True)
+    assert re.search(f"(?s)checking job {job.id}.*continues with version {version}", done.stderr)
     assert job.result() == 12.5
     names, keys = app.effects()
     assert (names, len(set(keys))) == (["extract", "transform", "transform", "transform", "load"], 3)
@@ -230,3 +264,53 @@ def test_an_archived_run_of_another_project_is_retried_with_its_child_over_http(
         assert Http.of(cluster)("POST", f"jobs/sales:{job.id}/retry", {})["repair"]["version"] == version
         assert job.result() == 1.5
         assert app.effects()[0].count("extract") == 1
+
+
+def wait_for_steps(job: tiflow.Job, count: int) -> None:
+    eventually(lambda: job.info(details=True).steps.total == count and not job.info().running)
+
+
+def test_a_child_that_had_failed_before_an_upgrade_is_retried_with_the_fix(app: App, cluster: Cluster):
+    job, http = app.start("patient"), Http.of(cluster)
+    wait_for_steps(job, 2)
+    app.client.job(f"{job.id}-child").wait()
+    version = app.deploy(FIXED)
+    assert http("POST", "jobs/bulk", {"action": "upgrade", "ids": [job.id]})["errors"] == {}
+    assert http("POST", f"jobs/{job.id}/upgrade", {})["repair"]["previous"] == version
+    job.signal("go")
+    job.wait()
+
+    job.retry()
+    assert job.result() == 12.5
+
+
+def test_a_retry_from_a_step_keeps_a_signal_that_was_not_received(app: App, cluster: Cluster):
+    job = app.start("hasty")
+    eventually(lambda: job.info(details=True).steps.total == 4)
+    job.signal("price", "7")
+    job.signal("go")
+    job.wait()
+
+    done = cluster.cli("job", "retry", job.id, "--from", "1", check=True)
+    job.signal("go")
+    assert job.result() == 7
+    assert "must be sent again, with new keys if they had any: go\n" in done.stderr
+
+
+def test_a_retry_from_a_step_takes_back_a_later_cancel(app: App):
+    job = app.start("regretting")
+    job.wait()
+    app.deploy(CODE.replace("loaded.cancel()", "pass"))
+
+    job.retry(from_step="extract")
+    job.signal("price", "3")
+    assert job.result() == 3
+
+
+def test_a_retry_that_would_differ_again_is_refused(app: App):
+    job = app.start("straying")
+    wait_for_steps(job, 2)
+    job.signal("go")
+    job.wait()
+    with pytest.raises(FailedPrecondition, match=r"with other arguments.*--from STEP"):
+        job.retry()

@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout
+from functools import partial
 from typing import Any
 
 import click
@@ -117,7 +118,7 @@ def retry(
     --all selects canceled jobs only with --state canceled.
 
     A workflow continues at the step that failed. An executor first checks that the current version fits the steps
-    that are kept. Succeeded steps that --from repeats get new idempotency keys.
+    that are kept, also with --dry-run. Succeeded steps that --from repeats get new idempotency keys.
 
     The members of a long-running job are stopped if they are running, and continue from their checkpoints. --task
     restarts only one member.
@@ -132,13 +133,20 @@ def retry(
     """
     for task in tasks:
         group = task.of(group).group
-    selection, retried, client = select(RETRY, **options), [], connect()
+    indexes = [task.index for task in tasks]
+    retry_job = partial(Job.retry, group=group, tasks=indexes, same_version=same_version, from_step=from_step)
+
+    def check(job: JobInfo) -> None:
+        if job.durable:
+            info = retry_job(connect().job(job.id, uid=job.uid), dry_run=True, progress=not given().quiet)
+            _note_repair(info, "would continue")
+
+    selection, retried, client = select(RETRY._replace(check=check), **options), [], connect()
+    progress = selection.shows_progress
 
     def change(job: Job[Any]) -> JobInfo:
-        info = job.retry(
-            group=group, tasks=[task.index for task in tasks], same_version=same_version, from_step=from_step
-        )
-        _note_repair(info)
+        info = retry_job(job, progress=progress)
+        _note_repair(info, "continues")
         retried.append(client.job(info.id, uid=info.uid))
         return info
 
@@ -150,20 +158,22 @@ def retry(
     return code or wait_code
 
 
-def _note_repair(job: JobInfo) -> None:
+def _note_repair(job: JobInfo, verb: str) -> None:
     repair = job.repair
     if repair is None:
         return
     if not repair.version:
-        text = f"job {job.id} is not a workflow of an app, so it continues with the code of its start"
+        text = f"job {job.id} is not a workflow of an app, so it {verb} with the code of its start"
     elif repair.previous == repair.version:
-        text = f"job {job.id} continues with the same version, {repair.version}"
+        text = f"job {job.id} {verb} with the same version, {repair.version}"
     else:
-        text = f"job {job.id} continues with version {repair.version}"
+        text = f"job {job.id} {verb} with version {repair.version}"
     if repair.from_step:
         text += f", from step {repair.from_step}"
     if repair.new_keys:
         text += f"; new idempotency keys are used for {plural(repair.new_keys, 'step')} that had already run"
+    if repair.signals:
+        text += f"; these signals must be sent again, with new keys if they had any: {', '.join(repair.signals)}"
     note(text)
 
 
@@ -193,7 +203,8 @@ def upgrade(**options: Any) -> int:
         return f"{verb} job {job.id} to version {job.repair.version}"
 
     action = Action("upgrade", ("waiting", "running", "pausing", "paused"), applies=is_run_of_app, has_dry_run=True)
-    return select(action, **options).apply(lambda job: job.upgrade(dry_run=dry_run), outcome, verb)
+    selection = select(action, **options)
+    return selection.apply(partial(Job.upgrade, dry_run=dry_run, progress=selection.shows_progress), outcome, verb)
 
 
 @command()

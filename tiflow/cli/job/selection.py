@@ -40,6 +40,7 @@ class Action(NamedTuple):
     default_states: tuple[str, ...] = ()  #: for --all without --state; (): `states`
     applies: Callable[[JobInfo], bool] = lambda job: True  #: whether --all selects a job that matches the filters
     has_dry_run: bool = False  #: whether the command does its dry run itself
+    check: Callable[[JobInfo], None] = lambda job: None  #: for other dry runs: raises what the change would raise
 
 
 class Selection(NamedTuple):
@@ -47,6 +48,11 @@ class Selection(NamedTuple):
 
     uids: dict[str, int]  #: by id; 0: whichever job has the id
     is_list: bool  #: whether data is printed as a list
+
+    @property
+    def shows_progress(self) -> bool:
+        """Whether each change may show its own progress."""
+        return len(self.uids) <= SHOWN_MAX and not given().quiet
 
     def apply(self, change: Callable[[Job[Any]], Any], text: Callable[[Any], str], summary: str = "changed") -> int:
         """Call `change` with each job, and print what it returns. Return the exit code."""
@@ -130,10 +136,7 @@ def select(
     if not jobs:
         note(f"no jobs to {action.verb}{scope(filters)}")
     if dry_run and not action.has_dry_run:
-        if not print_data(jobs) and jobs:
-            print_jobs(jobs, with_project=True)
-            echo(f"would {action.verb} {_extent(jobs)}")
-        raise click.exceptions.Exit
+        raise click.exceptions.Exit(_list_dry_run(action, jobs))
     if jobs and not (yes or dry_run):
         _confirm(action, jobs)
         # the question may have taken minutes, in which a failed job can be retried and succeed
@@ -142,6 +145,22 @@ def select(
             echo(f"warning: skipping jobs that no longer match: {', '.join(changed)}", err=True)
         jobs = tuple(job for job in jobs if job.uid in matching)
     return Selection({job.id: job.uid for job in jobs}, True)
+
+
+def _list_dry_run(action: Action, jobs: Sequence[JobInfo]) -> int:
+    """Print the jobs that the action would change, and the errors of the others. Return the exit code."""
+    passed, code = [], 0
+    for job in jobs:
+        try:
+            action.check(job)
+            passed.append(job)
+        except (FailedPrecondition, InvalidArgument, NotFound) as error:
+            print_error(error)
+            code = code or error.exit_code
+    if not print_data(passed) and passed:
+        print_jobs(passed, with_project=True)
+        echo(f"would {action.verb} {_extent(passed)}")
+    return code
 
 
 def read_ids(arguments: Sequence[str]) -> list[str]:
@@ -206,6 +225,7 @@ def _check(action: Action, found: Job[Any]) -> JobInfo:
     job = found.info()
     if job.state not in action.states and not (action.verb == "retry" and job.long_running and not job.ended):
         raise FailedPrecondition(f"would not {action.verb} job {job.id}, which is {job.state}")
+    action.check(job)
     return job
 
 

@@ -57,6 +57,8 @@ class MemberService:
             return await self._repairs.retry(state, job, request, caller)
         if request.same_version or request.from_step is not None:
             raise InvalidArgument(f"job {job.id} is not a workflow; retry it without --same-version and --from")
+        if request.dry_run:
+            raise InvalidArgument(f"dry_run: job {job.id} is not a workflow, so it has no steps to check")
         if not job.spec.framework:
             return await self._jobs.retry(job, request, caller)
         async with self._continuing if job.ended_at_ms else nullcontext():

@@ -23,7 +23,7 @@ from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.deployed.calls import version_of
-from tiflow.spec.model import Blob, CheckedRun, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Blob, CheckedRun, JobSpec, Python
 from tiflow.spec.steps import CONTINUE, END, Verdict
 from tiflow.views.records import JobInfo, Repair
 
@@ -49,7 +49,8 @@ class RepairService:
         plan = plan_retry(state, state.job_of(job.uid) or job, command)
         command = replace(command, checked=plan_digest(state, plan))
         new_keys = sum(one.stop - one.start for one in renewed_keys(state, job.uid, from_step))
-        repair = Repair(version_of(plan[0].spec), version_of(job.spec), from_step, new_keys)
+        signals = _consumed_signals(state, job, from_step)
+        repair = Repair(version_of(plan[0].spec), version_of(job.spec), from_step, new_keys, signals)
         self._check_stored(plan)
         if command.checked or _repeats_no_step(state, plan):
             verdicts = await self._check(plan, request, caller)
@@ -57,7 +58,8 @@ class RepairService:
                 return verdicts
             await self._unarchive_with_children(job)  # the checks may have taken long
             judge_retry(self._context.state, plan, verdicts)
-        await self._jobs.change(command, job.id)
+        if not request.dry_run:
+            await self._jobs.change(command, job.id)
         return replace(await self._jobs.submitted_info(job), repair=repair)
 
     async def upgrade_job(self, request: api.UpgradeJob, caller: Caller) -> JobInfo:
@@ -179,7 +181,7 @@ def judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
 def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
     """Raise FailedPrecondition unless the retry may happen."""
     remedy = "nothing has changed; repeat the steps that differ with --from STEP"
-    if plan[0].changes_version:
+    if any(move.changes_version for move in plan):
         remedy += ", or keep the old code with --same-version"
     _require_fit(plan, verdicts, remedy)
     repeated = (step for move in plan for step in repeated_steps(state, move.job.uid))
@@ -199,12 +201,21 @@ def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
 
 
 def _repeats_no_step(state: State, plan: Plan) -> bool:
-    """Whether each function has raised an exception, and a retry keeps all the outcomes that have led to it."""
+    """Whether each function has raised an exception or has differed in a replay, and a retry keeps all the outcomes
+    that have led to that."""
     for job, _, from_step in plan:
         repeated = [step.spec.kind for step in repeated_steps(state, job.uid, from_step) if not step.child_uid]
-        if from_step or repeated != [END]:
+        has_failed_itself = not repeated and state.groups[job.uid, MASTER_GROUP].failed
+        if from_step or not (repeated == [END] or has_failed_itself):
             return False
     return True
+
+
+def _consumed_signals(state: State, job: Job, from_step: int) -> tuple[str, ...]:
+    """Return `Repair.signals`."""
+    unclaimed = {step.spec.number for step in state.steps.of(job.uid).unclaimed(was_stopped=True)}
+    waits = (step.spec for step in repeated_steps(state, job.uid, from_step) if step.arrival)
+    return tuple(sorted({spec.name for spec in waits if spec.number not in unclaimed}))
 
 
 def _step_number(state: State, job: Job, given: int | str | None) -> int:

@@ -19,6 +19,7 @@ from tiflow.sched.apply.step_retry import (
     drop_calls,
     renewed_keys,
     repeated_steps,
+    revived_steps,
 )
 from tiflow.sched.state.commands import RetryTasks, UpgradeJob
 from tiflow.sched.state.draft import Draft
@@ -27,7 +28,7 @@ from tiflow.sched.state.model import Job
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import MASTER_GROUP, JobSpec
+from tiflow.spec.model import MASTER_GROUP, JobSpec, Python
 from tiflow.spec.steps import JOB_CANCELED, Step
 
 RENEWALS_MAX = 1_000  #: see `Job.renewals`; a part of the format
@@ -49,15 +50,22 @@ class Move(NamedTuple):
         and each repair has another token."""
         job = self.job
         history = (job.uid, job.retry_token, job.ended_at_ms, state.steps.of(job.uid).order)
-        return derive_key(job.key, *history, self.from_step, self.spec.groups[0].work.program.id)  # type: ignore[union-attr]
+        return derive_key(job.key, *history, self.from_step, _code_id(self.spec))
 
 
 Plan = list[Move]  #: the run comes first, and each child after its parent
 
 
+def _code_id(spec: JobSpec) -> str:
+    """Unlike `version_of`, this also identifies the code of a child that its app does not list."""
+    work = spec.groups[0].work
+    assert isinstance(work, Python)
+    return work.program.id
+
+
 def plan_digest(state: Tables, plan: Plan) -> str:
     """Return what a command must have as `checked`; "" if no recorded step meets other code."""
-    if not (plan[0].changes_version and state.steps.of(plan[0].job.uid).steps):
+    if not any(move.changes_version and state.steps.of(move.job.uid).steps for move in plan):
         return ""
     return derive_key("", *(move.digest(state) for move in plan))
 
@@ -90,7 +98,8 @@ def _current_spec(state: Tables, job: Job) -> JobSpec:
 
 
 def _child_move(state: Tables, child: Job, parent: Move) -> Move:
-    if not parent.changes_version:
+    """A child that had ended when its parent last moved has an older version than the parent."""
+    if _code_id(child.spec) == _code_id(parent.spec):
         return Move(child, child.spec)
     return Move(child, _runnable(following_parent(state, child.spec, parent.job.spec, parent.spec)))
 
@@ -133,11 +142,14 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
         )
     check_may_run_again(state, job)
     spec = job.spec
-    if not (command.same_version and job.started_at_ms):  # a job gets its version when it starts
+    is_pinned = command.same_version and job.started_at_ms  # a job gets its version when it starts
+    keeps_code = is_pinned or not version_of(spec)
+    if not keeps_code:
         spec = _current_spec(state, job)
     plan = [Move(job, spec, command.from_step)]
     for move in plan:  # it grows
-        plan += [_child_move(state, child, move) for child in continued_children(state, move.job, move.from_step)]
+        for child in continued_children(state, move.job, move.from_step):
+            plan.append(Move(child, child.spec) if keeps_code else _child_move(state, child, move))
     if command.from_step:
         _check_can_repeat(state, job, command.from_step)
     return plan
@@ -146,6 +158,12 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
 def _check_can_repeat(state: Tables, job: Job, from_step: int) -> None:
     if len(job.renewals) + len(renewed_keys(state, job.uid, from_step)) > RENEWALS_MAX:
         raise ResourceExhausted(f"job {job.id} cannot give so many different steps new keys; submit it again")
+    for number, step in revived_steps(state, job.uid, from_step).items():
+        if step.child_uid:
+            raise FailedPrecondition(
+                f"a step that would be repeated has canceled job {step.child_id}; repeat that job, too, with "
+                f"--from {number}"
+            )
     for number, step in state.steps.of(job.uid).steps.items():
         if number < from_step or not step.child_id:
             continue

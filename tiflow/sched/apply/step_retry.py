@@ -3,7 +3,7 @@
 Outcomes stay, except for failures and timeouts on which no later step depends: the function has named the others in
 its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again. So
 is the step of a child that was deleted or has expired: it starts from its beginning, with the same keys.
-A retry from a step also deletes that step and all later ones.
+A retry from a step also deletes that step and all later ones, and the earlier steps that these have canceled.
 """
 
 import math
@@ -16,10 +16,10 @@ from tiflow.sched.apply.jobs import with_deadlines
 from tiflow.sched.apply.pools import drop_groups
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
-from tiflow.sched.state.model import Ended, Group, Job, Retry
+from tiflow.sched.state.model import Ended, Group, Job, Retry, Signal
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.steps import CALL, CANCELED, END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Renewal, Step
+from tiflow.spec.steps import CALL, CANCEL, CANCELED, END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Renewal, Step
 
 
 def continue_with_children(draft: Draft, job: Job, token: str) -> None:
@@ -61,8 +61,10 @@ def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step
         if number not in timeouts and step.spec.kind not in (END, CANCELED)
     )
     newest = max(others, default=0) if has_raised or last is None else math.inf
+    revived = revived_steps(state, uid, from_step)
     for number, step in steps.steps.items():
-        if 0 < from_step <= number and not step.spec.begins_round:  # that step has the arguments
+        is_later = 0 < from_step <= number and not step.spec.begins_round  # that step has the arguments
+        if is_later or number in revived:
             yield step
             continue
         if step.outcome == FUTURE_CANCELED and step is not last:
@@ -77,6 +79,37 @@ def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step
             or (step.outcome and step.outcome.error and (number not in kept or step is last))
         ):
             yield step
+
+
+def revived_steps(state: Tables, uid: int, from_step: int) -> dict[int, Step]:
+    """Return by number the steps before `from_step` that only a repeated step has canceled, directly or through
+    their inputs. They begin again, because the function may not cancel them this time."""
+    if not from_step:
+        return {}
+    steps = sorted(state.steps.of(uid).steps.items())
+    still_canceled: set[int] = set()
+    for number, step in steps:
+        if number < from_step and step.spec.kind == CANCEL:
+            still_canceled.update(step.spec.needs)
+    revived = {}
+    for number, step in steps:
+        if number >= from_step or step.outcome != FUTURE_CANCELED:
+            still_canceled.discard(number)
+        elif still_canceled.isdisjoint((number, *step.spec.needs)):
+            revived[number] = step
+        else:
+            still_canceled.add(number)
+    return revived
+
+
+def requeue_signals(draft: Draft, uid: int, steps: Iterable[Step]) -> list[Signal]:
+    """Put the signals of steps that are being deleted back into the queue. Return all signals of the job."""
+    signals = list(draft.state.steps.of(uid).signals.values())
+    for step in steps:
+        if step.arrival and step.outcome and isinstance(step.outcome.data, bytes):
+            signal = replace(signals[step.arrival - 1], data=step.outcome.data, is_taken=False)
+            signals[step.arrival - 1] = draft.signals[uid, signal.token] = signal
+    return signals
 
 
 def renewed_keys(state: Tables, uid: int, from_step: int) -> list[Renewal]:
@@ -111,6 +144,8 @@ def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None
     groups = state.groups_of(job)
     repeated = list(repeated_steps(state, uid, from_step))
     job = drop_calls(draft, job, groups[1:], repeated)
+    unclaimed = state.steps.of(uid).unclaimed(was_stopped=True)
+    requeue_signals(draft, uid, [step for step in unclaimed if 0 < from_step <= step.spec.number])
     for step in repeated:
         if not step.child_uid or 0 < from_step <= step.spec.number:
             draft.job_steps[uid, step.spec.number] = None

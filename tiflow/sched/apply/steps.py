@@ -14,7 +14,7 @@ from tiflow.sched.apply.calls import bound
 from tiflow.sched.apply.jobs import cancel, close_job, find_job, holder_of_key, resume_job, start_job
 from tiflow.sched.apply.limits import check_not_held, held_by_workflow
 from tiflow.sched.apply.pools import drop_groups, insert_group, revoke
-from tiflow.sched.apply.step_retry import cleanup_step, continue_with_children
+from tiflow.sched.apply.step_retry import cleanup_step, continue_with_children, requeue_signals
 from tiflow.sched.apply.tasks import backoff_ms, revoked_bits
 from tiflow.sched.state.commands import EndTimers, RecordSteps, ResumeJob, SendSignal, SuspendJob, WakeJobs
 from tiflow.sched.state.draft import Draft
@@ -397,11 +397,7 @@ def begin_round(draft: Draft, job: Job) -> Job:
 def _carry_signals(draft: Draft, uid: int, unreceived: tuple[int, ...]) -> None:
     """Return the signals of these steps to the queue, and forget the oldest signals that were received."""
     steps = draft.state.steps.of(uid)
-    signals = list(steps.signals.values())
-    for step in filter(None, map(steps.steps.get, unreceived)):
-        if step.arrival and step.outcome and isinstance(step.outcome.data, bytes):
-            signal = replace(signals[step.arrival - 1], data=step.outcome.data, is_taken=False)
-            signals[step.arrival - 1] = draft.signals[uid, signal.token] = signal
+    signals = requeue_signals(draft, uid, filter(None, map(steps.steps.get, unreceived)))
     received = [signal for signal in signals if signal.is_taken]
     for signal in received[:-SIGNALS_KEPT]:
         draft.signals[uid, signal.token] = None

@@ -43,20 +43,25 @@ class JobSteps(Struct):
         return list(takewhile(lambda step: step.order > order, reversed(self.steps.values())))[::-1]
 
     def unreceived(self, *, was_stopped: bool = False) -> Counter[str]:
-        """Count by name the signals that the function has not received.
+        """Count by name the signals that the function has not received."""
+        names = Counter(signal.name for signal in self.signals.values() if not signal.is_taken)
+        names.update(step.spec.name for step in self.unclaimed(was_stopped=was_stopped))
+        return names
+
+    def unclaimed(self, *, was_stopped: bool) -> list[Step]:
+        """Return the steps whose signals the function has not received.
 
         A step may hold a signal although the function has stopped waiting for it; END lists these steps. A job that
         was stopped may have no END. Then a signal counts unless the function began a step after its arrival.
         """
-        names = Counter(signal.name for signal in self.signals.values() if not signal.is_taken)
         held = [step for step in self.steps.values() if step.arrival] if self.signals else []
         if held and (end := self.end) is not None:
             unclaimed = set(end.spec.unclaimed)
-            names.update(step.spec.name for step in held if step.spec.number in unclaimed)
-        elif held and was_stopped:
+            return [step for step in held if step.spec.number in unclaimed]
+        if held and was_stopped:
             last = self.steps[max(self.steps)]
-            names.update(step.spec.name for step in held if step is last or step.ended_at_ms > last.began_at_ms)
-        return names
+            return [step for step in held if step is last or step.ended_at_ms > last.began_at_ms]
+        return []
 
     def open_steps(self) -> Iterator[Step]:
         return (self.steps[number] for number in sorted(self.open))
