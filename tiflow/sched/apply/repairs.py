@@ -149,7 +149,10 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
     plan = [Move(job, spec, command.from_step)]
     for move in plan:  # it grows
         for child in continued_children(state, move.job, move.from_step):
-            plan.append(Move(child, child.spec) if keeps_code else _child_move(state, child, move))
+            if keeps_code:
+                plan.append(Move(child, child.spec))
+            else:
+                plan.append(_child_move(state, child, move))
     if command.from_step:
         _check_can_repeat(state, job, command.from_step)
     return plan
