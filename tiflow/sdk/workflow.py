@@ -198,7 +198,9 @@ def continue_as_new(*args: Any, **kwargs: Any) -> Never:
 def _own_replay(ability: str) -> Runner:
     runner = replay_runner()
     if runner is None:
-        raise FailedPrecondition(f"only a workflow {ability}, and only on the cluster; run it with `start`")
+        raise FailedPrecondition(
+            f"only a workflow {ability}; run it with `start`, on a cluster or in `tiflow.testing.eager`"
+        )
     return runner
 
 

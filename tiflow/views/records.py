@@ -195,6 +195,7 @@ class JobInfo(Struct, frozen=True):
     repair: Repair | None = None  #: only for workflows, and only from `Job.retry` and `Job.upgrade`
     #: of a workflow: values that a replay cannot compare, and signals that the ended job has never received
     warnings: tuple[str, ...] = ()
+    scheduled_at: str = ""  #: the time that a run of a schedule is for, in ISO 8601 with the schedule's offset
 
     @property
     def durable(self) -> bool:
@@ -380,6 +381,7 @@ class ScheduleInfo(Struct, frozen=True):
     outcome: str = ""  #: what happened at `last_at_ms`: started, missed, skipped, postponed, failed or rejected
     backfill: BackfillInfo | None = None  #: the newest backfill
     history: tuple[PeriodInfo, ...] = ()  #: how its times have ended, oldest first; left out in lists of schedules
+    function: str = ""  #: the function that its runs call, as in `JobInfo.function`
 
 
 class TaskInfo(Struct, frozen=True):

@@ -257,6 +257,7 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
     assert (done.returncode, done.stdout) == (1, "2025-10-12 00:30:00 CEST: failed\n29 of 30 times succeeded\n")
     (failed,) = (run.id for run in client.schedules.get("etl.nightly").runs if run.state == "failed")
     client.apps.deploy(write_app(tmp_path / "app", NIGHTLY.format(log=str(log), bad_day=0), app="etl"))
+    assert "scheduled for: 2025-10-12T00:30:00+02:00" in cluster.cli("job", "get", failed).stdout
     cluster.cli("job", "retry", failed, check=True)
 
     assert client.job(failed).result() == ["2025-10-12", "2025-10-12T00:30:00+02:00 Europe/Berlin"]
@@ -266,6 +267,9 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
     assert days == [f"2025-10-{day:02}" for day in range(1, 31)]
     shown = cluster.cli("schedule", "get", "etl.nightly").stdout
     assert "2025-10-01 00:30:00 CEST  2025-10-31 00:30:00 CET  succeeded" in shown
+    assert "function: etl/nightly" in " ".join(shown.split())
+    assert cluster.cli(*words, "--only", "failed", check=True).stdout.startswith("nothing to run")
+    assert cluster.cli(*words, "--dry-run").stdout.endswith("CET\ndry run: would start 30 runs\n")
     body = {"start": "2025-10-01", "end": "2025-10-31", "only": ["failed", "missing"], "dry_run": True}
     assert len(Http.of(cluster)("POST", "schedules/etl.nightly/backfill", body)["times_ms"]) == 1
     by_hand = json.loads(cluster.cli("job", "run", "etl/nightly", "--json", check=True).stdout)

@@ -163,6 +163,7 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
         shown = cluster.cli("job", "get", "mail-ada").stdout
         assert re.search(rf"parent: +{id}\n.*signal +sent +waiting .*timeout +waiting .*ends in", shown, re.DOTALL)
         client.job("mail-ada").signal("sent")
+        assert "without receiving these signals: later (1)" in cluster.cli("job", "wait", id).stderr
         assert job.wait().state == "succeeded"
 
     output = "charging\n[check-2/0] checking\ncharging\n"

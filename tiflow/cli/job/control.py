@@ -255,6 +255,8 @@ def _wait(jobs: Sequence[Job[Any]], as_list: bool, timeout_s: float | None) -> i
             if not info.ended:
                 raise _TimedOut(f"job {id} is still {info.state} after {timeout_s:g} s{how_far(info)}") from None
         states.add(info.state)
+        for warning in info.warnings:
+            echo(f"warning: job {id}: {warning}", err=True)
         return info
 
     code = for_each(by_id, ended, lambda job: echo(verdict(job)), as_list=as_list)

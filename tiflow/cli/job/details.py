@@ -84,6 +84,7 @@ def _show_job(info: JobDetails) -> None:
         ("unique", info.unique),
         ("labels", ", ".join(f"{key}={value}" for key, value in info.labels.items())),
         ("data", size(info.data_bytes) if info.data_bytes else ""),
+        ("scheduled for", info.scheduled_at),
         ("submitted", when(info.submitted_at_ms)),
         ("delayed until", when(info.start_at_ms)),
         ("started", when(info.started_at_ms)),
@@ -120,6 +121,8 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
     if info.has_members:  # the error of the job says more, and steps may fail harmlessly
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")
+            if info.durable and info.version and not info.parent:
+                note(f"to continue after you have deployed a fix: tiflow job retry {info.id}")
         return
     if info.total == info.failed == 1 and info.errors.errors and info.function:
         (only,) = info.errors.errors
@@ -209,7 +212,7 @@ def _show_steps(job_id: str, page: JobSteps) -> None:
             )
             for step in page.steps
         ],
-        wide=("TASK",),
+        wide=("ATTEMPT", "TASK"),
     )
     if page.total > len(page.steps):
         echo(f"… {page.total} steps in total; see `tiflow job get {job_id} --steps-from {page.next or 1}`")

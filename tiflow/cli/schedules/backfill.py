@@ -41,6 +41,9 @@ def backfill(
     overlap = "allow". The backfill continues in the cluster after Ctrl-C, and `tiflow schedule get` shows its
     progress. The exit code is 0 if all times have succeeded, otherwise 1.
 
+    Each run is a new job that starts from the beginning, also with --only failed. To keep the steps that have
+    succeeded, use `tiflow job retry` instead.
+
     \b
     Examples:
       tiflow backfill etl.nightly --from 2026-11-01 --to 2026-11-30
@@ -58,8 +61,13 @@ def backfill(
         raise click.UsageError("give --from and --to, or --stop")
     info = connect().schedules.backfill(name, start, end, concurrency=concurrency, only=only or (), dry_run=dry_run)
     if dry_run:
-        times = [in_zone(at_ms, info) for at_ms in info.times_ms]
-        print_outcome(info, "\n".join([*times, f"dry run: would start {plural(len(times), 'run')}"]))
+        if not print_data(info):
+            for at_ms in info.times_ms:
+                echo(in_zone(at_ms, info))
+            echo(f"dry run: would start {plural(len(info.times_ms), 'run')}")
+        return 0
+    if not info.times_ms:
+        print_outcome(info, f"nothing to run: schedule {info.name} has no matching times from {start} to {end}")
         return 0
     if detach:
         print_outcome(info, backfill_progress(info))
@@ -93,6 +101,7 @@ def _report(info: ScheduleInfo, times_ms: tuple[int, ...]) -> int:
             echo(f"{in_zone(at_ms, info)}: {state}")
         echo(f"{len(times_ms) - len(failed)} of {plural(len(times_ms), 'time')} succeeded")
     if failed:
-        note(f"to find the runs for `tiflow job retry`: tiflow job list --schedule {info.name} --state failed")
+        note(f"to list the failed runs: tiflow job list --schedule {info.name} --state failed")
+        note("to continue a run where it failed: tiflow job retry ID")
         return 1
     return 0

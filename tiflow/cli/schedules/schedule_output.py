@@ -40,6 +40,7 @@ def print_schedule(info: ScheduleInfo) -> None:
         [
             ("name", info.name),
             ("app", info.app),
+            ("function", info.function),
             ("cron", f"{info.cron} ({info.timezone})"),
             ("overlap", info.overlap),
             ("missed", info.missed),
@@ -71,6 +72,8 @@ def backfill_progress(info: ScheduleInfo) -> str:
     parts = [f"{backfill.state}: {backfill.started} of {backfill.total} runs started"]
     if backfill.running:
         parts.append(f"{backfill.running} active")
+    elif backfill.state == "running" and info.overlap != "allow":
+        parts += [f"waiting for {run.id} to end" for run in info.runs if run.ended_at_ms is None]
     if backfill.next_at_ms:
         parts.append(f"the next is for {in_zone(backfill.next_at_ms, info)}")
     if backfill.error:

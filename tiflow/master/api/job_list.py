@@ -118,7 +118,7 @@ class _Search:
         if job is None or self._state.job_states[uid] not in self._states:
             return None
         matches = self._matches(
-            job.id, job_type(job), job.spec.project, job.spec.labels, job.submitted_at_ms, job_function(job)
+            job.id, job_type(job), job.spec.project, job.spec.labels, job.submitted_at_ms, job_function(job.spec)
         )
         return job_info(self._state, job) if matches else None
 

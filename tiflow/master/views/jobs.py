@@ -52,10 +52,11 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         labels=job.spec.labels,
         result_rows=job.result_rows,
         is_map=job.spec.is_map,
-        function=job_function(job),
+        function=job_function(job.spec),
         version=job.version,
         start_at_ms=job.start_at_ms or None,
         unique=job.spec.unique,
+        scheduled_at=job.spec.scheduled.local if job.spec.scheduled else "",
         warnings=workflow_warnings(job.uncompared, job.unreceived if job.ended_at_ms else ()),
     )
 

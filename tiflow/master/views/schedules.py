@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.sched.apply.schedules import backfill_runs, runs_of, state_of_run
+from tiflow.sched.query.tasks import job_function
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Schedule
 from tiflow.spec.cron import schedule_of
@@ -41,6 +42,7 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         on_success=kind_of(schedule.spec.on_success),
         follow_up=schedule.follow_up.id if schedule.follow_up else "",
         app=schedule.app,
+        function=job_function(schedule.spec),
         backfill=_backfill_info(state, schedule),
         history=tuple(PeriodInfo(*period) for period in schedule.history),
     )

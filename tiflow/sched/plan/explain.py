@@ -342,8 +342,9 @@ def _explain_step(state: State, group: Group) -> Explanation:
         what = f"{step.spec.kind} {step.child_id or step.spec.name}".rstrip()
         if step.spec.wait_ms:
             what += f" ({show_duration(step.spec.wait_ms)})"
-        which = f"{number} or {others} more" if others else str(number)
-        held = f"for step {which}: {what}, at {step.spec.line}"
+        held = f"for step {number}: {what}, at {step.spec.line}"
+        if others:
+            held += f" (one of {others + 1} open steps)"
         if step.spec.kind == SIGNAL:
             signal = step.spec.name
     subject = _subject(group) if group.steps else "waits"

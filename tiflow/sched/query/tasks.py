@@ -11,7 +11,7 @@ from tiflow.sched.state import bitsets, model
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, Progress, ResultRow, Retry, TaskState
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.model import Command, Framework, Millis, Python
+from tiflow.spec.model import Command, Framework, JobSpec, Millis, Python
 
 ROWS_SEARCHED_MAX = 10_000  #: result rows that `newest_rows` reads, which takes some milliseconds
 
@@ -48,11 +48,11 @@ def job_type(job: Job) -> str:
     return "command" if isinstance(work, Command) else "python"
 
 
-def job_function(job: Job) -> str:
+def job_function(spec: JobSpec) -> str:
     """Return `JobInfo.function`."""
-    if job.spec.is_pool or len(job.spec.groups) != 1:
+    if spec.is_pool or len(spec.groups) != 1:
         return ""
-    work = job.spec.groups[0].work
+    work = spec.groups[0].work
     if not isinstance(work, Python):
         return ""
     return work.deployed or work.function

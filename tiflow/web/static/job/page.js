@@ -99,6 +99,8 @@ function Byline({ job, specs }) {
     ${work ? html`<code title=${work}>${work}</code>` : html`<span>${job.type}</span>`}
     <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
     <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
+    ${job.scheduled_at && html`<span>scheduled for ${job.scheduled_at.replace("T", " ")}</span>`}
+    ${job.version && html`<span>version <code>${job.version}</code></span>`}
     ${job.parent && html`<span>a step of <a href=${href("jobs", job.parent)}>${job.parent}</a></span>`}
     ${secrets && html`<span>secrets <code title=${secrets}>${secrets}</code></span>`}
     ${labels.map((label) => html`<a class="tag" href=${href("jobs", "", { label })}>${label}</a>`)}

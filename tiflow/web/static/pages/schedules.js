@@ -5,12 +5,12 @@ import { Action, confirm } from "../confirm.js";
 import { Field, paged } from "../controls.js";
 import { absolute, capital, now, plural } from "../format.js";
 import { href } from "../route.js";
-import { Command, Empty, Heading, Name, State, Time, loaded } from "../ui.js";
+import { Empty, Heading, Name, State, Time, loaded } from "../ui.js";
 
 const DAY_MS = 86400000;
 const TIMES_MAX = 100;
 const ORDERS = {
-  trigger: "This starts one run now, even if another one has not ended.",
+  trigger: "This starts one run now. If another run has not ended, the overlap rule of the schedule applies.",
   pause: "No runs start until it is resumed. Runs that have started continue.",
   resume: "It runs again at its next time. Times that have passed are skipped.",
 };
@@ -47,27 +47,27 @@ const LastRun = ({ last }) =>
   html`<p class="muted">Last run${last && html` <${Time} ms=${last.submitted_at_ms} />`}</p>
     ${last ? html`<a href=${href("jobs", last.id)}><${State} of=${last.state} /></a>` : "None yet"}`;
 
+const Backfill = ({ started, total, error }) =>
+  html`<p><${State} of="running">Backfill: ${started} of ${plural(total, "run")} started. ${error}<//></p>`;
+
 function Schedule(one) {
   const [last] = one.runs;
-  const filter = one.version ? { label: `function=${one.name}` } : { schedule: one.name };
-  const start = html`<${Command} text="tiflow job run ${one.name}" />`;
   const button = (verb) =>
     html`<${Action} needs="submitter" text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`;
   return html`<li>
     <div>
-      <${Name} href=${href("jobs", "", filter)} text=${one.name} />
-      <p class="muted">${one.cron ? html`<code>${one.cron}</code> · ${one.timezone}` : "On request"}</p>
-      ${one.version && html`<p class="muted">Version <code>${one.version}</code></p>`}
+      <${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} />
+      <p class="muted"><code>${one.cron}</code> · ${one.timezone}</p>
+      ${one.function && !one.app && html`<p class="muted"><code>${one.function}</code></p>`}
     </div>
-    ${one.cron ? html`<${Ticks} key="${one.cron}${one.timezone}" ...${one} />` : html`<div>${start}</div>`}
+    <${Ticks} key="${one.cron}${one.timezone}" ...${one} />
     <div>
       <p class="muted">Next run</p>
       ${one.paused ? html`<${State} of="paused" />` : html`<${Time} ms=${one.next_at_ms} />`}
     </div>
-    <div>
-      ${last || one.cron ? html`<${LastRun} last=${last} />` : html`<a href=${href("jobs", "", filter)}>Its jobs</a>`}
-    </div>
-    <div class="actions">${button("trigger")}${one.paused ? button("resume") : one.cron && button("pause")}</div>
+    <div><${LastRun} last=${last} /></div>
+    <div class="actions">${button("trigger")}${button(one.paused ? "resume" : "pause")}</div>
+    ${one.backfill?.state === "running" && html`<${Backfill} ...${one.backfill} />`}
     ${one.note && one.outcome !== "started" && html`<p><${State} of="degraded">${capital(one.note)}<//></p>`}
   </li>`;
 }
