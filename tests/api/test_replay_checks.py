@@ -48,6 +48,17 @@ def test_an_object_with_a_generated_id_fails_the_replay_before_the_next_step(tmp
     assert not (tmp_path / "shipped").exists()
 
 
+def test_a_replay_that_returns_too_early_names_its_function(tmp_path: Path):
+    @tiflow.workflow
+    def once():
+        if not (tmp_path / "done").exists():
+            note(tmp_path / "done", "done")
+            replay()
+
+    with pytest.raises(tiflow.TaskFailed, match=r"now is the end of the function at test_replay_checks.py:\d+"):
+        once.start().result(timeout=LONG_S)
+
+
 def test_the_time_ids_and_error_messages_are_the_same_in_a_replay():
     def order():
         try:

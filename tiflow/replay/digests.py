@@ -20,7 +20,7 @@ from functools import lru_cache
 from hashlib import sha256
 from pathlib import PurePath
 from types import FunctionType, MappingProxyType, ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, Self
 from uuid import UUID
 
 from tiflow.python import workflows
@@ -33,7 +33,8 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the d
 _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
 #: of any worker process, because a recorded value may name the directory of another one; see `exec.data.layout`
 _WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/\d+/w\d+\b")
-_CACHE = re.compile(r"_.*cache|_memo$|_hash$|fields_cache$")  #: names of attributes; the last one is Django's
+#: names of attributes that are caches, or that only say which release of a library has pickled the object
+_CACHE = re.compile(r"_.*cache|_memo$|_hash$|fields_cache$|_(django|sklearn)_version$")
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 _LONG = 100  #: items from which the hash of a container is remembered
 _REMEMBERED_MAX = 1_000
@@ -53,9 +54,7 @@ class _Node:
         self.parts = list(parts)
         self.key = _pickle_key(label, self.parts) if len(self.parts) >= _LONG else b""
         self.hash = _remembered.get(self.key, b"")
-        if self.hash:
-            self.parts = []
-        self.unvisited = enumerate(self.parts)
+        self.unvisited = enumerate([] if self.hash else self.parts)
         self.inner: list[tuple[int, _Node]] = []  #: the parts that are nodes, with their positions
         self.is_final = False  #: stays False if the value leads to a cycle
 
@@ -95,11 +94,12 @@ class Digest:
         self.number = int.from_bytes(self._hash(value)[:8]) >> 1
 
     @classmethod
-    def reliable(cls, value: object) -> "Digest":
+    def reliable(cls, value: object) -> Self:
         """Return a digest that skips each class whose objects differ from their own copies."""
         digest = cls(value)
         unstable = [name for name, sample in digest._samples.items() if not _equals_copy(sample)]
-        return cls(value, unstable) if unstable else digest
+        skipped = digest.uncompared.union(unstable)  # a replay skips all of these classes, wherever they appear
+        return cls(value, skipped) if skipped else digest
 
     def _hash(self, value: object) -> bytes:
         """Visit each object once, and without recursion, so that neither depth nor sharing is a problem."""
@@ -140,11 +140,28 @@ class Digest:
         name = value.name if kind is Changeable else class_name(kind)
         if kind is not Changeable and (name not in self._skipped or not _pickles_itself(kind)):
             try:
-                return _Node(value, "object", [name, *(_known_parts(value) or self._pickled_parts(value))])
+                return _Node(value, "object", [name, *self._parts(value)])
             except Exception:  # noqa: BLE001  whatever the user's __reduce__ raises
                 pass
         self.uncompared.add(name)
         return _Node(value, "object", [name])
+
+    def _parts(self, value: Any) -> list[Any]:
+        if hasattr(type(value), "__pydantic_private__"):
+            private = self._attributes(value, value.__pydantic_private__)
+            return [self._attributes(value, vars(value)), value.__pydantic_extra__, private]
+        return _known_parts(value) or self._pickled_parts(value)
+
+    def _attributes(self, value: object, state: Any) -> Any:
+        """Return the state of an object without the attributes that do not count."""
+        if type(state) is not dict:
+            return state
+        kept = {name: one for name, one in state.items() if type(name) is not str or self._counts(value, name, one)}
+        return kept or None
+
+    def _counts(self, owner: object, name: str, value: object) -> bool:
+        kind: type = type(owner)
+        return not _is_cache(kind, name)
 
     def _pickled_parts(self, value: Any) -> list[Any]:
         kind: type = type(value)
@@ -164,7 +181,7 @@ class Digest:
         if pairs is not None:
             pairs = list(pairs) if isinstance(value, OrderedDict) else dict(pairs)
         states = state if type(state) is tuple else [state]  # an object with slots has two dicts
-        return [items, pairs, len(args), *args, *(_without_caches(kind, one) for one in states)]
+        return [items, pairs, len(args), *args, *(self._attributes(value, one) for one in states)]
 
 
 class _BuiltinPickler(pickle.Pickler):
@@ -199,9 +216,6 @@ def _known_parts(value: Any) -> list[Any] | None:
         return [str(value)]
     if kind is memoryview:
         return [value.tobytes()]
-    if hasattr(kind, "__pydantic_private__"):
-        private = _without_caches(kind, value.__pydantic_private__)
-        return [_without_caches(kind, vars(value)), value.__pydantic_extra__, private]
     return _array_parts(value)
 
 
@@ -215,16 +229,19 @@ def _array_parts(value: Any) -> list[Any] | None:
         case "numpy", "ndarray":
             return [value.shape, value.dtype.str, sha256(value.ravel().view("u1")).digest()]
         case "pandas", "DataFrame":
-            return [value.index.to_numpy(), *((name, column.to_numpy()) for name, column in value.items())]
+            return [_column(value.index), *((name, _column(column)) for name, column in value.items())]
         case "pandas", "Series":
-            return [value.index.to_numpy(), value.name, value.to_numpy()]
+            return [_column(value.index), value.name, _column(value)]
     return None
 
 
-def _without_caches(kind: type, state: Any) -> Any:
-    if type(state) is not dict:
-        return state
-    return {name: one for name, one in state.items() if not (type(name) is str and _is_cache(kind, name))} or None
+def _column(column: Any) -> Any:
+    """Return the content of a series or an index of pandas."""
+    if column.dtype.name == "category":
+        return _column(column.array.categories), column.array.codes
+    if column.dtype.kind in "iu" and column.hasnans:  # `to_numpy` would round the integers to floats
+        return column.tolist()
+    return column.to_numpy()
 
 
 @lru_cache(maxsize=4_096)

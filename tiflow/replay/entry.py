@@ -16,7 +16,7 @@ from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
 from tiflow.python import calls, handlers, running
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.runner import workflow_runner
+from tiflow.python.runner import layers, workflow_runner
 from tiflow.python.running import Attempt, CurrentAttempt, Process
 from tiflow.python.scheduled import scheduled_at
 from tiflow.python.workflows import Arguments
@@ -141,11 +141,11 @@ def _run_round(process: Process, replay: Replay, function: Callable[..., Any], a
     try:
         value = run(process, function, args, kwargs)
     except Continuing as continuing:
-        arguments = continuing.args
+        arguments, end = continuing.args, "continue_as_new" + _where(continuing)
     else:
-        return replay.finish(value)
+        return replay.finish(value, "the end of the function" + _where_defined(function))
     inspect.signature(function).bind(*arguments[0], **arguments[1])  # the next round could never start
-    return replay.end_round(arguments)
+    return replay.end_round(arguments, end)
 
 
 def _finalize_locals(error: BaseException | None) -> None:
@@ -163,6 +163,14 @@ def _where(error: BaseException) -> str:
         if not str(frame.f_globals.get("__name__")).startswith("tiflow."):
             return f" at {os.path.basename(frame.f_code.co_filename)}:{line}"
     return ""
+
+
+def _where_defined(function: Callable[..., Any]) -> str:
+    """Return " at FILE:LINE" for the definition of a function, or ""."""
+    *_, innermost = layers(function)
+    if not inspect.isfunction(innermost):
+        return ""
+    return f" at {os.path.basename(innermost.__code__.co_filename)}:{innermost.__code__.co_firstlineno}"
 
 
 def _takes_argument(function: Callable[..., Any]) -> bool:

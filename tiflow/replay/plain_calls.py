@@ -4,10 +4,14 @@ Such a call looks as if it could change the objects of its caller. But only its 
 lose the change. A step therefore gets copies of its arguments everywhere, and fails if a change would be lost.
 """
 
+import inspect
+import io
 import pickle
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from contextvars import copy_context
+from functools import lru_cache
 from types import CoroutineType
 from typing import Any
 
@@ -18,13 +22,62 @@ from tiflow.replay.closures import SCALARS, bound_arguments, variables
 from tiflow.replay.digests import Digest
 
 
+class _Snapshot(Digest):
+    """The data of a value, without what may change when a step only reads the value: the private attributes of the
+    objects of libraries, the position of a buffer, and the attributes that were filled lazily since `before`."""
+
+    def __init__(self, value: object, skipped: Collection[str] = (), before: "_Snapshot | None" = None) -> None:
+        self._before = before
+        self.objects: dict[int, object] = {}  #: by id
+        self._filled: set[tuple[int, str]] = set()  #: the attributes that count, with the ids of their objects
+        super().__init__(value, skipped)
+
+    def differs_from(self, value: object) -> bool:
+        return _Snapshot(value, self.uncompared, self).number != self.number
+
+    def _node(self, value: Any) -> Any:
+        self.objects[id(value)] = value
+        return super()._node(value)
+
+    def _parts(self, value: Any) -> list[Any]:
+        if type(value) in (io.BytesIO, io.StringIO):
+            return [value.getvalue()]
+        return super()._parts(value)
+
+    def _counts(self, owner: object, name: str, value: object) -> bool:
+        kind: type = type(owner)
+        before, is_private = self._before, name.startswith("_")
+        if is_private and (value is None or _is_of_library(kind)):
+            return False
+        is_new = before is not None and id(owner) in before.objects and (id(owner), name) not in before._filled
+        if is_new and (is_private or hasattr(inspect.getattr_static(kind, name, None), "__get__")):
+            return False
+        self._filled.add((id(owner), name))
+        return super()._counts(owner, name, value)
+
+
+class _Contents(_Snapshot):
+    """Finds the `objects` of a value, including the items of the containers whose hashes are remembered."""
+
+    def _node(self, value: Any) -> Any:
+        node = super()._node(value)
+        node.unvisited = enumerate(node.parts)
+        return node
+
+
+@lru_cache(maxsize=1_024)
+def _is_of_library(kind: type) -> bool:
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
+    return "-packages/" in file or kind.__module__.partition(".")[0] in sys.stdlib_module_names
+
+
 class ChangeCheck:
     """Remembers the inputs of a call. `owned` names the variables in its closure that belong to the workflow."""
 
     def __init__(self, function: Any, args: Any, kwargs: Any, owned: Collection[str] = ()) -> None:
         self._function, self._owned = function, owned
         given = (*args, *kwargs.values())
-        self._copies = [(one, Digest.reliable(one)) for one in given if type(one) not in SCALARS]
+        self._copies = [(one, _Snapshot.reliable(one)) for one in given if type(one) not in SCALARS]
         self._shared = [Digest.reliable(value) for _, value in self._shared_values()]
 
     def _shared_values(self) -> Iterator[tuple[str, Any]]:
@@ -37,17 +90,15 @@ class ChangeCheck:
 
     def error(self, result: Any) -> FailedPrecondition | None:
         """Return an error if the call has changed an input. It may change an argument that it returns."""
-        returned = [result]
-        if isinstance(result, tuple | list):
-            returned += result
-        elif isinstance(result, dict):
-            returned += result.values()
         for value, before in self._copies:
-            if id(value) not in map(id, returned) and Digest(value, before.uncompared).number != before.number:
+            if before.differs_from(value) and id(value) not in _Contents(result).objects:
                 return self._lost(f"its argument of type {type(value).__name__}")
         for (what, value), before in zip(self._shared_values(), self._shared, strict=False):
             # an object with locks or connections is a client, whose state is not the data of the workflow
-            if not before.uncompared and Digest(value).number != before.number:
+            if before.uncompared:
+                continue
+            after = Digest(value)
+            if not after.uncompared and after.number != before.number:
                 return self._lost(what)
         return None
 

@@ -308,9 +308,9 @@ class Replay:
         self._wait_for_steps(())
         raise Continuing(args, kwargs)
 
-    def end_round(self, arguments: Any) -> Never:
+    def end_round(self, arguments: Any, end: str) -> Never:
         """Record the arguments of the next round, which begins when this process has left."""
-        pickled, _ = workflows.dump(self.finish(arguments))
+        pickled, _ = workflows.dump(self.finish(arguments, end))
         spec = self.ledger.next(CONTINUE)
         if spec.number not in self.ledger.steps:
             spec = replace(spec, unclaimed=self._waiter.unreceived())
@@ -325,14 +325,14 @@ class Replay:
         self.flush()
         self._waiter.wait_for_all([number for number in self.ledger.running() if number <= self.ledger.count])
 
-    def finish(self, value: Any) -> Any:
+    def finish(self, value: Any, end: str) -> Any:
         """Wait for all steps, and return the value with the values of its futures. Raises the first exception of a
-        step that nothing has read."""
+        step that nothing has read. `end` describes how the function has ended, in case that was too early."""
         self.ledger.check_caller()
         pickled, numbers = b"", tuple[int, ...]()
         if type(value) not in (type(None), bool, int, float, str, bytes):
             pickled, numbers = workflows.dump(value)  # first, because the future of a signal may begin a step
-        self.ledger.check_complete("the end of the function")
+        self.ledger.check_complete(end)
         self._wait_for_steps(numbers)
         if numbers:
             value = workflows.load(pickled, lambda number: StepFuture(self._waiter, number).result())

@@ -274,6 +274,28 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
         client.function("etl/transform").start().result()
 
 
+def test_children_and_started_jobs_inherit_the_scheduled_time(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    code = """
+@tiflow.task
+def year(at=tiflow.SCHEDULED): return at.year
+
+@tiflow.workflow
+def child(at=tiflow.SCHEDULED): return [at.year, year()]
+
+@tiflow.workflow(cron="@yearly")
+def parent(): return [child.submit(), child.start().id, year.start().id]
+"""
+    client.apps.deploy(write_app(tmp_path, code, app="family"))
+    client.schedules.pause("family.parent")
+    client.schedules.backfill("family.parent", "2025-01-01", "2025-01-01")
+    (run,) = eventually(lambda: client.schedules.get("family.parent").runs)
+
+    years, *started = client.job(run.id).result()
+    assert years == [2025, 2025]
+    assert [client.job(id).result() for id in started] == [years, 2025]
+
+
 def test_a_function_has_several_schedules_with_their_own_arguments(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     code = """

@@ -5,10 +5,13 @@ import dataclasses
 import datetime
 import decimal
 import functools
+import io
 import pickle
 import re
+import threading
 import traceback
 import uuid
+from email.mime.multipart import MIMEMultipart
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +19,7 @@ import pydantic
 import pytest
 
 from tiflow.replay.digests import Digest
+from tiflow.replay.plain_calls import ChangeCheck
 
 
 class Plain:
@@ -137,3 +141,86 @@ def test_the_encoding_is_the_same_in_every_process_and_release():
     value = [None, 1.5, b"", {"a", "b", "é"}, Path("a"), datetime.date(2027, 1, 1), decimal.Decimal(1), Model()]
 
     assert number(value) == number(pickle.loads(pickle.dumps(value))) == 5103344408195399715
+
+
+def test_a_replay_agrees_if_a_closure_and_an_argument_have_the_same_class():
+    weights = np.ones(2)
+    values = [lambda: weights, np.zeros(2)]
+    first = Digest.reliable(values)
+
+    assert first.number == Digest(values, first.uncompared).number
+
+
+@pytest.mark.parametrize("name", ["_django_version", "_sklearn_version"])
+def test_the_release_that_a_library_adds_to_its_pickles_does_not_count(name):
+    old, new = Plain(1), Plain(1)
+    setattr(old, name, "5.2.1")
+    setattr(new, name, "5.2.2")
+
+    assert number(old) == number(new)
+
+
+def test_a_table_is_compared_with_its_exact_integers_and_the_order_of_its_categories():
+    pd = pytest.importorskip("pandas")
+    ids = [pd.array([2**60 + x, None]) for x in (0, 1)]
+    labels = [pd.Categorical(["a"], list(order)) for order in ("ab", "ba")]
+
+    assert len({number(pd.DataFrame({"x": column})) for column in (*ids, *labels)}) == 4
+
+
+class Deferred:
+    """Loads its value as a deferred field of Django does."""
+
+    def __get__(self, instance, owner):
+        return vars(instance).setdefault("name", "loaded")
+
+
+class Account:
+    name = Deferred()
+
+    def __init__(self):
+        self.paid_at = None
+        self._client = None
+        self._items = []
+
+
+def lost_change(value, step):
+    return ChangeCheck(step, [value], {}).error(step(value))
+
+
+@pytest.mark.parametrize(
+    ("make", "step"),
+    [
+        (Account, lambda account: setattr(account, "_client", object())),
+        (Account, lambda account: setattr(account, "_parsed", 1)),
+        (Account, lambda account: account.name),
+        (MIMEMultipart, str),
+        (lambda: io.BytesIO(b"report"), io.BytesIO.read),
+        (list, lambda items: items.append(1) or Plain([items] * 200)),
+    ],
+)
+def test_a_step_may_read_a_lazy_argument_or_return_a_changed_one_inside_its_result(make, step):
+    assert lost_change(make(), step) is None
+    assert lost_change(make(), step) is None  # now the hashes of long containers are remembered
+
+
+@pytest.mark.parametrize(("make", "is_lost"), [(threading.Lock, False), (int, True)])
+def test_a_step_may_give_a_shared_object_a_connection_but_no_data(make, is_lost):
+    step = functools.partial(lambda account: setattr(account, "_client", make()), Account())
+
+    assert bool(ChangeCheck(step, (), {}).error(step())) is is_lost
+
+
+@pytest.mark.parametrize(
+    ("make", "step"),
+    [
+        (Account, lambda account: setattr(account, "paid_at", 1)),
+        (Account, lambda account: setattr(account, "discount", 1)),
+        (Account, lambda account: account._items.append(1)),
+        (Model, lambda model: setattr(model, "value", 1)),
+        (io.BytesIO, lambda buffer: buffer.write(b"report")),
+        (lambda: np.ones(2), lambda array: array.fill(0)),
+    ],
+)
+def test_a_lost_change_of_data_is_an_error(make, step):
+    assert lost_change(make(), step)

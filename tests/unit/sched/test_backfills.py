@@ -209,3 +209,32 @@ def test_a_stuck_run_is_reported_once_and_needs_attention_until_it_ends(cron: st
     assert cluster.own.follow_up == alarm
     finish(cluster, run)
     assert not cluster.own.problem
+
+
+def test_the_report_of_a_stuck_run_has_the_time_that_was_blocked():
+    cluster = Scheduled(cron="30 2 * * *", spec=replace(SPEC, on_failure=SPEC))
+    cluster.tick()
+    cluster.tick()
+
+    assert cluster.state.jobs[cluster.own.follow_up.id].spec.scheduled.local == iso_local(cluster.now_ms, "UTC")
+
+
+@pytest.mark.parametrize("overlap", ["skip", "replace"])
+def test_a_retry_follows_overlap_even_if_the_schedule_no_longer_lists_the_run(overlap: str):
+    cluster = Scheduled(overlap=overlap)
+    cluster.limit(schedule_ended_runs=1)
+    cluster.backfill(4)
+    oldest = cluster.next_run()
+    cluster.apply(CancelJob(oldest.id))
+    cluster.apply(CancelJob(cluster.next_run().id))
+    active = cluster.next_run()
+    assert oldest.uid not in cluster.own.runs
+
+    with pytest.raises(FailedPrecondition, match=f"{active.id} has not ended"):
+        cluster.apply(RetryTasks(oldest.id, "retry"))
+    finish(cluster, active)
+    cluster.apply(RetryTasks(oldest.id, "retry"))
+    cluster.apply(RetryTasks(oldest.id, "retry"))
+
+    assert [run.id for run in active_runs(cluster.state, cluster.own)] == [oldest.id]
+    assert not due_backfills(cluster.state, cluster.now_ms)

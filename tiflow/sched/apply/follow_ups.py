@@ -15,7 +15,7 @@ from tiflow.sched.state.model import FollowUp, Job, JobState, ResultRow, Schedul
 from tiflow.sched.state.quota import JOB_BYTES, Level, shortage
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec
+from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec, ScheduledTime
 from tiflow.spec.steps import Need
 
 NAME_CHARS_MAX = 100  #: of the name of the cause in an id; the rest of the id fits behind it
@@ -41,12 +41,12 @@ def follow_job(draft: Draft, job: Job) -> Job:
     if status is JobState.FAILED:
         count = job.failures_reported + 1
         job = replace(job, failures_reported=count)
-    follow_up = _start(draft, spec, job, cause, derive_key(job.key, cause.state, count))
+    follow_up = _start(draft, spec, job, cause, derive_key(job.key, cause.state, count), job.spec.scheduled)
     draft.add_event(job.uid, JobEvent("follow-up", follow_up.refusal, job_id=follow_up.id))
     return replace(job, follow_up=follow_up)
 
 
-def follow_schedule(draft: Draft, schedule: Schedule) -> Schedule:
+def follow_schedule(draft: Draft, schedule: Schedule, time: ScheduledTime | None) -> Schedule:
     """Start `on_failure` for a run that could not start, and return the schedule with a reference to it. Only one is
     active at a time, because no quota limits them."""
     state = draft.state
@@ -57,10 +57,12 @@ def follow_schedule(draft: Draft, schedule: Schedule) -> Schedule:
     cause = Cause("not-started", error=error, schedule=schedule.name, ended_at_ms=state.wall_ms)
     run_key = derive_key(state.origin, schedule.spec.project, "run", schedule.name, schedule.last_at_ms)
     key = derive_key(run_key, cause.state, 1)
-    return replace(schedule, follow_up=_start(draft, schedule.spec.on_failure, schedule, cause, key))
+    return replace(schedule, follow_up=_start(draft, schedule.spec.on_failure, schedule, cause, key, time))
 
 
-def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key: str) -> FollowUp:
+def _start(
+    draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key: str, time: ScheduledTime | None
+) -> FollowUp:
     """The quotas of jobs and tasks do not apply: a full quota may be what it reports, and it takes the place of the
     job that has ended."""
     state, project = draft.state, owner.spec.project
@@ -75,7 +77,7 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key
     while (id := f"{prefix}{uid}") in state.jobs or id in draft.jobs or id in state.archived_jobs.uids:
         uid += 1
     draft.revision = uid
-    groups = tuple(replace(one, cause=cause, scheduled=owner.spec.scheduled) for one in spec.groups)
+    groups = tuple(replace(one, cause=cause, scheduled=time) for one in spec.groups)
     spec = replace(spec, id=id, project=project, groups=groups)
     # no client has an empty token; the size of the whole spec is an upper bound that the leader has measured
     job = Job(id, uid, spec, "", state.wall_ms, mod_revision=uid, spec_bytes=owner.spec_bytes, key=key)

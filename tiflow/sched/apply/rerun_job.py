@@ -13,6 +13,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.apply.jobs import check_may_run_again, find_job, with_deadlines
 from tiflow.sched.apply.projects import check_rows_fit
 from tiflow.sched.apply.repairs import retry_durable
+from tiflow.sched.apply.schedules import resume_run
 from tiflow.sched.apply.tasks import failed_bits
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
@@ -38,6 +39,8 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     job = find_job(state, command.job_id, command.uid)
     if job.retry_token == command.token:
         return job
+    if job.ended_at_ms:
+        resume_run(draft, job)
     if job.spec.durable:
         return retry_durable(draft, job, command)
     groups = state.groups_of(job)

@@ -147,13 +147,22 @@ def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
     return job
 
 
-def _make_room(draft: Draft, schedule: Schedule) -> None:
-    """Apply `overlap` for a new run: cancel the active runs, or raise an error if the new run must not start."""
+def resume_run(draft: Draft, job: Job) -> None:
+    """Apply `overlap` to the retry of an ended job that is a run, and make its schedule list the run again."""
+    schedule = _schedule_of_run(draft, job)
+    if schedule is not None:
+        _make_room(draft, schedule, is_retry=True)
+        draft.schedules[schedule.name] = _with_run(draft, schedule, job)
+
+
+def _make_room(draft: Draft, schedule: Schedule, *, is_retry: bool = False) -> None:
+    """Apply `overlap` for a run: cancel the active runs, or raise an error if the run must not start. The retry of
+    an old run never replaces another run."""
     active, most = active_runs(draft.state, schedule), draft.state.bounds.schedule_runs_max
-    if active and schedule.overlap == "skip":
+    if active and (schedule.overlap == "skip" or (is_retry and schedule.overlap == "replace")):
         raise FailedPrecondition(
-            f'schedule {schedule.name} has overlap = "skip", and its run {active[-1].id} has not ended; wait for '
-            "that run, or cancel it"
+            f'schedule {schedule.name} has overlap = "{schedule.overlap}", and its run {active[-1].id} has not '
+            "ended; wait for that run, or cancel it"
         )
     if len(active) >= most:
         raise ResourceExhausted(f"schedule {schedule.name} can have at most {most} active runs; cancel some")
@@ -185,7 +194,7 @@ def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
         handled_ms=_handled_after(schedule, command),
     )
     if (outcome.is_blocked and not was_reported) or outcome.kind == "missed":
-        schedule = follow_schedule(draft, schedule)
+        schedule = follow_schedule(draft, schedule, _scheduled_time(schedule, command))
     draft.schedules[schedule.name] = _with_run(draft, schedule, job) if job else schedule
     return job
 
@@ -311,11 +320,16 @@ def spec_of_run(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> 
             count, items = command.items[group.name]
             group = replace(group, keys_by_item=group.name in command.distinct)
             groups[at] = replace(group, count=count, items=items, items_glob="", items_file="")
-    if command.local_time:
-        period = _period_of(command) if isinstance(command, FireSchedule) else (0, 0)
-        scheduled = ScheduledTime(command.local_time, schedule.timezone, command.job_id, *period)
+    if scheduled := _scheduled_time(schedule, command):
         groups = [replace(group, scheduled=scheduled) for group in groups]
     return replace(schedule.spec, id=command.job_id, groups=tuple(groups))
+
+
+def _scheduled_time(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> ScheduledTime | None:
+    if not command.local_time:
+        return None
+    period = _period_of(command) if isinstance(command, FireSchedule) else (0, 0)
+    return ScheduledTime(command.local_time, schedule.timezone, command.job_id, *period)
 
 
 def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
@@ -328,7 +342,7 @@ def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
     forgotten = {*succeeded[:-most], *failed[:-most]}
     listed = [run.uid for run in runs if run.uid not in forgotten]
     archived = tuple(run for run in schedule.archived_runs if run.uid not in forgotten)
-    return replace(schedule, runs=(*listed, job.uid), archived_runs=archived)
+    return replace(schedule, runs=tuple(sorted({*listed, job.uid})), archived_runs=archived)
 
 
 def find_schedule(state: Tables, name: str) -> Schedule:
@@ -351,18 +365,25 @@ def _free_id(state: Tables, run_id: str) -> str:
 # ---- how the runs have ended
 
 
-def end_run(draft: Draft, job: Job) -> None:
-    """Record the end of a job in its schedule, if the job is a run. The schedule need not list the run anymore."""
+def _schedule_of_run(draft: Draft, job: Job) -> Schedule | None:
+    """Return the schedule of a job that is a run. The schedule need not list the run anymore."""
     name, time = job.id.rpartition("-")[0], job.spec.scheduled
-    schedule = draft.schedules.get(name, draft.state.schedules.get(name))
-    if schedule is None or time is None or time.run_id != job.id:
+    if time is None or time.run_id != job.id:
+        return None
+    return draft.schedules.get(name, draft.state.schedules.get(name))
+
+
+def end_run(draft: Draft, job: Job) -> None:
+    """Record the end of a job in its schedule, if the job is a run."""
+    schedule, time = _schedule_of_run(draft, job), job.spec.scheduled
+    if schedule is None or time is None:
         return
     if schedule.outcome is not None and schedule.outcome.job_id == job.id:
         schedule = replace(schedule, outcome=replace(schedule.outcome, is_stuck=False))
     if time.at_ms < time.until_ms:
         state = "succeeded" if job_state(job, draft.groups_of(job)) is JobState.SUCCEEDED else "failed"
         schedule = _with_history(schedule, time, state)
-    draft.schedules[name] = schedule
+    draft.schedules[schedule.name] = schedule
 
 
 def _with_history(schedule: Schedule, time: ScheduledTime, state: str) -> Schedule:
