@@ -93,12 +93,12 @@ class ChangeCheck:
         for value, before in self._copies:
             if before.differs_from(value) and id(value) not in _Contents(result).objects:
                 return self._lost(f"its argument of type {type(value).__name__}")
-        for (what, value), before in zip(self._shared_values(), self._shared, strict=False):
+        for (what, value), earlier in zip(self._shared_values(), self._shared, strict=False):
             # an object with locks or connections is a client, whose state is not the data of the workflow
-            if before.uncompared:
+            if earlier.uncompared:
                 continue
             after = Digest(value)
-            if not after.uncompared and after.number != before.number:
+            if not after.uncompared and after.number != earlier.number:
                 return self._lost(what)
         return None
 
