@@ -231,13 +231,13 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/jobs.py", "if state.now_ms - token_at_ms > bounds.submit_window_ms:", "if False:"),
     (
         "apply/jobs.py",
-        "if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:",
+        "if not (job.closed or job.cancel_order) and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:",
         "if True:",
     ),
     (
         "apply/jobs.py",
-        "if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:",
-        "if not job.closed:",
+        "if not (job.closed or job.cancel_order) and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:",
+        "if not (job.closed or job.cancel_order):",
     ),
     (
         "apply/jobs.py",
