@@ -257,6 +257,7 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
     assert (done.returncode, done.stdout) == (1, "2025-10-12 00:30:00 CEST: failed\n29 of 30 times succeeded\n")
     (failed,) = (run.id for run in client.schedules.get("etl.nightly").runs if run.state == "failed")
     client.apps.deploy(write_app(tmp_path / "app", NIGHTLY.format(log=str(log), bad_day=0), app="etl"))
+    assert "scheduled for: 2025-10-12T00:30:00+02:00" in cluster.cli("job", "get", failed).stdout
     cluster.cli("job", "retry", failed, check=True)
 
     assert client.job(failed).result() == ["2025-10-12", "2025-10-12T00:30:00+02:00 Europe/Berlin"]
@@ -266,12 +267,37 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
     assert days == [f"2025-10-{day:02}" for day in range(1, 31)]
     shown = cluster.cli("schedule", "get", "etl.nightly").stdout
     assert "2025-10-01 00:30:00 CEST  2025-10-31 00:30:00 CET  succeeded" in shown
+    assert "function: etl/nightly" in " ".join(shown.split())
+    assert cluster.cli(*words, "--only", "failed", check=True).stdout.startswith("nothing to run")
+    assert cluster.cli(*words, "--dry-run").stdout.endswith("CET\ndry run: would start 30 runs\n")
     body = {"start": "2025-10-01", "end": "2025-10-31", "only": ["failed", "missing"], "dry_run": True}
     assert len(Http.of(cluster)("POST", "schedules/etl.nightly/backfill", body)["times_ms"]) == 1
     by_hand = json.loads(cluster.cli("job", "run", "etl/nightly", "--json", check=True).stdout)
     assert client.schedules.get("etl.nightly").runs[0].id == by_hand["id"]
     with pytest.raises(FailedPrecondition, match="pass at"):  # a warm process must not keep the time
         client.function("etl/transform").start().result()
+
+
+def test_children_and_started_jobs_inherit_the_scheduled_time(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    code = """
+@tiflow.task
+def year(at=tiflow.SCHEDULED): return at.year
+
+@tiflow.workflow
+def child(at=tiflow.SCHEDULED): return [at.year, year()]
+
+@tiflow.workflow(cron="@yearly")
+def parent(): return [child.submit(), child.start().id, year.start().id]
+"""
+    client.apps.deploy(write_app(tmp_path, code, app="family"))
+    client.schedules.pause("family.parent")
+    client.schedules.backfill("family.parent", "2025-01-01", "2025-01-01")
+    (run,) = eventually(lambda: client.schedules.get("family.parent").runs)
+
+    years, *started = client.job(run.id).result()
+    assert years == [2025, 2025]
+    assert [client.job(id).result() for id in started] == [years, 2025]
 
 
 def test_a_function_has_several_schedules_with_their_own_arguments(cluster: Cluster, tmp_path: Path):
