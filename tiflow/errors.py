@@ -232,8 +232,8 @@ class TaskFailed(Exception):
 class Canceled(BaseException):
     """Raised once inside a workflow whose job is canceled, so that `except` and `finally` blocks can undo its work.
 
-    Like `KeyboardInterrupt`, it passes through ``except Exception``. ``except tiflow.Canceled`` also catches the
-    `CallCanceled` of a future or a job.
+    Like `KeyboardInterrupt`, it passes through ``except Exception``. Outside of workflows, ``except tiflow.Canceled``
+    catches the `CallCanceled` of a future or a job. A canceled step raises `concurrent.futures.CancelledError`.
     """
 
 

@@ -1,7 +1,9 @@
 """Canceling workflows and their futures, timers, `start` and `continue_as_new`, on a cluster and in eager mode."""
 
 import os
+import time
 from collections.abc import Iterator
+from concurrent.futures import CancelledError
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -9,7 +11,8 @@ import pytest
 
 import tiflow
 from tests.support.calls import steps_of
-from tests.support.cluster import SLOWDOWN, eventually
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.rest import Http
 from tests.support.work.durable import Basket, note, run, same, wait_for
 from tiflow.errors import FailedPrecondition
 from tiflow.testing import eager
@@ -97,6 +100,24 @@ def test_force_skips_the_cleanup_and_grace_limits_it(log: Path):
 
 
 @only_on_a_cluster
+def test_the_command_line_and_rest_can_force_a_cancel(cluster: Cluster, log: Path):
+    def stubborn():
+        with suppress(tiflow.Canceled):
+            note(log, tiflow.current().job_id)
+            tiflow.sleep("1h")
+        tiflow.sleep("1h")
+
+    jobs, http = [run.options(grace="1h").start(stubborn) for _ in range(3)], Http.of(cluster)
+    noted(log, *(job.id for job in jobs))
+    assert jobs[0].cancel().state == "canceling"
+    cluster.cli("job", "cancel", "--all", "--yes", "--search", jobs[0].id, "--force", check=True)
+    http("POST", f"jobs/{jobs[1].id}/cancel", {"force": True})
+    http("POST", "jobs/bulk", {"action": "cancel", "ids": [jobs[2].id], "force": True})
+
+    assert {job.wait(LONG_S).state for job in jobs} == {"canceled"}
+
+
+@only_on_a_cluster
 def test_running_steps_stop_before_the_cleanup_which_has_other_keys(log: Path, tmp_path: Path):
     @tiflow.task
     def book(name):
@@ -165,25 +186,26 @@ def test_a_workflow_waits_for_the_first_of_several_things_and_cancels_the_others
     job = run.start(review)
     job.signal("reject", "too dear")
 
-    assert job.result(LONG_S) == ("too dear", [True] * 3, "CallCanceled", None, False)
+    assert job.result(LONG_S) == ("too dear", [True] * 3, "CancelledError", None, False)
     assert not names(log)
 
 
 @only_on_a_cluster
-def test_only_force_cancels_a_running_step(tmp_path: Path):
+def test_only_force_cancels_a_running_step_and_waits_until_it_has_stopped(tmp_path: Path):
     def hang():
         try:
             (tmp_path / "started").touch()
             wait_for(tmp_path / "gate")
         finally:
+            time.sleep(0.5)  # a workflow that did not wait would get ahead
             (tmp_path / "stopped").touch()
 
     def impatient():
         future = tiflow.task(hang).submit()
         wait_for(tmp_path / "started")
-        return future.cancel(), future.cancel(force=True), wait_for(tmp_path / "stopped")
+        return future.cancel(), future.cancel(force=True), (tmp_path / "stopped").exists()
 
-    assert run.start(impatient).result(LONG_S) == (False, True, None)
+    assert run.start(impatient).result(LONG_S) == (False, True, True)
 
 
 def test_a_loop_is_one_job_with_new_keys_in_each_round_and_loses_no_signal(log: Path):
@@ -216,3 +238,78 @@ def test_started_jobs_start_once_and_outlive_the_workflow(client: tiflow.Client,
 
     assert tiflow.gather(jobs, LONG_S)[:3] == ["alive", 5, Basket(["book" * 50_000])]
     assert names(log) == ["once"]
+
+
+def test_a_canceled_future_is_not_mistaken_for_the_cancel_of_the_job():
+    def reads():
+        timer, caught = tiflow.timer("1d"), []
+        timer.cancel()
+        for read in timer.result, lambda: tiflow.gather([timer]), lambda: same(timer):
+            try:
+                read()
+            except tiflow.Canceled:
+                caught.append("job")
+            except CancelledError:
+                caught.append("future")
+        return caught
+
+    assert run.start(reads).result(LONG_S) == ["future"] * 3
+
+
+@only_on_a_cluster
+def test_a_cleanup_that_fails_on_a_canceled_result_is_reported(log: Path):
+    def books():
+        booking = same.submit(tiflow.timer("1d"))
+        try:
+            note(log, "waits")
+            booking.result()
+        finally:
+            note(log, booking.result())
+
+    job = run.start(books)
+    noted(log, "waits")
+    job.cancel()
+
+    assert job.wait(LONG_S).state == "canceled"
+    assert "has not finished cleaning up" in str(job.history())
+
+
+def test_force_reaches_a_child_whose_future_was_canceled(client: tiflow.Client, log: Path):
+    def child():
+        try:
+            note(log, "started")
+            tiflow.sleep("1h")
+        finally:
+            note(log, "cleans")
+            tiflow.signal("never").result()
+
+    def parent():
+        future = run.options(id=f"{tiflow.current().job_id}-child").submit(child)
+        tiflow.signal("go").result()
+        future.cancel()
+        tiflow.sleep("1h")
+
+    job = run.start(parent)
+    noted(log, "started")
+    job.signal("go")
+    noted(log, "cleans")
+    job.cancel(force=True)
+
+    eventually(lambda: client.job(f"{job.id}-child").info().state == "canceled", within_s=10)
+
+
+def test_a_workflow_that_another_one_calls_cannot_restart_its_caller():
+    inner = tiflow.workflow(lambda: tiflow.continue_as_new(str, "arguments of the inner workflow"))
+
+    with pytest.raises(FailedPrecondition, match="would restart its caller"):
+        run.start(inner).result(LONG_S)
+
+
+def test_each_round_runs_its_own_closures():
+    def loop(values):
+        count = len(values)
+        if count == 3:
+            return values
+        return tiflow.continue_as_new(loop, [*values, tiflow.task(lambda: count).submit()])
+
+    assert run.start(loop, []).result(LONG_S) == [0, 1, 2]

@@ -8,7 +8,8 @@ running them, so such a stack is abandoned together with its process.
 import dis
 import gc
 import sys
-from functools import lru_cache
+from collections import ChainMap
+from functools import lru_cache, reduce
 from types import CodeType, FrameType, GeneratorType
 
 from tiflow.python import running
@@ -17,7 +18,7 @@ from tiflow.python import running
 #: as the user's code, so an unknown version of Python is slower, but still correct
 _PASSING = (
     *("PUSH_EXC_INFO", "CHECK_EXC_MATCH", "POP_EXCEPT", "CALL_INTRINSIC_1", "BUILD_TUPLE"),
-    *("LOAD_", "STORE_FAST", "DELETE_FAST", "COPY", "SWAP", "POP_TOP", "NOP"),
+    *("LOAD_CONST", "STORE_FAST", "DELETE_FAST", "COPY", "SWAP", "POP_TOP", "NOP"),
 )
 
 
@@ -63,28 +64,45 @@ def _generators_have_handlers() -> bool:
 
 
 def _has_handler(frame: FrameType) -> bool:
-    is_own = str(frame.f_globals.get("__name__")).startswith("tiflow.")
-    return not is_own and bool(frame.f_code.co_exceptiontable) and _handles(frame.f_code, frame.f_lasti)
+    if str(frame.f_globals.get("__name__")).startswith("tiflow.") or not frame.f_code.co_exceptiontable:
+        return False
+    names = _caught_names(frame.f_code, frame.f_lasti)
+    return names is None or any(_may_catch(frame, name) for name in names)
+
+
+def _may_catch(frame: FrameType, dotted_name: str) -> bool:
+    """Whether an `except` clause with this global name may catch the exceptions that unwind a stack."""
+    name, *attributes = dotted_name.split(".")
+    try:
+        classes = reduce(getattr, attributes, ChainMap(frame.f_globals, frame.f_builtins)[name])
+        return issubclass(running.Leaving, classes) or issubclass(GeneratorExit, classes)
+    except Exception:  # noqa: BLE001  the clause would raise it, too
+        return True
 
 
 @lru_cache(maxsize=1_024)
-def _handles(code: CodeType, raised_at: int) -> bool:
-    """Follow an exception that matches no named class from an offset through the bytecode."""
+def _caught_names(code: CodeType, raised_at: int, earlier: tuple[str, ...] = ()) -> tuple[str, ...] | None:
+    """Follow an exception that matches no `except` clause from an offset through the bytecode. Return the global
+    names in these clauses, or None if other code would run."""
     bytecode = dis.Bytecode(code)
     entries = bytecode.exception_entries  # type: ignore[attr-defined]
     offset = next((entry.target for entry in entries if entry.start <= raised_at < entry.end), None)
     if offset is None:
-        return False
-    previous = ""
+        return earlier
+    names, previous = list(earlier), ""
     for instruction in bytecode:
         name = instruction.opname
         if instruction.offset < offset or name == "EXTENDED_ARG":
             continue
         if name == "RERAISE":
-            return _handles(code, instruction.offset)
+            return _caught_names(code, instruction.offset, tuple(names))
         if previous == "CHECK_EXC_MATCH" and name.endswith("IF_FALSE"):
             offset = instruction.argval
-        elif instruction.argval in ("BaseException", "GeneratorExit") or not name.startswith(_PASSING):
+        elif name == "LOAD_GLOBAL":
+            names.append(instruction.argval)
+        elif name == "LOAD_ATTR" and previous in ("LOAD_GLOBAL", "LOAD_ATTR"):
+            names[-1] += f".{instruction.argval}"
+        elif not name.startswith(_PASSING):
             break
         previous = name
-    return True
+    return None

@@ -95,6 +95,12 @@ class KeyReader:
         return tuple(key_of(values[name], f"argument {name}") for name in self.names)
 
 
+def is_callee(function: Function) -> bool:
+    """Whether the worker itself has called this function."""
+    called = layers(running.callee.get())
+    return any(isinstance(layer, Function) and layer.function is function.function for layer in called)
+
+
 def check_plain_call(function: Function) -> None:
     """Raise FailedPrecondition if a plain call on the cluster would escape the limits of the function.
 
@@ -106,8 +112,7 @@ def check_plain_call(function: Function) -> None:
         return
     if group is None:
         return
-    called = layers(running.callee.get())
-    if any(isinstance(layer, Function) and layer.function is function.function for layer in called):
+    if is_callee(function):
         running.callee.set(None)
         return
     given = with_own_limit(

@@ -23,6 +23,10 @@ class Leaving(BaseException):
     """Unwinds the function of a workflow that must wait, so that its process can run other tasks."""
 
 
+class Continuing(BaseException):
+    """Ends the function of a workflow that continues as new. Its `args` are the new args and kwargs."""
+
+
 class Process(Protocol):
     """What a worker process does for the tasks of workflows."""
 

@@ -17,14 +17,14 @@ from tiflow.errors import Canceled, TaskStopped
 from tiflow.python import calls, handlers, running
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import workflow_runner
-from tiflow.python.running import Attempt, CurrentAttempt, Process
+from tiflow.python.running import Attempt, Continuing, CurrentAttempt, Process
 from tiflow.python.scheduled import scheduled_at
 from tiflow.python.workflows import Arguments
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.data import Store
 from tiflow.replay.ledger import Ledger, ask
 from tiflow.replay.perform import perform, run
-from tiflow.replay.replay import Continuing, Replay
+from tiflow.replay.replay import Replay
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, CheckedRun

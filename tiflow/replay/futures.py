@@ -3,6 +3,7 @@
 from bisect import insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import CancelledError
 from typing import Any, Never
 from weakref import WeakSet
 
@@ -16,7 +17,7 @@ from tiflow.replay.data import Store
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import ANY, CANCEL, FORCE, SIGNAL, SLEEP, TIMEOUT
+from tiflow.spec.steps import ANY, CALL, CANCEL, FORCE, SIGNAL, SLEEP, TIMEOUT
 
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 
@@ -52,8 +53,11 @@ class StepFuture(Input, Future[Any]):
         return self._waiter.is_canceled(self.number)
 
     def cancel(self, force: bool = False) -> bool:
-        """See `Future.cancel`. Timers and children are canceled without `force`, too. The answer is recorded."""
-        self._waiter.cancel(self.number, force=force)
+        """See `Future.cancel`. Timers and children are canceled without `force`, too. The answer is recorded.
+
+        With `force`, this waits until a running call has stopped, so that the next step can undo its work.
+        """
+        self._waiter.cancel(self, force=force)
         return self.cancelled()
 
     def __await__(self) -> Never:
@@ -146,8 +150,8 @@ class Waiter:
             self._ledger.send(begin=(replace(spec, needs=needs),))
         return spec.number
 
-    def cancel(self, number: int, *, force: bool) -> None:
-        ledger = self._ledger
+    def cancel(self, future: StepFuture, *, force: bool) -> None:
+        ledger, number = self._ledger, future.number
         self.was_read.add(number)  # the function has no use for its failure either
         if number in self.seen:
             return
@@ -155,6 +159,8 @@ class Waiter:
         own = self.begin(CANCEL, FORCE if force else "", needs=(number,))
         if ledger.has_ended(number) and ledger.order_of(number) < ledger.order_of(own):
             self.seen[number] = count
+        elif force and ledger.steps[number].spec.kind == CALL:
+            next(self.completed([future], None))
 
     def is_canceled(self, number: int) -> bool:
         """Whether the function has learned that a step was canceled."""
@@ -289,6 +295,8 @@ class Waiter:
         self.was_read.add(number)
         try:
             return value_of(self._ledger.steps[number], self._store), None
+        except Canceled as error:  # the step has read a canceled result, which is not a cancel of this job
+            return None, CancelledError(*error.args)
         except BaseException as error:  # noqa: BLE001  what the step has raised
             self._ledger.check_caller()  # the store may have told the process to leave
             return None, error

@@ -1,11 +1,12 @@
 """Runs a call as a step, in the process of its job or in a task of its own."""
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import CancelledError
 from contextlib import ExitStack
 from typing import Any
 
 from tiflow.base.task_variables import task_variables
-from tiflow.errors import CallCanceled, TaskFailed, TaskStopped
+from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, CurrentAttempt, Process
@@ -87,7 +88,7 @@ def value_of(step: Step, store: data.Store) -> Any:
     """Return the value of a step that has ended, or raise its exception."""
     assert step.outcome is not None
     if step.outcome.is_canceled:
-        raise CallCanceled(step.outcome.error)
+        raise CancelledError(step.outcome.error)
     if step.outcome == Outcome():  # of a timer
         return None
     if not step.outcome.data:

@@ -15,7 +15,7 @@ from tiflow.python import running, workflows
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Function, callable_of, workflow_threads
-from tiflow.python.running import Attempt, Process
+from tiflow.python.running import Attempt, Continuing, Process
 from tiflow.python.workflows import Arguments
 from tiflow.replay import specs
 from tiflow.replay.closures import bound_values
@@ -50,10 +50,6 @@ UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: a plain call of a task with other options than these runs in a task of its own
 _LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output"})
-
-
-class Continuing(BaseException):
-    """Ends the function of a workflow that continues as new. Its `args` are the new args and kwargs."""
 
 
 class _Unsent(Struct):

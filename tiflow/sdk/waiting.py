@@ -87,10 +87,11 @@ def gather(
     ``await asyncio.gather(*futures)``.
     """
     ordered, outcomes = _checked(futures), {}
-    fails_early = replay_runner() is None and not return_exceptions
+    in_script = replay_runner() is None
+    fails_early = in_script and not return_exceptions
     with closing(_completed(ordered, timeout, progress=progress, needs_all=True)) as ended:
         for one, future in ended:
-            error = CallCanceled("the call was canceled") if future.cancelled() else future.exception()
+            error = CallCanceled("the call was canceled") if in_script and future.cancelled() else future.exception()
             if error is not None and fails_early:
                 raise error
             outcomes[one] = future, error

@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import runner as runners
 from tiflow.python.future import Future
-from tiflow.python.limits import KeyReader, check_plain_call
+from tiflow.python.limits import KeyReader, check_plain_call, is_callee
 from tiflow.python.runner import (
     Function,
     Runner,
@@ -22,6 +22,7 @@ from tiflow.python.runner import (
     wait_ms,
     workflow_runner,
 )
+from tiflow.python.running import Continuing
 from tiflow.sdk.current import current
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
@@ -47,10 +48,18 @@ class Workflow(Function, Generic[P, T]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run the function in this process, without its options. In another workflow, it takes steps for that one."""
+        has_own_job = is_callee(self)
         check_plain_call(self)
         reset = in_plain_workflow.set(workflow_runner.get() is None)
         try:
             return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
+        except Continuing:
+            if has_own_job:
+                raise
+            raise FailedPrecondition(
+                f"{self.__name__} was called as a plain function, so continue_as_new would restart its caller; "
+                f"write {self.__name__}.submit(...).result()"
+            ) from None
         finally:
             in_plain_workflow.reset(reset)
 
@@ -186,7 +195,7 @@ def timer(duration: float | str | timedelta | datetime) -> "Future[None]":
 def continue_as_new(*args: Any, **kwargs: Any) -> Never:
     """Run the workflow again with these arguments and without its recorded steps, so that it can loop forever.
 
-    This waits for the calls and children of the workflow, and then leaves the function as `return` does. The job
+    This waits for the calls and children of the workflow, and then leaves the function as `sys.exit` does. The job
     keeps its id and the signals that it has not received. The steps of each round have new keys.
 
     Raises:

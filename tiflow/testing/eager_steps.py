@@ -300,7 +300,7 @@ class EagerWorkflow:
         if number in self._children and self._children[number].outcome is not None:
             return
         if number in self._children:
-            self._masters.cancel(self._children.pop(number).spec.id)
+            self._masters.cancel(self._children[number].spec.id)
         if number in self._open:
             self._queued.pop(number, None)
             self._end(number, FUTURE_CANCELED)
@@ -310,7 +310,7 @@ class EagerWorkflow:
             step = self._steps[number]
             if step.outcome is not None:
                 self._signals[step.spec.name].appendleft((step.arrival, step.outcome))
-        self._steps, self._changes, self._open = {}, [], {}
+        self._steps, self._changes, self._open, self._children = {}, [], {}, {}
         self._is_outdated = True
 
     def _settle(self, awaited: int, after: int) -> bool:

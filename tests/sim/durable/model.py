@@ -21,7 +21,6 @@ from tiflow.spec.steps import (
     CANCELED,
     CONTINUE,
     END,
-    FUTURE_CANCELED,
     JOB,
     JOB_CANCELED,
     TIMEOUT,
@@ -31,7 +30,7 @@ from tiflow.spec.steps import (
 )
 
 #: parts of the errors with which tasks may fail
-_EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError", "CallCanceled")
+_EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError", "CancelledError")
 
 
 class KnownJob(Struct):
@@ -100,8 +99,7 @@ class Model:
         if placement is not None and placement.has(process.index):  # otherwise only its attempt number fences it
             version = self._state().job_of(process.uid).spec.groups[0].work.program.id
             self.require(process.version == version, "a step runs old code", process, step)
-            is_stopping = number in job.ended and job.ended[number].outcome == FUTURE_CANCELED and placement.revoked
-            self.require(number not in job.ended or is_stopping, "a recorded step runs again", process, step)
+            self.require(number not in job.ended, "a recorded step runs again", process, step)
             self.require(step.attempt > job.attempts.get(number, 0), "attempts do not rise", process, step)
             self.require(step.fence > self._fences.get(name, 0), "the fence of an effect does not rise", step, name)
         self._fences[name] = max(step.fence, self._fences.get(name, 0))

@@ -5,14 +5,14 @@ replay that sees anything else differs. The program also names each effect, by c
 """
 
 import itertools
-from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION
+from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION, CancelledError
 from random import Random
 from typing import Any
 from zlib import crc32
 
 import tiflow
 from tests.sim.durable.process import Process
-from tiflow.errors import CallCanceled, TaskFailed
+from tiflow.errors import TaskFailed
 
 SIGNALS = ("a", "b")
 STRAYS = ("arguments", "task", "sleep", "return", "raise")
@@ -47,7 +47,7 @@ class Failure(Exception):
     """What steps and programs raise."""
 
 
-CAUGHT = (Failure, TaskFailed, TimeoutError, CallCanceled)
+CAUGHT = (Failure, TaskFailed, TimeoutError, CancelledError)
 
 
 def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
@@ -154,7 +154,7 @@ class _Run:
             try:
                 getattr(self, name)(*arguments)
             except tiflow.Canceled as error:
-                if not isinstance(error, Exception) and error is not self._process.canceled:
+                if error is not self._process.canceled:
                     self._count_from(f"{self._name}/cleanup")
                     self._process.model.check_canceled(self._process, error)
                 raise

@@ -1,5 +1,6 @@
 """A waiting workflow gives up its process only if unwinding it would run the user's code."""
 
+import builtins
 import contextlib
 import textwrap
 
@@ -21,12 +22,18 @@ from tiflow.python import handlers, running
         ("try: list(wait() for _ in (1,))\nexcept OSError: pass\nfinally: int()", True),
         ("try: wait()\nexcept: pass", True),
         ("try: wait()\nexcept OSError: pass\nexcept BaseException: print()", True),
+        ("try: wait()\nexcept (builtins.OSError, SOME): print()", False),
+        ("try: wait()\nexcept ALL: print()", True),
+        ("try: wait()\nexcept builtins.BaseException: print()", True),
+        ("errors = ALL\ntry: wait()\nexcept errors: print()", True),
+        ("try: wait()\nexcept* BaseException: print()", True),
         ("with contextlib.nullcontext(): wait()", True),
     ],
 )
 def test_handlers_are_found(body: str, is_handled: bool):
     found = []
     variables = {"wait": lambda: found.append(handlers.stack_has_handlers()), "contextlib": contextlib}
+    variables |= {"builtins": builtins, "SOME": (KeyError, OSError), "ALL": (KeyError, BaseException)}
     exec("def workflow():\n" + textwrap.indent(body, " "), variables)
 
     running.run(variables["workflow"])

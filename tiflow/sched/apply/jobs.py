@@ -42,6 +42,7 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import JobSpec, KeptResult, Millis
+from tiflow.spec.steps import FUTURE_CANCELED
 
 Submitted: TypeAlias = Job | Submission  #: a Submission if it has joined a job, or if its job has left the state
 
@@ -229,6 +230,9 @@ def cancel(draft: Draft, job: Job, reason: str = "", *, force: bool = False) -> 
         reason = "its parent was canceled"
         steps = state.steps.of(one.uid)
         jobs += filter(None, (state.job_of(step.child_uid) for step in steps.open_steps()))
+        if force:  # the child of a canceled future may still be cleaning up
+            given_up = (step for step in steps.steps.values() if step.outcome == FUTURE_CANCELED)
+            jobs += filter(None, (state.job_of(step.child_uid) for step in given_up))
         if force or not (one.spec.durable and one.started_at_ms):
             close_job(draft, replace(one, cancel_requested=True))
             continue

@@ -113,13 +113,13 @@ def _follow_outcome(draft: Draft, job: Job, spec: StepSpec, outcome: Outcome) ->
 
 
 def _cancel_step(draft: Draft, uid: int, number: int, *, force: bool) -> None:
-    """End a step at once. Its task or its child may need some time to stop."""
+    """End a step at once, although a child may still clean up. `stop_steps` ends a call that is running."""
     step = draft.step(uid, number)
     if step is None or step.outcome is not None:
         return
     if step.group:
         was_waiting = revoke(draft, (uid, step.group), step.index, step.index + 1, force=force)
-        if not (was_waiting or force):
+        if not was_waiting:
             return
     elif child := draft.state.job_of(step.child_uid):
         cancel(draft, child, "its future was canceled")
@@ -357,18 +357,19 @@ def end_timers(draft: Draft, command: EndTimers) -> None:
 
 
 def stop_steps(draft: Draft, job: Job) -> None:
-    """Stop the calls of a workflow that was just canceled, and end each step when its task has stopped."""
-    if not job.cancel_order:
-        return
+    """Stop the calls of a workflow that was just canceled, and end each canceled step when its task has stopped."""
     state, uid = draft.state, job.uid
-    if not state.jobs[job.id].cancel_order:
+    if job.cancel_order and not state.jobs[job.id].cancel_order:
         master, *groups = draft.groups_of(job)
         _wake(draft, master)
         for group in groups:
             revoke(draft, (uid, group.name), 0, group.count, force=True)
+    if not any(key[0] == uid and ended.revoked for key, ended in draft.ended.items()):
+        return
     for step in reversed(list(state.steps.of(uid).open_steps())):  # so that no end releases the task of a later step
         if step.group and revoked_bits(draft.chunk, (uid, step.group), step.index, step.index + 1):
-            end_step(draft, uid, step.spec.number, JOB_CANCELED)
+            outcome = JOB_CANCELED if step.order < job.cancel_order else FUTURE_CANCELED
+            end_step(draft, uid, step.spec.number, outcome)
 
 
 def begin_round(draft: Draft, job: Job) -> Job:
