@@ -21,6 +21,7 @@ from tiflow.spec.steps import (
     CANCELED,
     CONTINUE,
     END,
+    FUTURE_CANCELED,
     JOB,
     JOB_CANCELED,
     TIMEOUT,
