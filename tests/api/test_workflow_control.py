@@ -313,3 +313,20 @@ def test_each_round_runs_its_own_closures():
         return tiflow.continue_as_new(loop, [*values, tiflow.task(lambda: count).submit()])
 
     assert run.start(loop, []).result(LONG_S) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("calls", "expected"), [(1, [1]), (2, [1, 2])])
+def test_a_canceled_call_leaves_its_signal_unless_another_call_has_it(log: Path, calls: int, expected: list[int]):
+    def forwards():
+        news = tiflow.signal("news")
+        first, *others = [same.submit(news) for _ in range(calls)]
+        first.cancel()
+        note(log, "canceled")
+        return tiflow.gather([*others, tiflow.signal("news"), tiflow.signal("go")])[:-1]
+
+    job = run.start(forwards)
+    noted(log, "canceled")
+    for name, value in ("news", 1), ("news", 2), ("go", None):
+        job.signal(name, value)
+
+    assert job.result(LONG_S) == expected

@@ -5,7 +5,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from typing import Any, Never
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -88,7 +88,7 @@ class SignalFuture(StepFuture):
 
     The steps with one name receive the signals with that name, in order. A future takes the oldest free step only
     when a wait reports the future as done, or when the future becomes an argument. So a future that loses a race or
-    times out leaves its signal to the next future.
+    times out leaves its signal to the next future. So does the argument of a call that is canceled while it waits.
     """
 
     def __init__(self, waiter: "Waiter", name: str, serial: int) -> None:
@@ -102,8 +102,7 @@ class SignalFuture(StepFuture):
 
     def step_number(self) -> int:
         if not self.number:
-            (number,) = self._waiter.offer([self])
-            self._waiter.take(self, number)
+            self._waiter.forward(self)
         return self.number
 
     def __repr__(self) -> str:
@@ -139,6 +138,9 @@ class Waiter:
         self.expired: dict[int, int] = {}  #: by timer: the same, when the timer has ended a wait
         self.was_read: set[int] = set()  #: steps whose outcome the function has received
         self.signals: WeakSet[SignalFuture] = WeakSet()  #: the futures of signals that have no step yet
+        #: by signal step that the function has only used as an argument: the steps that have this argument
+        self._receivers: dict[int, set[int]] = {}
+        self.forwarded: WeakValueDictionary[int, SignalFuture] = WeakValueDictionary()  #: the futures of these keys
         self._signal_count = 0
         self._free: defaultdict[str, list[int]] = defaultdict(list)  #: by name: signal steps that have no future
 
@@ -159,6 +161,8 @@ class Waiter:
         own = self.begin(CANCEL, FORCE if force else "", needs=(number,))
         if ledger.has_ended(number) and ledger.order_of(number) < ledger.order_of(own):
             self.seen[number] = count
+            if self.is_canceled(number):
+                self._remove_receiver(number)
         elif force and ledger.steps[number].spec.kind == CALL:
             next(self.completed([future], None))
 
@@ -200,6 +204,34 @@ class Waiter:
             self._free[future.name].remove(number)
             self.signals.discard(future)
 
+    def _give_back(self, number: int, future: SignalFuture | None) -> None:
+        insort(self._free[self._ledger.steps[number].spec.name], number)
+        if future is not None:
+            self.signals.add(future)
+            future.number = 0
+
+    def forward(self, future: SignalFuture) -> None:
+        """Give a step to a future that becomes an argument."""
+        (number,) = self.offer([future])
+        self.take(future, number)
+        self._receivers[number] = set()
+        self.forwarded[number] = future
+
+    def add_receiver(self, step: int, inputs: Sequence[int]) -> None:
+        for number in inputs:
+            if number in self._receivers:
+                self._receivers[number].add(step)
+
+    def _remove_receiver(self, step: int) -> None:
+        """Free the signals that only this canceled step would have received."""
+        for number in self._ledger.steps[step].spec.needs:
+            if number not in self._receivers:
+                continue
+            self._receivers[number].discard(step)
+            if not self._receivers[number]:
+                del self._receivers[number]
+                self._give_back(number, self.forwarded.pop(number, None))
+
     def wait_for_all(self, numbers: Sequence[int]) -> None:
         ledger = self._ledger
         ledger.check_caller()
@@ -239,6 +271,8 @@ class Waiter:
             if number:
                 future = offered[number]
                 self.take(future, number)
+                self._receivers.pop(number, None)
+                self.forwarded.pop(number, None)
                 signals.remove(future)
             elif not ended:
                 self._wait_for_any([*left, *offered], timer)
@@ -285,9 +319,7 @@ class Waiter:
         except (TimeoutError, Canceled):
             for future in signals:
                 if future.number:
-                    insort(self._free[future.name], future.number)
-                    self.signals.add(future)
-                    future.number = 0
+                    self._give_back(future.number, future)
             raise
 
     def read(self, number: int) -> tuple[Any, BaseException | None]:

@@ -175,15 +175,17 @@ class Replay:
 
     def _next(self, kind: str, function: Function, args: Any, kwargs: Any) -> StepSpec:
         self.ledger.check_caller()
-        if self._waiter.signals:  # those among the arguments take their steps now, also in a replay
+        inputs: tuple[int, ...] = ()
+        if self._waiter.signals or self._waiter.forwarded:  # signals take their steps now, also in a replay
             with suppress(Exception):  # `_dump` records the error
-                workflows.dump((args, kwargs))
+                _, inputs = workflows.dump((args, kwargs))
         values = [len(args), *args, kwargs or None, *bound_values(function.function)]
         known = self.ledger.steps.get(self.ledger.count + 1)
         digest = Digest.reliable(values) if known is None else Digest(values, known.spec.uncompared)
         if self.ledger.local_root and known is not None and digest.number != known.spec.digest:
             digest = Digest(values, known.spec.uncompared, self.ledger.local_root)
         spec = self.ledger.next(kind, workflows.name_of(function), digest.number)
+        self._waiter.add_receiver(spec.number, inputs)
         if digest.uncompared:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
         return spec
