@@ -111,6 +111,8 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     """
     if isinstance(run, Job):
         run = record(run)
+    elif isinstance(run, str):
+        raise TypeError(f"replay needs a job or its recording, not an id; pass tiflow.connect().job({run!r})")
     recording = msgpack.decode(run, type=_Recording)
     function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
     item = _arguments(function, msgpack.decode(recording.input.items)[0], store)

@@ -98,6 +98,10 @@ def regretting():
     return price.result()
 
 @tiflow.workflow
+def nesting():
+    return tiflow.workflow(lambda: 1 / 0).submit().result()
+
+@tiflow.workflow
 def straying():
     load(random.random())
     tiflow.signal("go").result()
@@ -300,6 +304,11 @@ def test_a_retry_from_a_step_keeps_a_signal_that_was_not_received(app: App, clus
 def test_a_retry_from_a_step_takes_back_a_later_cancel(app: App):
     job = app.start("regretting")
     job.wait()
+    app.deploy(CODE.replace("loaded.cancel()", "price.cancel()"))
+    with pytest.raises(AssertionError, match=r"was cancel at .* with other arguments"):
+        tiflow.testing.replay(app.local("regretting"), job)
+    with pytest.raises(TypeError, match="not an id"):
+        tiflow.testing.replay(app.local("regretting"), job.id)
     app.deploy(CODE.replace("loaded.cancel()", "pass"))
 
     job.retry(from_step="extract")
@@ -314,3 +323,39 @@ def test_a_retry_that_would_differ_again_is_refused(app: App):
     job.wait()
     with pytest.raises(FailedPrecondition, match=r"with other arguments.*--from STEP"):
         job.retry()
+
+
+def test_a_pickled_child_does_not_continue_with_its_old_code(app: App):
+    job = app.start("nesting")
+    job.wait()
+    app.deploy(CODE.replace("1 / 0", "1 / 2"))
+    with pytest.raises(FailedPrecondition, match=r"pickled with its old code.*--from STEP"):
+        job.retry()
+
+    job.retry(from_step=1)
+    assert job.result() == 0.5
+
+
+def test_a_run_waits_for_the_cleanup_of_the_run_that_it_replaces(app: App):
+    code = """
+@tiflow.workflow(cron="0 0 29 2 *", overlap="replace")
+def replacing():
+    extract()
+    try:
+        tiflow.signal("go").result()
+    except tiflow.Canceled:
+        load(tiflow.signal("undo").result())
+"""
+    app.deploy(CODE + code)
+    old = app.client.schedules.trigger(f"{app.name}.replacing")
+    wait_for_steps(old, 2)
+    skipped, new = [app.client.schedules.trigger(f"{app.name}.replacing") for _ in range(2)]
+    assert new.info().start_at_ms
+    with pytest.raises(FailedPrecondition, match="overlap"):
+        skipped.retry(dry_run=True)
+    new.signal("go")
+    old.signal("undo")
+
+    assert new.wait(60).state == "succeeded"
+    assert app.effects()[0] == ["extract", "load", "extract"]
+    app.deploy(CODE)

@@ -238,3 +238,15 @@ def test_a_retry_follows_overlap_even_if_the_schedule_no_longer_lists_the_run(ov
 
     assert [run.id for run in active_runs(cluster.state, cluster.own)] == [oldest.id]
     assert not due_backfills(cluster.state, cluster.now_ms)
+
+
+def test_a_run_that_blocks_the_backfill_of_a_paused_schedule_becomes_stuck():
+    cluster = Scheduled(paused=True)
+    cluster.backfill(2)
+    run = cluster.next_run()
+    later_ms = cluster.state.wall_ms + schedules.STUCK_MS
+
+    assert not schedules.problem_of(cluster.state, cluster.own, later_ms - 1)
+    assert f"{run.id} has not ended" in schedules.problem_of(cluster.state, cluster.own, later_ms)
+    finish(cluster, run)
+    assert not schedules.problem_of(cluster.state, cluster.own, later_ms)

@@ -89,7 +89,8 @@ class Calls:
         if work is self._prepared:
             return
         versions = (work.python, work.cloudpickle)
-        if versions != self._checked_versions and not (work.deployed or work.checks):  # a call by name brings no code
+        is_from_client = work.python and not (work.deployed or work.checks)  # otherwise, an app has the code
+        if is_from_client and versions != self._checked_versions:
             reason = calls.misfit(*versions)
             if reason:
                 raise CannotRun(reason)

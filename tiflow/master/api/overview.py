@@ -19,6 +19,7 @@ from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_info, trouble_of
 from tiflow.rpc import api
+from tiflow.sched.apply.schedules import problem_of
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import AccessToken
 from tiflow.security.principal import ADMIN, JOIN, Caller, Principal
@@ -69,7 +70,7 @@ class OverviewService:
             *failed,
             *await self._active_jobs(state, now_ms, principal),
             *await _executors(state, leader, now_ms),
-            *await _schedules(state, principal),
+            *await _schedules(state, principal, now_ms),
         )
         by_state = {name: [one for one in problems if one.state == name] for name in STATES}
         executors, slots = count_executors(state, sessions)
@@ -200,11 +201,11 @@ def _data_problem(risk: Risk) -> Problem:
     return Problem("data", risk.project, risk.state, text)
 
 
-async def _schedules(state: State, principal: Principal) -> list[Problem]:
+async def _schedules(state: State, principal: Principal, now_ms: int) -> list[Problem]:
     return [
-        Problem("schedule", one.name, "blocked", one.problem, one.last_at_ms or None)
+        Problem("schedule", one.name, "blocked", problem, one.last_at_ms or None)
         async for one in in_slices(list(state.schedules.values()))
-        if one.problem and principal.sees(one.spec.project)
+        if (problem := problem_of(state, one, now_ms)) and principal.sees(one.spec.project)
     ]
 
 

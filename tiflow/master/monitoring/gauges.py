@@ -10,6 +10,7 @@ from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.sessions.session import Session
 from tiflow.master.views.jobs import executor_state
 from tiflow.raft.node import RaftNode
+from tiflow.sched.apply.schedules import problem_of
 from tiflow.sched.plan.scaling import Demands
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JobState
@@ -76,7 +77,7 @@ def write_jobs(page: MetricsPage, state: State, wall_ms: int) -> None:
     page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", queued)
     late_ms = max(0, wall_ms - state.fires[0][0]) if state.fires else 0
     page.gauge("tiflow_schedule_late_seconds", "Delay of the most overdue schedule", late_ms / 1_000)
-    blocked = sum(bool(schedule.problem) for schedule in state.schedules.values())
+    blocked = sum(bool(problem_of(state, schedule, wall_ms)) for schedule in state.schedules.values())
     page.gauge(
         "tiflow_schedules_blocked", "Schedules that cannot start runs, for example behind a stuck run", blocked
     )

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.sched.apply.calls import bound, following_parent, with_spec
 from tiflow.sched.apply.jobs import check_may_run_again, close_job, find_job
+from tiflow.sched.apply.schedules import check_may_resume
 from tiflow.sched.apply.step_retry import (
     cleanup_step,
     continue_job,
@@ -101,6 +102,15 @@ def _child_move(state: Tables, child: Job, parent: Move) -> Move:
     """A child that had ended when its parent last moved has an older version than the parent."""
     if _code_id(child.spec) == _code_id(parent.spec):
         return Move(child, child.spec)
+    work = child.spec.groups[0].work
+    if isinstance(work, Python) and work.functions and not work.deployed:
+        remedy = "let it end first"
+        if child.ended_at_ms:
+            remedy = "start it again with --from STEP, or keep the old code with --same-version"
+        raise FailedPrecondition(
+            f"job {child.id} cannot use the current version, because its workflow {work.function} is not defined at "
+            f"the top level of a module, and was pickled with its old code; {remedy}"
+        )
     return Move(child, _runnable(following_parent(state, child.spec, parent.job.spec, parent.spec)))
 
 
@@ -140,6 +150,7 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
             f"job {job.id} was canceled, and has begun to undo its work at step {undone.spec.number} "
             f"({undone.spec.line}); start a new job, or name the first step that it has undone with --from STEP"
         )
+    check_may_resume(state, job)
     check_may_run_again(state, job)
     spec = job.spec
     is_pinned = command.same_version and job.started_at_ms  # a job gets its version when it starts

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.follow_ups import follow_schedule
-from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once
+from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once, with_deadlines
 from tiflow.sched.apply.projects import check_not_deleted
 from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
@@ -141,7 +141,7 @@ def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
         command = replace(command, job_id=_free_id(state, command.job_id))
     job = submit_once(draft, spec_of_run(schedule, command), command)
     if isinstance(job, Job) and job.uid == state.revision:
-        _make_room(draft, schedule)
+        job = _make_room(draft, schedule, job)
         _warn_of_empty_groups(draft, schedule, job, command)
         draft.schedules[schedule.name] = _with_run(draft, schedule, job)
     return job
@@ -151,14 +151,20 @@ def resume_run(draft: Draft, job: Job) -> None:
     """Apply `overlap` to the retry of an ended job that is a run, and make its schedule list the run again."""
     schedule = _schedule_of_run(draft, job)
     if schedule is not None:
-        _make_room(draft, schedule, is_retry=True)
+        _check_overlap(draft.state, schedule, is_retry=True)
         draft.schedules[schedule.name] = _with_run(draft, schedule, job)
 
 
-def _make_room(draft: Draft, schedule: Schedule, *, is_retry: bool = False) -> None:
-    """Apply `overlap` for a run: cancel the active runs, or raise an error if the run must not start. The retry of
-    an old run never replaces another run."""
-    active, most = active_runs(draft.state, schedule), draft.state.bounds.schedule_runs_max
+def check_may_resume(state: Tables, job: Job) -> None:
+    """Raise the error that `resume_run` would raise."""
+    schedule = state.schedules.get(_schedule_name(job))
+    if schedule is not None and job.ended_at_ms:
+        _check_overlap(state, schedule, is_retry=True)
+
+
+def _check_overlap(state: Tables, schedule: Schedule, *, is_retry: bool = False) -> None:
+    """Raise an error if a run must not start. The retry of an old run never replaces another run."""
+    active, most = active_runs(state, schedule), state.bounds.schedule_runs_max
     if active and (schedule.overlap == "skip" or (is_retry and schedule.overlap == "replace")):
         raise FailedPrecondition(
             f'schedule {schedule.name} has overlap = "{schedule.overlap}", and its run {active[-1].id} has not '
@@ -166,9 +172,35 @@ def _make_room(draft: Draft, schedule: Schedule, *, is_retry: bool = False) -> N
         )
     if len(active) >= most:
         raise ResourceExhausted(f"schedule {schedule.name} can have at most {most} active runs; cancel some")
+
+
+def _make_room(draft: Draft, schedule: Schedule, job: Job) -> Job:
+    """Apply `overlap` for a new run, and return the run. It is delayed while a workflow that it replaces cleans up,
+    because the cleanup could undo its work."""
+    state = draft.state
+    _check_overlap(state, schedule)
     if schedule.overlap == "replace":
-        for run in active:
+        for run in active_runs(state, schedule):
             cancel(draft, run)
+        delay_ms = _cleanup_ms(draft, schedule)
+        if delay_ms and not job.start_at_ms:
+            job = replace(job, start_at_ms=state.wall_ms + delay_ms)
+            job = draft.jobs[job.id] = with_deadlines(job, state.now_ms + delay_ms)
+    return job
+
+
+def _cleanup_ms(draft: Draft, schedule: Schedule) -> Millis:
+    """Return for how long the canceled runs of a schedule may still clean up."""
+    runs = filter(None, map(draft.job, schedule.runs))
+    return max([0, *(run.deadline_at_ms - draft.state.now_ms for run in runs if run.cancel_order)])
+
+
+def _end_delays(draft: Draft, schedule: Schedule) -> None:
+    """Let the run start that `_make_room` has delayed."""
+    for run in filter(None, map(draft.job, schedule.runs)):
+        has_own_delay = run.spec.delay_ms or run.spec.start_at_ms
+        if run.start_at_ms > draft.state.wall_ms and not (has_own_delay or run.closed):
+            draft.jobs[run.id] = replace(run, start_at_ms=draft.state.wall_ms)
 
 
 def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
@@ -294,7 +326,7 @@ def _start_run(draft: Draft, schedule: Schedule, command: FireSchedule, key: str
         job = start_job(draft, spec, command.spec_bytes, token, draft.state.now_ms, key)
     except Rejected as refusal:
         return None, RunOutcome("rejected", detail=str(refusal))
-    _make_room(draft, schedule)
+    job = _make_room(draft, schedule, job)
     return job, RunOutcome("started", job.id, detail=_warn_of_empty_groups(draft, schedule, job, command))
 
 
@@ -365,11 +397,17 @@ def _free_id(state: Tables, run_id: str) -> str:
 # ---- how the runs have ended
 
 
+def _schedule_name(job: Job) -> str:
+    """Return "" unless the job is a run."""
+    time = job.spec.scheduled
+    if time is None or time.run_id != job.id:
+        return ""
+    return job.id.rpartition("-")[0]
+
+
 def _schedule_of_run(draft: Draft, job: Job) -> Schedule | None:
     """Return the schedule of a job that is a run. The schedule need not list the run anymore."""
-    name, time = job.id.rpartition("-")[0], job.spec.scheduled
-    if time is None or time.run_id != job.id:
-        return None
+    name = _schedule_name(job)
     return draft.schedules.get(name, draft.state.schedules.get(name))
 
 
@@ -380,6 +418,8 @@ def end_run(draft: Draft, job: Job) -> None:
         return
     if schedule.outcome is not None and schedule.outcome.job_id == job.id:
         schedule = replace(schedule, outcome=replace(schedule.outcome, is_stuck=False))
+    if job.cancel_order and not _cleanup_ms(draft, schedule):
+        _end_delays(draft, schedule)
     if time.at_ms < time.until_ms:
         state = "succeeded" if job_state(job, draft.groups_of(job)) is JobState.SUCCEEDED else "failed"
         schedule = _with_history(schedule, time, state)
@@ -477,6 +517,22 @@ def next_backfill_ms(state: Tables, schedule: Schedule) -> Millis | None:
     if at_ms in map(time_of, active):
         return None
     return at_ms
+
+
+def problem_of(state: Tables, schedule: Schedule, wall_ms: Millis) -> str:
+    """Return `Schedule.problem`, or name the stuck run that blocks the backfill of a paused schedule. Such a
+    schedule has no blocked times to count, so a run is stuck when it has had no event for an hour and its period."""
+    if schedule.problem or not (schedule.paused and schedule.backfill and schedule.backfill.pending):
+        return schedule.problem
+    if next_backfill_ms(state, schedule) is not None:
+        return ""
+    for run in active_runs(state, schedule):
+        limit_ms = STUCK_MS
+        if time := run.spec.scheduled:
+            limit_ms = max(limit_ms, time.until_ms - time.at_ms)
+        if all(wall_ms - event.at_ms >= limit_ms for event in state.events[run.uid].events):
+            return f"backfill: {run.id} has not ended and seems stuck"
+    return ""
 
 
 def _fire_backfill(draft: Draft, schedule: Schedule, command: FireSchedule) -> Job | None:
