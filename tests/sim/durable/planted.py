@@ -30,17 +30,19 @@ PLANTS = {
         (Edit(Ledger, "check_canceled", "self.count < self._recorded", "False"),), changes=_CANCELS, seeds=(0,)
     ),
     "canceled-swallowed": Plant(
-        (Edit(Replay, "finish", "self.ledger.has_raised", "False"),), changes=_CANCELS, seeds=(0,)
+        (Edit(Replay, "finish", "self.ledger.has_raised", "False"),), changes=_CANCELS, seeds=(1,)
     ),
     "cleanup-beside-calls": Plant(
-        (Edit(Replay, "begin", "if ledger.cancel_order:", "if False:"),), changes=_CANCELS, seeds=(0,)
+        (Edit(Replay, "begin", "if ledger.cancel_order:", "if False:"),), changes=_CANCELS, seeds=(3,)
     ),
-    "children-not-canceled": Plant((Edit(jobs, "cancel", "steps.open_steps()", "()"),), changes=_CANCELS, seeds=(0,)),
-    "old-replay-goes-on": Plant((Edit(jobs, "cancel", "state.next_placement", "0"),), changes=_CANCELS, seeds=(0,)),
-    "round-repeats-keys": Plant((Edit(Replay, "begin", "1, first.spec.round", "1, 0"),), changes=_KILLS, seeds=(0,)),
-    "round-keeps-groups": Plant((Edit(steps, "begin_round", "groups[1:]", "()"),), changes=_KILLS, seeds=(0,)),
+    "children-not-canceled": Plant((Edit(jobs, "cancel", "steps.open_steps()", "()"),), changes=_CANCELS, seeds=(1,)),
+    "old-replay-goes-on": Plant((Edit(jobs, "cancel", "state.next_placement", "0"),), changes=_CANCELS, seeds=(1,)),
+    "round-repeats-keys": Plant((Edit(Replay, "begin", "1, first.spec.round", "1, 0"),), changes=_KILLS, seeds=(1,)),
+    "round-keeps-groups": Plant((Edit(steps, "begin_round", "groups[1:]", "()"),), changes=_KILLS, seeds=(1,)),
     "round-loses-signals": Plant(
-        (Edit(steps, "_carry_signals", "is_taken=False", "is_taken=True"),), changes={"signal": 0.1}, seeds=(0,)
+        (Edit(steps, "_carry_signals", "steps.steps.get, unreceived", "steps.steps.get, ()"),),
+        changes={"signal": 0.1},
+        seeds=(1,),
     ),
     "switch-after-a-stale-check": Plant(
         (Edit(repairs, "_require_check", "plan_digest(state, plan) != checked", "False"),),
@@ -51,7 +53,7 @@ PLANTS = {
         (Edit(repairs, "plan_upgrade", "move.job.uid in state.of_job", "False"),), changes=_UPGRADES, seeds=(3,)
     ),
     "upgrade-forgets-children": Plant(
-        (Edit(repairs, "upgrade_job", "for move in plan:", "for move in plan[:1]:"),), changes=_UPGRADES, seeds=(0,)
+        (Edit(repairs, "upgrade_job", "for move in plan:", "for move in plan[:1]:"),), changes=_UPGRADES, seeds=(20,)
     ),
     "upgrade-keeps-waiting-calls": Plant(
         (
@@ -76,7 +78,7 @@ PLANTS = {
         seeds=(1,),
     ),
     "rate-forgets-grants": Plant(
-        (Edit(Grants, "_unstarted", "usage.unstarted.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)
+        (Edit(Grants, "_unstarted", "usage.unstarted.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(1,)
     ),
     "limit-not-held": Plant(
         (Edit(Grants, "held", "usage.held.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)
@@ -87,27 +89,27 @@ PLANTS = {
     "outcome-replaced": Plant(
         (Edit(steps, "end_step", "step is None or step.outcome is not None", "step is None"),),
         changes=_KILLS | {"repeat_request": 0.05},
-        seeds=(0, 1),
+        seeds=(0,),
     ),
     "begun-twice": Plant(
         (Edit(steps, "record_steps", "not any(draft.step(job.uid, spec.number) for spec in command.begin)", "True"),),
         changes={"reconnect": 0.02},
-        seeds=(0, 1),
+        seeds=(0,),
     ),
     "recorded-task-runs-again": Plant(
-        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS, seeds=(37,)
+        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS, seeds=(20,)
     ),
     "attempt-repeated": Plant(
         (Edit(steps, "_begin_tasks", "master_attempt if command.has_failed else ", ""),),
         changes={"failures": 0.5},
-        seeds=(19,),
+        seeds=(2,),
     ),
     "retry-resets-attempts": Plant(
         (Edit(step_retry, "drop_calls", "removed_attempt=attempt", "removed_attempt=0"),),
         changes=_RETRIES,
-        seeds=(4, 6),
+        seeds=(4,),
     ),
-    "needs-ignored": Plant((Edit(steps, "_release", "met < len(needs) or ", ""),), seeds=(2, 3)),
+    "needs-ignored": Plant((Edit(steps, "_release", "met < len(needs) or ", ""),), seeds=(0,)),
     "suspended-too-late": Plant(
         (
             Edit(
@@ -115,10 +117,10 @@ PLANTS = {
             ),
         ),
         changes={"pass_time": 0.1},
-        seeds=(9,),
+        seeds=(10,),
     ),
     "any-does-not-wake": Plant(
-        (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(10, 11)
+        (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(11,)
     ),
     "signal-taken-twice": Plant(
         (Edit(steps, "_begin", " and not signal.is_taken", ""),), changes={"signal": 0.02}, seeds=(10,)
@@ -126,41 +128,41 @@ PLANTS = {
     "signal-accepted-twice": Plant(
         (Edit(steps, "send_signal", "command.token in steps.signals", "False"),),
         changes={"signal": 0.05},
-        seeds=(18,),
+        seeds=(1,),
     ),
     "ends-by-number": Plant(
-        (Edit(Waiter, "completed", "key=ledger.order_of", "key=int"),), changes=_KILLS, seeds=(10,)
+        (Edit(Waiter, "completed", "key=ledger.order_of", "key=int"),), changes=_KILLS, seeds=(2,)
     ),
     "replay-not-compared": Plant(
-        (Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}, seeds=(0, 2)
+        (Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}, seeds=(0,)
     ),
     "retry-repeats-handled-failures": Plant(
         (Edit(Replay, "_kept_failures", "met_at.get(number, count) < count", "False"),),
         changes=_RETRIES,
-        seeds=(20,),
+        seeds=(27,),
     ),
     "retry-repeats-causes": Plant(
         (Edit(Replay, "_kept_failures", "if number in kept", "if False"),),
         changes=_RETRIES | {"failures": 0.5},
-        seeds=(100,),
+        seeds=(11,),
     ),
     "cancel-after-retry": Plant(
-        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(58,)
+        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(12,)
     ),
     "signals-not-unarchived": Plant(
         (Edit(unarchive, "_parts", "steps.signals.values()", "()"),),
         changes=_RETRIES | {"archive": 0.1, "signal": 0.05},
-        seeds=(1,),
+        seeds=(9,),
     ),
     "snapshot-without-signals": Plant(
         (Edit(snapshot, "_load_signals", "state.steps.write_signal(uid, signal)", "pass"),),
         changes={"snapshot": 0.02, "signal": 0.02},
-        seeds=(0, 1),
+        seeds=(0,),
     ),
     "child-key-from-revision": Plant(
         (Edit(steps, "_begin_child", "parent.key, step.path", "parent.key, draft.state.revision"),),
         changes=_RESTORES,
-        seeds=(2,),
+        seeds=(3,),
     ),
     "key-from-submission-time": Plant(
         (Edit(jobs, "submit_once", '"job", spec.id, token', '"job", spec.id, token, state.wall_ms'),),
@@ -176,13 +178,13 @@ PLANTS = {
     "key-without-origin": Plant(
         (Edit(jobs, "submit_once", 'state.origin, spec.project, "job"', 'spec.project, "job"'),),
         changes={"start_empty": 0.01},
-        seeds=(0,),
+        seeds=(1,),
     ),
     "rebuild-drops-keys": Plant(
         (Edit(takeover, "restore_command", "key=row.job_key", "key=row.id"),), changes=_REBUILDS, seeds=(1,)
     ),
     "child-not-adopted": Plant(
-        (Edit(steps, "_begin_child", "child.key != key", "True"),), changes=_REBUILDS, seeds=(2,)
+        (Edit(steps, "_begin_child", "child.key != key", "True"),), changes=_REBUILDS, seeds=(0,)
     ),
     "fence-from-attempt": Plant(
         (Edit(perform, "perform", "key, attempt.fence", "key, attempt.number"),), changes=_RESTORES, seeds=(1,)

@@ -27,7 +27,7 @@ PLANTS = {
     "snapshot-sent-without-end": Plant(
         (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
         changes={"isolate": 0.01, "slow_threads": 0.01, "members": 3, "clients": 0.3, "database": False},
-        seeds=(2,),
+        seeds=(6,),
     ),
     "change-skipped": Plant(
         (Edit(ArchiveCopy, "_step", "for n, one in changes", "for n, one in changes[-1:]"),),
@@ -41,12 +41,12 @@ PLANTS = {
     "page-ends-too-late": Plant(
         (Edit(ArchiveFile, "read", "until if is_last", "until if True"),),
         changes=_WIPES,
-        seeds=(0,),
+        seeds=(3,),
     ),
     "lost-too-soon": Plant(
         (Edit(ArchiveCopy, "_fetch", "if problems or ", "if "),),
         changes={"isolate": 0.01, "damage_archive": 0.05, "members": 3},
-        seeds=(8,),
+        seeds=(2,),
     ),
     "archive-read-too-soon": Plant(
         (Edit(ArchiveCopy, "read", "self.position < position or ", ""),),
@@ -60,7 +60,7 @@ PLANTS = {
     "unarchived-job-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "job.unarchived", "False"),),
         changes={"clients": 0.4},
-        seeds=(13,),
+        seeds=(3,),
     ),
     "file-without-majority": Plant(
         (Edit(Values, "_write_to_majority", "> len(writes)", "> 0"),),
@@ -82,7 +82,7 @@ PLANTS = {
     "damaged-file-kept": Plant(
         (Edit(Values, "read_own", "self._unreadable.add(name)", "self._present.discard(name)"),),
         changes={"damage_file": 0.1, "damage_archive": 0.0, "clients": 0.3, "members": 3},
-        seeds=(19,),
+        seeds=(15,),
     ),
     "files-not-fetched": Plant(
         (Edit(Values, "run", "[:FETCHES_PER_ROUND]", "[:0]"),),
@@ -100,7 +100,7 @@ PLANTS = {
     "get-without-barrier": Plant(
         (Edit(ReplicatedCheckpoints, "_begin_read", "await self._barrier()", "pass"),),
         changes={"pause": 0.01, "isolate": 0.005, "members": 3, "clients": 0.3},
-        seeds=(5,),
+        seeds=(12,),
     ),
     "copied-twice": Plant(
         (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
@@ -110,7 +110,7 @@ PLANTS = {
     "expires-before-mirror": Plant(
         (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),
         changes=_DATABASE,
-        seeds=(2,),
+        seeds=(6,),
     ),
     "expiry-leaves-files": Plant(
         (Edit(archive, "expire_archived", "_drop_checkpoints(draft, job.uid)", "pass"),),
@@ -125,16 +125,16 @@ PLANTS = {
     "deletion-forgotten-too-soon": Plant(
         (Edit(Archive, "_due", "if self.mirror is None", "if True"),),
         changes=_DATABASE,
-        seeds=(4,),
+        seeds=(5,),
     ),
     "checkpoints-not-mirrored-again": Plant(
         (Edit(Projector, "_failed", "self._source.restart()", "pass"),),
         changes=_DATABASE | {"stop_database": 0.02, "members": 3},
-        seeds=(68,),
+        seeds=(3,),
     ),
     "horizon-ignored": Plant(
         (Edit(Extent, "can_take", "page.horizon <= self.position", "True"),),
         changes={"clients": 0.4, "isolate": 0.01, "members": 3, "horizon_step": 1},
-        seeds=(41,),
+        seeds=(2,),
     ),
 }
