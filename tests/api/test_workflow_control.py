@@ -330,3 +330,19 @@ def test_a_canceled_call_leaves_its_signal_unless_another_call_has_it(log: Path,
         job.signal(name, value)
 
     assert job.result(LONG_S) == expected
+
+
+def test_a_signal_is_reported_if_its_call_was_canceled_with_the_job(log: Path):
+    def forwards():
+        both = same.submit([tiflow.signal("news"), tiflow.signal("never")])
+        tiflow.signal("go").result()
+        note(log, "waits")
+        return both.result()
+
+    job = run.start(forwards)
+    job.signal("news", 1)
+    job.signal("go")
+    noted(log, "waits")
+    job.cancel()
+
+    assert job.wait(LONG_S).warnings == ("the workflow ended without receiving these signals: news (1)",)

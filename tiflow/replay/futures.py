@@ -168,14 +168,19 @@ class Waiter:
 
     def is_canceled(self, number: int) -> bool:
         """Whether the function has learned that a step was canceled."""
-        if number not in self.seen:
-            return False
-        outcome = self._ledger.steps[number].outcome
-        return outcome is not None and outcome.is_canceled
+        return number in self.seen and self._ended_as_canceled(number)
+
+    def _ended_as_canceled(self, number: int) -> bool:
+        step = self._ledger.steps.get(number)
+        return step is not None and step.outcome is not None and step.outcome.is_canceled
 
     def unreceived(self) -> tuple[int, ...]:
-        """Return the signal steps that no future has taken."""
-        return tuple(number for numbers in self._free.values() for number in numbers)
+        """Return the signal steps that no future has taken, or that were only passed to canceled calls."""
+        found = [number for numbers in self._free.values() for number in numbers]
+        for number, receivers in self._receivers.items():
+            if receivers and all(map(self._ended_as_canceled, receivers)):
+                found.append(number)
+        return tuple(found)
 
     def signal(self, name: str) -> SignalFuture:
         self._ledger.check_caller()
