@@ -73,7 +73,7 @@ def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytes
     monkeypatch.setattr(unarchive, "PART_RECORDS", 20)
     cluster, changes = Cluster(), []
     cluster.machine.restore((HERE / f"sched-format-{commands.FORMAT}.snapshot").read_bytes())
-    cluster.replies(*map(commands.CancelJob, cluster.state.jobs))
+    cluster.replies(*(commands.CancelJob(id, force=True) for id in cluster.state.jobs))
     cluster.replies(*(commands.ExpireExecutor(one.uid, one.incarnation) for one in cluster.state.executors.values()))
     cluster.machine.on_archived = lambda _, change: changes.append(change)
     before = decode_state(b"".join(cluster.machine.snapshot()))
