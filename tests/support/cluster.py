@@ -85,6 +85,16 @@ def eventually(
         time.sleep(every_s)
 
 
+def descendants(pid: int) -> list[int]:
+    """Return the PIDs of all descendants of a process. Any process or thread may end while they are read."""
+    children: list[int] = []
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                children += map(int, (thread / "children").read_text().split())
+    return children + [one for child in children for one in descendants(child)]
+
+
 def channel_of(kind: str, address: str, options: Sequence[tuple[str, Any]] = ()) -> grpc.Channel:
     """Open a channel as a master or an executor of a cluster without TLS."""
     return open_channel(address, LocalKey.load(kind, "test"), options)
@@ -309,12 +319,8 @@ class Cluster:
     def kill_host(self, name: str) -> None:
         """Kill all processes of an executor, like a crash of its machine, so that none of them can report it."""
         process = self._processes[name]
-        process.signal(signal.SIGSTOP)  # so that the tree does not change while it is read
-        pids = [process.pid]
-        for pid in pids:
-            for thread in Path(f"/proc/{pid}/task").iterdir():
-                pids += [int(child) for child in (thread / "children").read_text().split()]
-        for pid in (*pids[1:], process.pid):
+        process.signal(signal.SIGSTOP)  # so that it starts nothing while the tree is read
+        for pid in (*descendants(process.pid), process.pid):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         process.wait()

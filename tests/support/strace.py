@@ -52,7 +52,11 @@ def inject(pid: int, call: str, what: str, paths: Sequence[Path] = ()) -> Iterat
 def _traced(pid: int, by: int) -> bool:
     """Whether all threads of `pid` are traced by the process `by`."""
     for status in Path(f"/proc/{pid}/task").glob("*/status"):
-        lines = dict(line.split(":\t", 1) for line in status.read_text().splitlines() if ":\t" in line)
+        try:
+            text = status.read_text()
+        except (FileNotFoundError, ProcessLookupError):  # the thread has ended
+            continue
+        lines = dict(line.split(":\t", 1) for line in text.splitlines() if ":\t" in line)
         if int(lines["TracerPid"]) != by:
             return False
     return True

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from tests.support import imports
-from tests.support.cluster import SLOWDOWN
+from tests.support.cluster import SLOWDOWN, descendants
 from tests.support.forked import Forked
 from tests.support.hanging import HangingShare, hanging_share
 from tests.support.leftovers import remove_cgroup
@@ -222,16 +222,6 @@ def alive(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
         return False
-
-
-def descendants(pid: int) -> list[int]:
-    """Return the PIDs of all descendants of a process."""
-    try:
-        threads = os.listdir(f"/proc/{pid}/task")
-        found = [int(c) for t in threads for c in Path(f"/proc/{pid}/task/{t}/children").read_text().split()]
-    except (FileNotFoundError, ProcessLookupError):
-        return []
-    return found + [d for child in found for d in descendants(child)]
 
 
 def first_child(pid: int) -> int:
