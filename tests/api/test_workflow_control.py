@@ -346,3 +346,17 @@ def test_a_signal_is_reported_if_its_call_was_canceled_with_the_job(log: Path):
     job.cancel()
 
     assert job.wait(LONG_S).warnings == ("the workflow ended without receiving these signals: news (1)",)
+
+
+def test_a_signal_is_reported_if_another_input_of_its_call_has_failed():
+    def forwards():
+        failing = tiflow.task(divmod).submit(1, 0)
+        both = same.submit([tiflow.signal("news"), failing])
+        tiflow.signal("go").result()
+        both.exception()
+
+    job = run.start(forwards)
+    job.signal("news", 1)
+    job.signal("go")
+
+    assert job.wait(LONG_S).warnings == ("the workflow ended without receiving these signals: news (1)",)

@@ -15,7 +15,7 @@ from tiflow.python.runner import wait_ms
 from tiflow.python.workflows import Input
 from tiflow.replay.data import Store
 from tiflow.replay.ledger import Ledger
-from tiflow.replay.perform import value_of
+from tiflow.replay.perform import first_failure, value_of
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import ANY, CALL, CANCEL, FORCE, SIGNAL, SLEEP, TIMEOUT
 
@@ -168,17 +168,25 @@ class Waiter:
 
     def is_canceled(self, number: int) -> bool:
         """Whether the function has learned that a step was canceled."""
-        return number in self.seen and self._ended_as_canceled(number)
+        if number not in self.seen:
+            return False
+        outcome = self._ledger.steps[number].outcome
+        return outcome is not None and outcome.is_canceled
 
-    def _ended_as_canceled(self, number: int) -> bool:
-        step = self._ledger.steps.get(number)
-        return step is not None and step.outcome is not None and step.outcome.is_canceled
+    def _was_skipped(self, number: int) -> bool:
+        """Whether a call was canceled, or never ran because one of its inputs has failed."""
+        steps = self._ledger.steps
+        step = steps.get(number)
+        if step is None or step.outcome is None:
+            return False
+        inputs = [steps[one] for one in step.spec.needs if one in steps]
+        return step.outcome.is_canceled or first_failure(inputs) is not None
 
     def unreceived(self) -> tuple[int, ...]:
-        """Return the signal steps that no future has taken, or that were only passed to canceled calls."""
+        """Return the signal steps that no future has taken, or that were only passed to skipped calls."""
         found = [number for numbers in self._free.values() for number in numbers]
         for number, receivers in self._receivers.items():
-            if receivers and all(map(self._ended_as_canceled, receivers)):
+            if receivers and all(map(self._was_skipped, receivers)):
                 found.append(number)
         return tuple(found)
 

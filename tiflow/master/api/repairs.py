@@ -141,7 +141,7 @@ def check_spec(state: State, move: Move) -> JobSpec:
     return JobSpec(
         names.key_of(job.spec.project, f"check-{move.digest(state)[:16]}"),
         (replace(group, work=work, limits=(), outputs=()),),
-        priority=100,  # somebody waits for it
+        priority=100,  # a user is waiting for the result
         labels={"check": str(job.uid)},
         job_timeout_ms=CHECK_MS_MAX,
         keep_ms=CHECK_MS_MAX,
