@@ -421,6 +421,7 @@ class GroupSpec(Record, frozen=True):
     #: async calls that may share one worker process, its slot and its `resources`
     calls_per_worker: Annotated[int, Between(1, CALLS_PER_WORKER_MAX)] = 1
     scheduled: ScheduledTime | None = None  #: set by the schedule that starts the job
+    gang: bool = False  #: whether all tasks start together or not at all, and restart together
 
     @property
     def threads(self) -> int:
@@ -474,6 +475,7 @@ GROUP_FIELDS = {
     "calls_per_worker": "calls_per_worker",
     "keep_warm": "keep_warm_ms",
     "isolated": "isolated",
+    "gang": "gang",
 }
 
 

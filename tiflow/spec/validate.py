@@ -15,6 +15,7 @@ from tiflow.spec.data import packs
 from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
+from tiflow.spec.gangs import check_gang
 from tiflow.spec.limits import check_uses
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
@@ -186,6 +187,8 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     _check_outputs(group, at)
     if group.calls_per_worker > 1:
         _check_shared_process(group, at)
+    if group.gang:
+        check_gang(group, at)
     if group.files is not None:
         check_files(group, at)
     if group.secrets:

@@ -387,8 +387,9 @@ class Recorder:
             initializer=b"i",
             program=Program("p", selectors=(Selector("zone", "exists"),)),
         )
+        ulimits = Ulimits(1 << 30, 99, 1 << 20, 9)
         groups = (
-            GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, ulimits=Ulimits(1 << 30, 99, 1 << 20, 9)),
+            GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, ulimits=ulimits, gang=True),
             GroupSpec(
                 "python",
                 python,

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, deployed_work, with_code
 from tiflow.spec.deployed.signatures import match_arguments, signature_text, suggest
+from tiflow.spec.gangs import check_gang
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, Call, GroupSpec, JobSpec, Program, Python
 from tiflow.spec.names import key_of
@@ -106,7 +107,7 @@ def called_group(function: AppFunction, own: GroupSpec, call: Call) -> GroupSpec
     """Return the group of a function with the tasks of `own` and the caller's options, but still without code.
 
     Raises:
-        InvalidArgument: The arguments lack the key of a limit.
+        InvalidArgument: The arguments lack the key of a limit, or the tasks cannot be a gang.
     """
     declared = function.job.groups[0]
     of_tasks = tuple(attachment for attachment in own.attachments if attachment.stop)
@@ -128,6 +129,8 @@ def called_group(function: AppFunction, own: GroupSpec, call: Call) -> GroupSpec
         )
     if group.limits:
         group = replace(group, limits=tuple(_with_keys(use, function, own, call) for use in group.limits))
+    if group.gang:
+        check_gang(group)
     retry = group.retry.with_defaults(DURABLE_RETRY if function.is_workflow else DEFAULT_RETRY)
     if (retry.backoff_s or 0) > (retry.backoff_max_s or 0) and "retry.backoff_max_s" not in call.explicit:
         retry = replace(retry, backoff_max_s=retry.backoff_s)
