@@ -29,6 +29,7 @@ TESTS = tuple(
         "schedules",
         "projects",
         "pools",
+        "gangs",
         "plan",
         "parking",
         "candidates",
@@ -190,8 +191,8 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/tasks.py", "bounds.error_chars_later if many else bounds.error_chars_max", "bounds.error_chars_max"),
     ("apply/tasks.py", "draft.touched[placement.uid] = None", "pass"),
     # losses and backoff
-    ("apply/tasks.py", "if healthy else (*placement.lost_on, executor.uid)", ""),
-    ("apply/tasks.py", "(executor.uid,) if healthy else (*placement.lost_on", "(*placement.lost_on"),
+    ("apply/tasks.py", "if healthy else (*placement.lost_on, placement.executor)", ""),
+    ("apply/tasks.py", "(placement.executor,) if healthy else (*placement.lost_on", "(*placement.lost_on"),
     ("apply/tasks.py", ".placed_at_ms >= bounds.lost_reset_ms", ".placed_at_ms > bounds.lost_reset_ms"),
     ("apply/tasks.py", "healthy = placement.uid in state.framework and", "healthy ="),
     (
@@ -274,7 +275,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/jobs.py", "and executor.incarnation == row.incarnation", ""),
     ("apply/jobs.py", "row.attempt + 1", "row.attempt"),
     ("apply/jobs.py", "replace(job, ended_at_ms=0)", "job"),
-    ("apply/jobs.py", "(row.rerun_bits | bits).to_bytes", "bits.to_bytes"),
+    ("apply/jobs.py", "(one.rerun_bits | bits) &", "bits &"),
     (
         "apply/settle.py",
         "not any(group.running or group.waiting for group in groups):",
@@ -467,6 +468,16 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("../spec/validate.py", "if not spec.open or spec.client_ttl_ms:", "if spec.client_ttl_ms:"),
     ("../spec/validate.py", "elif bool(group.items) != bool(work.kind):", "elif False:"),
     ("plan/candidates.py", "if uid in state.framework or (uid, group) in limited or", "if"),
+    # gangs
+    ("apply/gangs/starts.py", "command = replace(command, places=places)", "pass"),
+    ("apply/gangs/starts.py", "if placement.start == 0:", "if True:"),
+    ("apply/gangs/ends.py", "min(round.ends, key=_precedence)", "max(round.ends, key=_precedence)"),
+    ("apply/gangs/ends.py", "        return 0\n", "        return 3\n"),
+    ("apply/gangs/ends.py", "        return 2\n", "        return 3\n"),
+    ("apply/gangs/ends.py", "        return 5\n", "        return 4\n"),
+    ("apply/gangs/ends.py", "failures=round.failures,", ""),
+    ("apply/gangs/ends.py", "lost_on=round.lost_on,", ""),
+    ("apply/tasks.py", "taken > executor.slots and state.spec_of(group).gang", "False"),
     # no backlog behind long tasks
     ("plan/candidates.py", "room.hold((placement.left & ~placement.blocked).bit_count())", "pass"),
     ("plan/candidates.py", "                room.hold(share)\n", "                pass\n"),

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 
-from tiflow.errors import InvalidArgument, NotFound, NotLeader
+from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied
 from tiflow.master.archive.archive import Archive
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator
@@ -17,7 +17,8 @@ from tiflow.raft.node import ReadStart
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job
+from tiflow.sched.state.model import Job, Placement
+from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec import names
 from tiflow.views.records import Progress
 
@@ -110,6 +111,14 @@ class Context:
             return None
         sessions = ((name, self._leader.sessions.get(uid)) for name, uid in self.state.names.items())
         return {name: session.unhealthy for name, session in sessions if session and session.unhealthy}
+
+    def own_placement(self, id: int, caller: Caller) -> Placement | None:
+        """Return a placement; None if it has ended. Raises PermissionDenied if it belongs to another executor."""
+        state, principal = self.state, caller.principal
+        row = state.placements.get(id)
+        if row is not None and principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
+            raise PermissionDenied(f"placement {row.id} is not on {principal}")
+        return row
 
     def record_wait(self, task: api.Task | None, job_uid: int) -> None:
         """Record that a task waits for a job, if the request came from a task. Raises ResourceExhausted if too many

@@ -86,6 +86,8 @@ class CurrentAttempt(NamedTuple):
     task_index: int = 0  #: the index of the task in its group, for example of its item in a map
     #: the time that the run of a schedule is for, in the time zone of the schedule; None in other jobs
     scheduled_at: datetime | None = None
+    rank: int = 0  #: the rank of the task in its gang, which is its index; 0 outside a gang
+    world_size: int = 1  #: the number of tasks in the gang; 1 outside a gang
 
     def report(self, done: float, total: float | None = None, message: str = "") -> None:
         """Tell the cluster how far this attempt is. `Job.info`, the command line and the dashboard show the newest

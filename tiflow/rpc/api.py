@@ -1120,6 +1120,15 @@ class RefusePlacement(Request[bool], frozen=True):
     reason: Text = ""
 
 
+class JoinGang(Request[tuple[str, int] | None], frozen=True):
+    """Tell the leader that an executor is ready to start its members of a gang, and wait up to WAIT_MS_MAX for the
+    other executors. Return the host and the port of rank 0; None if the members must not start yet."""
+
+    right = Right(also=(EXECUTOR,))
+    placement: Count
+    port: Annotated[int, Meta(ge=0, le=65_535)] = 0  #: a free port, if the placement has rank 0
+
+
 class ReportBlobs(Request[Orders], frozen=True):
     """Tell the leader what has changed in a store since the last report."""
 

@@ -29,9 +29,12 @@ def current() -> CurrentAttempt:
         index = int(env["TIFLOW_INDEX"])
         task = env.get("TIFLOW_ITEM_KEY") or index
         key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
-        return CurrentAttempt(
+        attempt = CurrentAttempt(
             env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]), 0, index, scheduled_at()
         )
+        if "TIFLOW_GANG_SIZE" in env:
+            return attempt._replace(rank=index, world_size=int(env["TIFLOW_GANG_SIZE"]))
+        return attempt
     if running.is_shared:
         raise RuntimeError(
             "this thread belongs to none of the calls that share its process (calls_per_worker); start it with "

@@ -4,6 +4,25 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Framework, GroupSpec, Python
 
 GANG_TASKS_MAX = 1_000  #: one entry of the log places all of them
+GANG_BROKEN = "gang"  #: the reason with which the leader stops the other members after one has ended without success
+#: the ports for rank 0. They are below the node ports of Kubernetes, and below the ports of outgoing connections
+PORTS = range(20_000, 29_400)
+
+
+def gang_variables(size: int, host: str, port: int) -> dict[str, str]:
+    """Return the environment variables that are the same for all members. `RANK` is the index of each.
+
+    Each member sees only its own GPUs, numbered from 0. So it is the only member of its "node", and the usual
+    `torch.cuda.set_device(LOCAL_RANK)` selects a device that exists.
+    """
+    return {
+        "TIFLOW_GANG_SIZE": str(size),
+        "WORLD_SIZE": str(size),
+        "LOCAL_RANK": "0",
+        "LOCAL_WORLD_SIZE": "1",
+        "MASTER_ADDR": host,
+        "MASTER_PORT": str(port),
+    }
 
 
 def check_gang(group: GroupSpec, at: str = "") -> None:
@@ -18,3 +37,6 @@ def check_gang(group: GroupSpec, at: str = "") -> None:
         raise InvalidField(key, "conflicts with calls_per_worker; remove one of them", True)
     if group.limits:
         raise InvalidField(key, "conflicts with limit and concurrency, which admit single tasks; remove them", True)
+    for name in ("RANK", *gang_variables(0, "", 0)):
+        if name in group.env or name in group.secrets:
+            raise InvalidField(key, f"sets the variable {name} itself; remove it from env and secrets", True)

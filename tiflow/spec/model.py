@@ -33,6 +33,7 @@ NOT_STARTED = 1_000  #: exit code of a task whose process could not be started; 
 EXECUTOR_FAULT = 1_001  #: exit code of a task whose executor has failed otherwise, for example to store its result
 #: exit code of a released call whose shared process has died or hung without a known culprit; it runs again alone
 RUN_ALONE = 1_002
+STOPPED_WITH_GANG = 1_003  #: exit code of a task that was canceled only because another member of its gang had ended
 CALLS_PER_WORKER_MAX = 4_000
 RESOURCES_MAX = 32  #: resources that a group needs or an executor has
 AMOUNT_MAX = 1 << 53  #: amount of a resource, and of reported usage

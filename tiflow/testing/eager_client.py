@@ -218,6 +218,8 @@ class _Runner:
 
     def _start(self, function: Function, arguments: Iterable[Arguments], *, is_call: bool) -> Job[Any]:
         given = check_options(function.run_options, WORKFLOW if function.is_workflow else START)
+        if given.get("gang"):
+            raise InvalidArgument("gang: needs tasks that run side by side, unlike eager calls; use a local cluster")
         spec = _spec_of(function, given, is_call=is_call)
         keys, made = KeyReader(function, given), []
         for args, kwargs in arguments:

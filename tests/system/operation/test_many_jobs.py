@@ -34,7 +34,7 @@ NOT_SENT |= {"PostToMember"}
 NOT_SENT |= {"FindOutputs"}  # it needs a placement
 NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
-NOT_SENT |= {"RefusePlacement", "KeepResult"}  # only executors send them
+NOT_SENT |= {"RefusePlacement", "JoinGang", "KeepResult"}  # only executors send them
 NOT_SENT |= {"ReadResult"}  # it needs a result from an executor
 NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 

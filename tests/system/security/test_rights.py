@@ -54,7 +54,7 @@ ALLOWED = {
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
-    "|(Find|Read|Report)Blobs|RefusePlacement|KeepResult",
+    "|(Find|Read|Report)Blobs|RefusePlacement|JoinGang|KeepResult",
     "metrics": "GetCaller",
     "join": "GetCaller|IssueCertificate",
     "master": ".*",

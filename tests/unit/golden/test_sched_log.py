@@ -55,6 +55,7 @@ from tiflow.sched.state.commands import (
     ExpireExecutor,
     ExpireJob,
     FireSchedule,
+    JoinGang,
     MarkState,
     NoteBuild,
     OpenJoining,
@@ -338,6 +339,7 @@ class Recorder:
         self.use_follow_ups()
         self.use_durable_jobs()
         self.use_apps()
+        self.use_gangs()
         self.propose(SetProject("large", data_bytes_max=1 << 40, memory_bytes_max=1 << 30))
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
@@ -369,6 +371,19 @@ class Recorder:
         released = TaskEvent(state.next_placement - 1, 0, 1, "released", exit_code=RUN_ALONE)
         self.propose(TaskEvents("l", incarnation, (released,)))
         self.propose(SetLimit("default", "mail", 2, Rate(3, 60_000), paused=True, reset=True), SweepLimits())
+
+    def use_gangs(self) -> None:
+        """Run a round of a gang that fails, and leave the next round unfinished."""
+        state = self.machine.state
+        self.propose(RegisterExecutor("gang", "b", "gang", "g:1", 2))
+        incarnation = state.executors["gang"].incarnation
+        group = GroupSpec("g", Command(("true",)), 2, retry=RetryPolicy(3, 0, 1, 0, 0), gang=True)
+        self.propose(SubmitJob(JobSpec("gang", (group,)), "token-gang", self.now_ms))
+        for attempt, ended in ((1, 2), (2, 1)):
+            self.propose(PlaceTasks((Place(state.jobs["gang"].uid, "g", 0, 2, attempt, "gang", incarnation),)))
+            id = state.next_placement - 1
+            failed = TaskEvent(id, 0, ended, "failed", exit_code=1)
+            self.propose(JoinGang(id, 20_000), TaskEvents("gang", incarnation, (failed,)))
 
     def job_with_rare_fields(self, id: str) -> JobSpec:
         """Return a job with the fields that `submission` does not use."""

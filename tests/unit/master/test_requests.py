@@ -51,6 +51,7 @@ WRITES = {
     "WriteValue",
     "KeepBlobs",
     "KeepResult",
+    "JoinGang",
     "WriteBlobs",
     "ExpectBlobs",
     "CopyBlobs",

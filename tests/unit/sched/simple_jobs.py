@@ -22,6 +22,7 @@ class Task:
     placed_ms: int = 0  #: wall clock time of the last placement
     revoked: bool = False  #: it is being canceled, while its job continues
     blocked: bool = False  #: it waits for another job, and holds no slot
+    ended_on: str = ""  #: the executor of a member of a gang that has ended before its peers
 
     def move(self, state: TaskState) -> None:
         assert state in TASK_TRANSITIONS[self.state], f"{self.state} to {state}"
@@ -29,6 +30,7 @@ class Task:
         if state not in (PLACED, RUNNING):
             self.placement = 0
             self.blocked = False
+            self.ended_on = ""
 
     def wait(self, since_ms: int, until_ms: int) -> None:
         if self.revoked:
@@ -147,7 +149,7 @@ class ModelJob:
 
     def selected(self, name: str, group: str, indexes: range | None) -> dict[int, Task]:
         """Return the tasks of the group `name` that a retry runs again: all of a held or skipped group."""
-        whole = name in self.held or name in self.skipped
+        whole = name in self.held or name in self.skipped or (self.specs[name].gang and group in ("", name))
         return {
             i: task
             for i, task in enumerate(self.tasks[name])

@@ -7,6 +7,7 @@ checks each state change against the tables in `tiflow.sched.state.model`.
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tests.unit.sched.simple_gangs import End, cause_of, follow, hold
 from tests.unit.sched.simple_jobs import PLACED, RUNNING, WAITING, ModelJob, ModelSchedule, Row, Task, selects
 from tests.unit.sched.simple_limits import ModelLimits, Need, needs_of
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, Rejected, ResourceExhausted
@@ -71,6 +72,8 @@ def _fits(task: Task, step: TaskStep | None) -> bool:
     """Whether the newest step in the attempt log of a task can have led to its state."""
     if step is None:
         return not task.placed
+    if task.ended_on:
+        return step.kind in ("placed", "started")
     match task.state:
         case TaskState.PLACED | TaskState.RUNNING:
             return step.kind == {PLACED: "placed", RUNNING: "started"}[task.state] and step.attempt == task.attempt
@@ -96,6 +99,7 @@ class ReferenceModel:
         self.drained: dict[str, int] = {}  #: by name of the executor: deadline of the drain; 0: none
         self.wall_ms = 0
         self.limits = ModelLimits()
+        self.rounds: dict[tuple[int, str], list[End]] = {}  #: the ends so far of each running gang
         self.unstarted: ModelSchedule | None = None  #: the last command could not start its run
 
     def apply(self, now_ms: int, wall_ms: int, command: AnyCommand, reply: Reply) -> None:
@@ -106,6 +110,7 @@ class ReferenceModel:
             self._fire(command, now_ms, wall_ms, reply)
         else:
             self._apply(now_ms, command, reply)
+        self._end_rounds(now_ms)
         for task, placement, needs in unstarted:
             if (task.state, task.placement) != (PLACED, placement):
                 self.limits.starts += [(need, now_ms) for need in needs]
@@ -204,6 +209,9 @@ class ReferenceModel:
             case PlaceTasks():
                 for placement in reply.value:
                     self._place(placement, now_ms)
+                for placement in reply.value:
+                    if self._spec(placement.uid, placement.group).gang:
+                        assert all(task.state is PLACED for task in self.jobs[placement.uid].tasks[placement.group])
             case TaskEvents():
                 ignored = sum(not self._event(command, event, now_ms) for event in command.events)
                 assert reply.value == ignored
@@ -309,7 +317,7 @@ class ReferenceModel:
         return (
             sum(job.alive for job in jobs),
             waiting,
-            sum(bool(task.placement) and not task.blocked for task in tasks),
+            sum(bool(task.placement or task.ended_on) and not task.blocked for task in tasks),
         )
 
     def within_quotas(self, spec: JobSpec) -> bool:
@@ -687,6 +695,35 @@ class ReferenceModel:
             return bool(tasks)
         if not tasks or (event.results and len(tasks) < event.stop - event.start):
             return False
+        if job.specs[placement.group].gang:
+            hold(self.rounds.setdefault((placement.uid, placement.group), []), placement, tasks, event)
+        else:
+            self._record(job, placement, tasks, event, now_ms)
+        return True
+
+    def _end_rounds(self, now_ms: int) -> None:
+        for (uid, name), ends in list(self.rounds.items()):
+            job = self.jobs[uid]
+            if not all(task.ended_on for task in job.tasks[name]):
+                continue
+            del self.rounds[uid, name]
+            cause = cause_of(ends)
+            if cause is None:
+                for end in ends:
+                    self._record(job, end.placement, end.tasks, end.event, now_ms)
+                continue
+            if cause.event.kind == "lost":
+                self._lose_tasks(job, cause.placement, cause.tasks, now_ms)
+            else:
+                self._record(job, cause.placement, cause.tasks, cause.event, now_ms)
+            for end in [one for one in ends if one is not cause]:
+                for task in end.tasks.values():
+                    follow(task, cause.tasks[min(cause.tasks)])
+                self._failed_rows(job, end.placement, end.tasks)
+
+    def _record(
+        self, job: ModelJob, placement: Placement, tasks: dict[int, Task], event: TaskEvent, now_ms: int
+    ) -> None:
         for task in tasks.values():
             self._end(job, job.policies[placement.group], task, event, now_ms)
         if event.kind == "succeeded" and event.results:
@@ -695,7 +732,6 @@ class ReferenceModel:
             row = Row(placement, event.start, event.stop, "succeeded", kept, shared=kept and len(result) == 3)
             job.rows.append(row)
         self._failed_rows(job, placement, tasks)
-        return True
 
     def _failed_rows(self, job: ModelJob, placement: Placement, tasks: dict[int, Task]) -> None:
         """Add a result row for each range of failed tasks."""
@@ -744,24 +780,29 @@ class ReferenceModel:
                 continue
             job = self.jobs[placement.uid]
             tasks = self._running(placement, placement.start, placement.stop)
-            for task in tasks.values():
-                ran_long = job.framework and self.wall_ms - task.placed_ms >= BOUNDS.lost_reset_ms
-                task.lost_on = (executor.uid,) if ran_long else (*task.lost_on, executor.uid)
-                self._reset_failures(job, job.policies[placement.group], task)
-                if job.closed or task.revoked:
-                    task.move(TaskState.CANCELED)
-                elif len(set(task.lost_on)) < BOUNDS.lost_executors_max and len(task.lost_on) < BOUNDS.losses_max:
-                    task.wait(now_ms, now_ms)
-                elif (policy := job.policies[placement.group]).attempts:
-                    task.move(TaskState.FAILED)
-                else:
-                    while (
-                        len(set(task.lost_on)) >= BOUNDS.lost_executors_max or len(task.lost_on) >= BOUNDS.losses_max
-                    ):
-                        task.lost_on = task.lost_on[1:]
-                    task.failures += 1
-                    task.back_off(policy, now_ms)
-            self._failed_rows(job, placement, tasks)
+            if tasks and job.specs[placement.group].gang:
+                lost = TaskEvent(placement.id, placement.start, placement.stop, "lost")
+                hold(self.rounds.setdefault((placement.uid, placement.group), []), placement, tasks, lost)
+            else:
+                self._lose_tasks(job, placement, tasks, now_ms)
+
+    def _lose_tasks(self, job: ModelJob, placement: Placement, tasks: dict[int, Task], now_ms: int) -> None:
+        for task in tasks.values():
+            ran_long = job.framework and self.wall_ms - task.placed_ms >= BOUNDS.lost_reset_ms
+            task.lost_on = (placement.executor,) if ran_long else (*task.lost_on, placement.executor)
+            self._reset_failures(job, job.policies[placement.group], task)
+            if job.closed or task.revoked:
+                task.move(TaskState.CANCELED)
+            elif len(set(task.lost_on)) < BOUNDS.lost_executors_max and len(task.lost_on) < BOUNDS.losses_max:
+                task.wait(now_ms, now_ms)
+            elif (policy := job.policies[placement.group]).attempts:
+                task.move(TaskState.FAILED)
+            else:
+                while len(set(task.lost_on)) >= BOUNDS.lost_executors_max or len(task.lost_on) >= BOUNDS.losses_max:
+                    task.lost_on = task.lost_on[1:]
+                task.failures += 1
+                task.back_off(policy, now_ms)
+        self._failed_rows(job, placement, tasks)
 
     def _rerun(self, command: RerunLost, now_ms: int) -> None:
         job = self.jobs[command.uid]
@@ -784,12 +825,23 @@ class ReferenceModel:
                 if number >= command.others_from and together and other.kept and not (other.shared or other.dropped):
                     lost |= {(number, index) for index in range(other.start, other.stop)}
         for number, index in lost:
+            name = job.rows[number].placement.group
+            if job.specs[name].gang and index not in job.rows[number].rerun:
+                self._rerun_gang(job, name, now_ms)
             if index not in job.rows[number].rerun:
                 job.rows[number].rerun.add(index)
                 task = job.tasks[job.rows[number].placement.group][index]
                 task.revoked = False
                 task.failures, task.lost_on = 0, ()
                 task.wait(now_ms, now_ms)
+
+    def _rerun_gang(self, job: ModelJob, name: str, now_ms: int) -> None:
+        for row in job.rows:
+            if row.placement.group == name:
+                row.rerun.update(range(row.start, row.stop))
+        for task in job.tasks[name]:
+            task.failures, task.lost_on = 0, ()
+            task.wait(now_ms, now_ms)
 
     def check(self, state: State) -> None:
         """Raise AssertionError if a task, job, schedule or executor of the machine differs from the model."""
@@ -836,7 +888,7 @@ class ReferenceModel:
         for index, task in enumerate(tasks):
             row, step = shown[index], steps.get((name, index))
             assert _fits(task, step), (task, step)
-            executor = self.placements[task.placement].executor if task.placement else None
+            executor = self.placements[task.placement].executor if task.placement else task.ended_on or None
             assert (row.state, row.executor) == (task.state, executor), index
             assert task_state(state, job, name, index) == (row.state, row.attempt, row.executor)
             if task.state in (WAITING, PLACED, RUNNING):

@@ -363,7 +363,7 @@ class MachineTest(Rules):
 def tables(state: State) -> dict[str, Any]:
     """Return everything that a snapshot must contain."""
     numbers = ("format", "revision", "now_ms", "wall_ms", "next_placement")
-    of_jobs = ("jobs", "groups", "placements", "ended", "retries", "results", "deleted")
+    of_jobs = ("jobs", "groups", "placements", "ended", "retries", "results", "deleted", "rounds")
     others = ("executors", "drains", "hold", "projects", "schedules", "limits", "starts", "skipped_ms")
     metadata = (
         "events",

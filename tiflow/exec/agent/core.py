@@ -47,7 +47,17 @@ from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.exec.agent.shared import STARTED_AFTER_S, Call, Death, SharedProcess, Verdict, verdict_of
 from tiflow.spec.failures import cut
-from tiflow.spec.model import EXECUTOR_FAULT, NOT_STARTED, Command, Framework, KeptResult, Python, Result
+from tiflow.spec.gangs import GANG_BROKEN
+from tiflow.spec.model import (
+    EXECUTOR_FAULT,
+    NOT_STARTED,
+    STOPPED_WITH_GANG,
+    Command,
+    Framework,
+    KeptResult,
+    Python,
+    Result,
+)
 
 #: A backlog should last 0.1 s. After STALE_S it is released, if it has more than LARGE_BACKLOG tasks per slot, or
 #: would take longer than STALE_S again.
@@ -74,6 +84,12 @@ class _Placement(Struct):
     unreported: "_Unreported | None" = None  #: the task whose result or exception is being replicated
     is_outdated: bool = False  #: whether its app has a new version, so that only its running tasks stay here
     calls: int = 0  #: its tasks that run in shared processes
+
+    def code_of(self, kind: str) -> int:
+        """Return the exit code that tells the leader why tasks were stopped; 0 if it need not know."""
+        if kind == "canceled" and self.stop_reason == GANG_BROKEN:
+            return STOPPED_WITH_GANG
+        return 0
 
 
 class _Batch(Struct):
@@ -705,10 +721,13 @@ class Agent:
         free: int | None = None
         oldest: _Placement | None = None  # of those that get no slot
         for placement in self._placements.values():
-            if not (placement.waiting and placement.assignment.is_ready):
+            if not (placement.waiting and (placement.assignment.is_ready or placement.assignment.spec.gang)):
                 continue
             if free is None:
                 free = self._free_slots()
+            if not placement.assignment.is_ready:  # members keep their slots, so that they start with their peers
+                free -= sum(stop - start for start, stop in placement.waiting)
+                continue
             if placement.assignment.worker:
                 process = self._open_process(placement)
                 needs_slot = process is None or not self._has_slot(process)
@@ -739,7 +758,8 @@ class Agent:
         """Return the tasks that the leader has queued here by a wrong estimate: another slot may be free sooner."""
         if now - oldest.assigned_at > STALE_S and self._is_backlog_large(oldest):
             for placement in [one for one in self._placements.values() if one.assignment.attempt == 1]:
-                self._end_waiting(placement, "released")
+                if not placement.assignment.spec.gang:  # it only waits for its peers
+                    self._end_waiting(placement, "released")
         elif all(batch is None or batch.reported_index == batch.current for batch in self._batches):
             for placement in [one for one in self._placements.values() if one.assignment.tentative]:
                 self._end_waiting(placement, "released")
@@ -771,7 +791,7 @@ class Agent:
         return Run(slot, self._number, assignment, start, stop, items)
 
     def _batch_tasks(self, assignment: Assignment) -> int:
-        if isinstance(assignment.spec.work, Command | Framework):
+        if isinstance(assignment.spec.work, Command | Framework) or assignment.spec.gang:
             return 1
         return self._paces.batch_tasks(pace_key(assignment))
 
@@ -816,7 +836,7 @@ class Agent:
 
     def _end_waiting(self, placement: _Placement, kind: str) -> None:
         for start, stop in placement.waiting:
-            self.outbox.ended(placement.assignment.placement, start, stop, kind)
+            self.outbox.ended(placement.assignment.placement, start, stop, kind, exit_code=placement.code_of(kind))
         placement.waiting.clear()
         self._drop_if_done(placement.assignment.placement)
 
@@ -938,7 +958,7 @@ class Agent:
                 stop,
                 kind,
                 error=error,
-                exit_code=exit_code,
+                exit_code=batch.placement.code_of(kind) or exit_code,
                 final=final,
                 exception=exception,
                 step=step,

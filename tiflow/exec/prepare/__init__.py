@@ -7,6 +7,7 @@ An assignment with attachments, files or packages is not ready when it arrives. 
     task_files       lists the packs of files, and downloads the outputs of earlier groups (with `earlier_outputs`)
     envs/            builds or finds the Python environment
     project_groups   lets only the tasks of the same project read these directories
+    gangs            waits until the other executors of a gang are ready, too
 
 The preparer then tells the state machine that the assignment is ready, or fails or releases its tasks. A preparation
 is canceled when its tasks are revoked. Assignments that need the same download or build share it.

@@ -13,6 +13,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.blobs import Blobs
 from tiflow.exec.prepare.envs.cache import Environments
+from tiflow.exec.prepare.gangs import Gangs
 from tiflow.exec.prepare.project_groups import ProjectGroups
 from tiflow.exec.prepare.step import STEP_ERRORS, NotYet, bugs_fail_tasks, current_activities
 from tiflow.exec.prepare.task_files import TaskFiles
@@ -41,6 +42,7 @@ class Preparer:
         self.task_files = TaskFiles(context, in_use)
         self._environments = Environments(context, in_use)
         self._project_groups = ProjectGroups(context.data_dir, context.boxes.uids)
+        self._gangs = Gangs(context.masters)
         self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
         self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}  #: job uid, and see `doing`
 
@@ -60,6 +62,7 @@ class Preparer:
 
     def cancel_unless(self, is_needed: Callable[[int], bool]) -> None:
         """Stop preparing the placements that are no longer needed."""
+        self._gangs.release_unless(is_needed)
         if self._running:
             for placement in [one for one in self._running if not is_needed(one)]:
                 self._running.pop(placement).cancel()
@@ -106,6 +109,7 @@ class Preparer:
                 assignment = await self._environments.prepare(assignment)
                 assignment = await self._project_groups.prepare(assignment)
                 assignment = self._with_expanded_env(assignment)
+                assignment = await self._gangs.prepare(assignment)
         except STEP_ERRORS as error:
             return assignment, error
         return assignment, None

@@ -18,7 +18,7 @@ from tiflow.exec.data import layout
 
 
 class ProjectGroups:
-    """`prepare` is the last step of the preparation. `uids`: as in `Boxes`."""
+    """`prepare` follows the steps that create directories. `uids`: as in `Boxes`."""
 
     def __init__(self, data_dir: str, uids: range) -> None:
         self._public, self._range = layout.public_dir(data_dir), uids

@@ -79,6 +79,8 @@ def event(report: Report) -> pb.TaskEvent:
 
 
 def _needs_preparation(spec: GroupSpec) -> bool:
+    if spec.gang:
+        return True
     if not isinstance(spec.work, Command) and any("$" in value for value in spec.env.values()):
         return True
     return bool(spec.attachments) or spec.files is not None or spec.packages is not None

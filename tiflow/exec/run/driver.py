@@ -120,6 +120,8 @@ class Driver(ABC, Generic[P]):
         if assignment.spec.threads:
             unset = [name for name in THREAD_VARIABLES if name not in self._context.settings.env]
             variables |= dict.fromkeys(unset, str(assignment.spec.threads))
+        if assignment.spec.gang:
+            variables["RANK"] = str(run.start)
         if assignment.spec.cause:
             variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
         return variables | identity_variables(run)

@@ -23,7 +23,6 @@ from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.sched.query.blobs import result_blobs
-from tiflow.sched.state.model import Placement
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
 from tiflow.spec.data.blobs import Kept, Key, Orders, Part, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
@@ -127,7 +126,7 @@ class BlobService:
         return holder
 
     async def keep_result(self, request: api.KeepResult, caller: Caller) -> Kept:
-        replicator, row = self._replicator, self._own_placement(request.placement, caller)
+        replicator, row = self._replicator, self._context.own_placement(request.placement, caller)
         job = self._context.state.job_of(row.uid) if row else None
         if row is None or job is None or job.closed:
             raise FailedPrecondition("the attempt has ended, or its job is being stopped")
@@ -149,14 +148,6 @@ class BlobService:
                 return replace(kept, problem=f"no second machine takes a copy: {error}")
             await replicator.wait(until_s - monotonic())
         return kept
-
-    def _own_placement(self, id: int, caller: Caller) -> Placement | None:
-        """Raise PermissionDenied if an executor names the placement of another executor."""
-        state, principal = self._context.state, caller.principal
-        row = state.placements.get(id)
-        if row is not None and principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
-            raise PermissionDenied(f"placement {row.id} is not on {principal}")
-        return row
 
     async def read_result(self, request: api.ReadResult, caller: Caller) -> bytes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
@@ -213,7 +204,7 @@ class BlobService:
 
     async def refuse_placement(self, request: api.RefusePlacement, caller: Caller) -> bool:
         state, placer = self._context.state, self._context.leader.placer
-        if (row := self._own_placement(request.placement, caller)) is None:
+        if (row := self._context.own_placement(request.placement, caller)) is None:
             return False
         if placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic()):
             return True

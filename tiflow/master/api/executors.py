@@ -11,6 +11,7 @@ from tiflow.rpc import api
 from tiflow.sched.apply.executors import find_executor
 from tiflow.sched.state.commands import (
     DrainExecutor,
+    JoinGang,
     UndrainExecutor,
 )
 from tiflow.security.principal import Caller
@@ -44,6 +45,25 @@ class ExecutorService:
             )
             async for executor in in_slices(sorted(state.executors.values(), key=lambda executor: executor.name))
         ]
+
+    async def join_gang(self, request: api.JoinGang, caller: Caller) -> tuple[str, int] | None:
+        watchers = self._context.leader.watchers
+        placement = self._context.own_placement(request.placement, caller)
+        if placement is None:
+            return None
+        key = (placement.uid, placement.group)
+
+        def address() -> tuple[str, int] | None:
+            round = self._context.state.rounds.get(key)
+            if round is None or round.attempt != placement.attempt or round.unready or round.is_broken:
+                return None
+            return round.host, round.port
+
+        round = self._context.state.rounds.get(key)
+        if round is not None and placement.id in round.unready:
+            await self._proposer.propose(JoinGang(placement.id, request.port))
+        await watchers.until(placement.uid, address, api.WAIT_MS_MAX / 1_000)
+        return address()
 
     async def drain_executor(self, request: api.DrainExecutor, caller: Caller) -> ExecutorInfo:
         return await self._order(DrainExecutor(request.name, request.deadline_ms))

@@ -169,6 +169,7 @@ class Services:
             api.RenewLeases: self.blobs.renew_leases,
             api.FindBlobs: self.blobs.find_blobs,
             api.RefusePlacement: self.blobs.refuse_placement,
+            api.JoinGang: self.executors.join_gang,
             api.ReportBlobs: self.blobs.report_blobs,
             api.WriteBlobs: self.blobs.write_blobs,
             api.ReadBlobs: self.blobs.read_blobs,

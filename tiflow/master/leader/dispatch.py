@@ -30,6 +30,7 @@ from tiflow.sched.state.model import Deleted, Group, Job, JobState, Placement, g
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.data.items import items_slice
 from tiflow.spec.deployed.calls import OUTDATED, app_key, version_of
+from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import GRACE_MS, MASTER_GROUP, Attachment, GroupSpec, Python
 
 DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message
@@ -197,15 +198,17 @@ class Dispatcher:
                     self._send_revoke(placement.executor, placements=[placement.id], reason=OUTDATED)
 
     def _interrupt_members(self) -> None:
-        """Stop the members of paused jobs, outdated job masters, and the earlier tasks of canceled workflows."""
+        """Stop the members of paused jobs, outdated job masters, the earlier tasks of canceled workflows, and the
+        members of gangs whose round is broken."""
         state, interrupted = self._machine.state, set()
         canceling = state.of_job.keys() & state.summary.uids.get(JobState.CANCELING, ())
-        for uid in (*state.framework, *sorted(canceling - state.closing.keys())):
+        broken = {uid for (uid, _), round in state.rounds.items() if round.is_broken}
+        for uid in (*state.framework, *sorted((canceling | broken) - state.closing.keys())):
             job = state.jobs[state.job_ids[uid]]
-            if not (job.paused or job.outdated_below):
+            if not (job.paused or job.outdated_below or uid in broken):
                 continue
             for placement in state.placements_of(uid):
-                if not (reason := interruption(job, placement)):
+                if not (reason := interruption(state, job, placement)):
                     continue
                 interrupted.add(placement.id)
                 if placement.id not in self._interrupted:
@@ -256,8 +259,11 @@ def predates_restore(state: State, placement: Placement) -> bool:
     return bool(state.histories) and placement.id < state.histories[-1].first_placement
 
 
-def interruption(job: Job, placement: Placement) -> str:
-    """Return why a member of a framework job or a task of a workflow must stop; "": it need not."""
+def interruption(state: State, job: Job, placement: Placement) -> str:
+    """Return why a member of a framework job or of a gang, or a task of a workflow, must stop; "": it need not."""
+    round = state.rounds.get((placement.uid, placement.group))
+    if round is not None and round.is_broken:
+        return GANG_BROKEN
     if job.cancel_order and placement.id < job.outdated_below:
         return CANCELED
     if job.paused and job.spec.framework:
@@ -297,7 +303,7 @@ def assignment(
         job_key=job.key,
         worker=placement.worker,
     )
-    if placement.attempt == 1 and is_small(spec) and not placement.worker:
+    if placement.attempt == 1 and is_small(spec) and not (placement.worker or spec.gang):
         message.tentative = state.active(placement.executor) > state.executors[placement.executor].slots
     if spec.secrets:
         message.secrets.update(reveal(job, spec.secrets, executor))

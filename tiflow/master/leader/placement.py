@@ -32,7 +32,7 @@ from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.limited_tasks import Avoided
 from tiflow.sched.plan.locality import Holders
 from tiflow.sched.plan.planner import first_places, plan
-from tiflow.sched.state.commands import PlaceTasks, RebindJobs, TaskEvents
+from tiflow.sched.state.commands import Place, PlaceTasks, RebindJobs, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import room_max
@@ -224,11 +224,11 @@ class Placer:
             self._first_id = first_fence(self._proposer.wall_ms())
         if self._machine.state.next_placement < self._first_id:
             command = replace(command, first_id=self._first_id)
-        size, any_placed = PLACES_PER_ENTRY_MAX if self._is_large else len(command.places), False
-        for at in range(0, len(command.places), size):
+        any_placed = False
+        for part in self._in_entries(command.places):
             # proposes the command; if a job makes `apply` fail, it fails only that job
             replies = await self._faults.propose(
-                command.places[at : at + size],
+                part,
                 lambda places: replace(command, places=places),
                 lambda place: place.uid,
             )
@@ -236,6 +236,21 @@ class Placer:
             self._dispatcher.dispatch(placed)
             any_placed |= bool(placed)
         return any_placed
+
+    def _in_entries(self, places: tuple[Place, ...]) -> Iterator[tuple[Place, ...]]:
+        """Split a plan into log entries. The places of a gang are adjacent, and stay in one entry."""
+        if not self._is_large:
+            yield places
+            return
+        start = 0
+        for at in range(PLACES_PER_ENTRY_MAX, len(places)):
+            key, before = (places[at].uid, places[at].group), (places[at - 1].uid, places[at - 1].group)
+            # The places of a job that is being submitted have no uid yet. They may belong to a gang.
+            is_inside_gang = key == before and (not places[at].uid or self._machine.state.is_gang(key))
+            if at - start >= PLACES_PER_ENTRY_MAX and not is_inside_gang:
+                yield places[start:at]
+                start = at
+        yield places[start:]
 
     def place_new(self, job: Job | None, groups: Iterable[Group]) -> None:
         """Place the first tasks of new groups in the log entry that adds the groups; see `_place_with`.

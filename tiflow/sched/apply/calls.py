@@ -37,11 +37,11 @@ def _current_id(state: Tables, key: str) -> str:
     return version.id
 
 
-def bound(state: Tables, spec: JobSpec) -> JobSpec:
+def bound(state: Tables, spec: JobSpec, *, has_started: bool = False) -> JobSpec:
     """Return a call by name with the current version of its app. Other jobs are returned unchanged."""
     if deployed_work(spec) is None:
         return spec
-    return calls.bind(spec, current_version(state, app_key(spec)))
+    return calls.bind(spec, current_version(state, app_key(spec)), has_started=has_started)
 
 
 def with_spec(job: Job, spec: JobSpec) -> Job:
@@ -132,6 +132,6 @@ def rebind_jobs(draft: Draft, command: RebindJobs) -> None:
         for placement in state.placements_of(uid):
             if placement.spec is None:
                 draft.placements[placement.id] = replace(placement, spec=replace(job.spec.groups[0], items=()))
-        draft.jobs[job.id] = with_spec(job, bound(state, job.spec))
+        draft.jobs[job.id] = with_spec(job, bound(state, job.spec, has_started=bool(job.started_at_ms)))
         for group in state.groups_of(job):
             draft.groups[uid, group.name] = group  # `commit` then updates the indexes that depend on its spec

@@ -4,8 +4,15 @@ from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
 from tiflow.sched.apply.executor_exclusion import record_crash
-from tiflow.sched.apply.tasks import lose_placement
-from tiflow.sched.state.commands import DrainExecutor, ExpireExecutor, RegisterExecutor, SetHold, UndrainExecutor
+from tiflow.sched.apply.tasks import hold_end, lose_placement
+from tiflow.sched.state.commands import (
+    DrainExecutor,
+    ExpireExecutor,
+    RegisterExecutor,
+    SetHold,
+    TaskEvent,
+    UndrainExecutor,
+)
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
     Drain,
@@ -123,4 +130,8 @@ def find_executor(state: Tables, name: str) -> Executor:
 
 def _lose_all(draft: Draft, executor: Executor, reason: str) -> None:
     for placement in draft.state.placements_on(executor.uid):
-        lose_placement(draft, placement, executor, reason)
+        if (placement.uid, placement.group) in draft.state.rounds:
+            lost = TaskEvent(placement.id, placement.start, placement.stop, "lost", error=reason)
+            hold_end(draft, placement, placement.left, lost)
+        else:
+            lose_placement(draft, placement, reason)

@@ -381,12 +381,16 @@ def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
     key = (job.uid, row.group)
     group = draft.group(key)
     assert group is not None, f"row {number} of job {job.id} has no group"
-    rerun = (row.rerun_bits | bits).to_bytes((row.stop - row.start + 7) // 8, "little")
-    draft.results[job.uid, number] = replace(row, rerun=rerun)
-    draft.log_attempts(
-        job.uid, runs(bits, row.start), ("result-lost", row.group, row.attempt, row.executor, "", True)
-    )
-    for start, stop in runs(bits, row.start):
+    ranges, rows = list(runs(bits, row.start)), [(number, row)]
+    if draft.state.is_gang(key):  # a member cannot run without its peers
+        ranges = [(0, group.count)]
+        rows = [(at, one) for at, one in draft.state.results.of_group(*key) if one.attempt == row.attempt]
+        bits = bitsets.full(group.count)
+    for at, one in rows:
+        rerun = (one.rerun_bits | bits) & bitsets.full(one.stop - one.start)
+        draft.results[job.uid, at] = replace(one, rerun=rerun.to_bytes((one.stop - one.start + 7) // 8, "little"))
+    draft.log_attempts(job.uid, ranges, ("result-lost", row.group, row.attempt, row.executor, "", True))
+    for start, stop in ranges:
         for index in range(start, stop):
             unset_succeeded(draft, key, index)
         draft.retries[(*key, start)] = Retry(start, row.attempt + 1, draft.state.now_ms, stop=stop)

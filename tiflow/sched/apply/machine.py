@@ -39,6 +39,7 @@ from tiflow.sched.apply.executors import (
     set_hold,
     undrain_executor,
 )
+from tiflow.sched.apply.gangs.starts import join_gang, place_with_gangs
 from tiflow.sched.apply.job_events import append_events, note_build
 from tiflow.sched.apply.jobs import (
     cancel_job,
@@ -68,7 +69,7 @@ from tiflow.sched.apply.schedules import (
 )
 from tiflow.sched.apply.settle import settle
 from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job, wake_jobs
-from tiflow.sched.apply.tasks import block_tasks, place_tasks, task_events
+from tiflow.sched.apply.tasks import block_tasks, task_events
 from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
@@ -95,6 +96,7 @@ from tiflow.sched.state.commands import (
     ExpireExecutor,
     ExpireJob,
     FireSchedule,
+    JoinGang,
     MarkState,
     NoteBuild,
     OpenJoining,
@@ -290,7 +292,8 @@ HANDLERS: dict[type, Handler] = {
     DeleteJob: delete_job,
     RegisterExecutor: register_executor,
     ExpireExecutor: expire_executor,
-    PlaceTasks: place_tasks,
+    PlaceTasks: place_with_gangs,
+    JoinGang: join_gang,
     TaskEvents: task_events,
     BlockTasks: block_tasks,
     RerunLost: rerun_lost,

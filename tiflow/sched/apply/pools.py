@@ -132,6 +132,8 @@ def cancel_tasks(draft: Draft, command: CancelTasks) -> tuple[tuple[int, int], .
     if job is None:
         return ()
     _check_client_decides(job)
+    if draft.state.is_gang((command.uid, command.group)):
+        raise FailedPrecondition(f"job {job.id}: the tasks of a gang cannot be canceled one by one; cancel the job")
     ranges = revoke(draft, (command.uid, command.group), command.start, command.stop, force=command.force)
     check_rows_fit(draft, job)
     return ranges

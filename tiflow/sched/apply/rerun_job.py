@@ -58,7 +58,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
         waits = group.held or group.was_skipped  # its dependencies are checked again, even if other tasks are named
         named = command.group in ("", group.name)
         ranges = command.tasks if named else ()
-        if waits or (named and not command.tasks):
+        if waits or (named and (not command.tasks or group_spec(job, group).gang)):
             ranges = ((0, group.count),)
         changed = _run_again(draft, group, ranges, without_stopped=job.spec.framework)
         if not waits:

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.apply.dependencies import decide
 from tiflow.sched.apply.follow_ups import follow_job
+from tiflow.sched.apply.gangs.ends import end_rounds
 from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
@@ -18,6 +19,8 @@ from tiflow.sched.state.model import Group, Job, job_state, progress
 def settle(draft: Draft) -> None:
     """Close each job whose job master has ended or that has too many failed tasks, decide on held groups, and end
     each job whose last task has ended."""
+    if draft.rounds:
+        end_rounds(draft)
     if draft.results and draft.state.steps.jobs:
         take_results(draft)
     done = 0

@@ -32,6 +32,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.quota import free_slots, why_held_back, why_stopped
 from tiflow.sched.state.room import Room, blocked_max, blocked_processes, more_blocked, room_max
+from tiflow.sched.state.rounds import MemberEnd
 from tiflow.sched.state.shared_workers import SharedWorker
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
 from tiflow.spec.deployed.calls import version_of
@@ -58,7 +59,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
     grants = Grants(state, state.now_ms)
     accepted = []
     draft.next_placement = max(draft.next_placement, command.first_id)
-    for place in _with_uid(state, command):
+    for place in with_uid(state, command):
         executor = state.executors.get(place.executor)
         group = draft.group((place.uid, place.group))
         if executor is None or group is None or group.held or not group.waiting or not _takes(state, executor, place):
@@ -82,6 +83,8 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
         if buckets is None or grants.room_in_all(buckets) < place.stop - place.start:
             continue
         if buckets and slots and taken > executor.slots:  # in a backlog, they would hold their limits without running
+            continue
+        if taken > executor.slots and state.spec_of(group).gang:  # in a backlog, they would keep their peers waiting
             continue
         placement = _place(draft, group, place, buckets)
         if placement is not None:
@@ -108,7 +111,7 @@ def _needed_buckets(state: Tables, group: Group, place: Place) -> tuple[Bucket, 
     return buckets_of(limited.ids, limited.spec, place.start)
 
 
-def _with_uid(state: Tables, command: PlaceTasks) -> tuple[Place, ...]:
+def with_uid(state: Tables, command: PlaceTasks) -> tuple[Place, ...]:
     if not command.job_id:
         return command.places
     job = state.jobs.get(command.job_id)
@@ -189,7 +192,7 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
         named = bitsets.mask(event.start, event.stop, placement.start)
         bits = named & placement.left
         whole = bits == named
-        end = _END_HANDLERS.get(event.kind)
+        end = END_HANDLERS.get(event.kind)
         if event.kind == "started" and bits & ~placement.started:
             _log_attempts(draft, placement, bits & ~placement.started, "started")
             record_starts(draft, placement.buckets, (bits & ~placement.started).bit_count())
@@ -197,6 +200,8 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
         elif end is None or not bits or (event.results and not whole):
             ignored += 1
         else:
+            if (placement.uid, placement.group) in draft.state.rounds:
+                end = hold_end
             end(draft, placement, bits, event)
             _count_used(draft, placement, event)
     return ignored
@@ -216,7 +221,8 @@ def reusable_slots(state: Tables, command: TaskEvents) -> int:
         if (
             placement is None
             or placement.worker
-            or event.kind not in _END_HANDLERS
+            or (placement.uid, placement.group) in state.rounds  # its quota is free only when the round has ended
+            or event.kind not in END_HANDLERS
             or not placement.start <= event.start < event.stop <= placement.stop
         ):
             continue
@@ -270,7 +276,7 @@ def _count_used(draft: Draft, placement: Placement, event: TaskEvent) -> None:
         draft.groups[key] = replace(group, cpu_us=cpu_us, memory_bytes=most)
 
 
-def lose_placement(draft: Draft, placement: Placement, executor: Executor, reason: str) -> None:
+def lose_placement(draft: Draft, placement: Placement, reason: str) -> None:
     """End a placement whose executor is gone. This does not count as a failure of its tasks. But a task that was lost
     on several different executors may be the cause of their crashes, so it fails; if there are fewer executors, it
     fails after more losses. If its attempts are unlimited, each further loss counts as a failure instead, so that it
@@ -278,7 +284,7 @@ def lose_placement(draft: Draft, placement: Placement, executor: Executor, reaso
     healthy run."""
     state, bounds = draft.state, draft.state.bounds
     healthy = placement.uid in state.framework and state.wall_ms - placement.placed_at_ms >= bounds.lost_reset_ms
-    lost_on = (executor.uid,) if healthy else (*placement.lost_on, executor.uid)
+    lost_on = (placement.executor,) if healthy else (*placement.lost_on, placement.executor)
     group, bits = _remove_tasks(draft, placement, placement.left)
     often = bounds.lost_too_often(lost_on)
     job = draft.job(placement.uid)
@@ -291,7 +297,9 @@ def lose_placement(draft: Draft, placement: Placement, executor: Executor, reaso
     if not again:
         different = len(set(lost_on))
         which = f"{different} different ones" if different > 1 else "always the same"
-        error = f"lost {len(lost_on)} times with its executor ({which}); the last one was {executor.name}"
+        error = f"lost {len(lost_on)} times with its executor ({which})"
+        if executor := state.executors.get(placement.executor):  # a gang may outlive its record
+            error += f"; the last one was {executor.name}"
         _fail(draft, placement, bits, error)
         return
     failures, due_at_ms = _failures_after(draft, placement, retry), state.now_ms
@@ -506,6 +514,23 @@ def _remove_tasks(draft: Draft, placement: Placement, bits: int, *, succeeded: b
     return group, bits & ~gone
 
 
+def hold_end(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
+    """Note the end of members of a gang in their round. They free their slots, but count as running until
+    `gangs.ends` decides the outcome of all members."""
+    key = (placement.uid, placement.group)
+    group, _ = _remove_tasks(draft, placement, bits)
+    draft.groups[key] = replace(group, running=group.running + bits.bit_count())
+    round = draft.rounds.get(key) or draft.state.rounds[key]
+    if round.is_broken:  # only the first exception is ever shown
+        event = replace(event, exception=b"")
+    ends = [
+        MemberEnd(placement.executor, placement.incarnation, replace(event, start=start, stop=stop))
+        for start, stop in runs(bits, placement.start)
+    ]
+    is_broken = round.is_broken or event.kind != "succeeded"
+    draft.rounds[key] = replace(round, ends=(*round.ends, *ends), is_broken=is_broken)
+
+
 def _succeeded(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
     group, _ = _remove_tasks(draft, placement, bits, succeeded=True)
     key = (placement.uid, placement.group)
@@ -514,7 +539,7 @@ def _succeeded(draft: Draft, placement: Placement, bits: int, event: TaskEvent) 
         ended = draft.chunk((*key, chunk))
         draft.ended[(*key, chunk)] = replace(ended, succeeded=ended.succeeded | mask)
     _log_attempts(draft, placement, bits, "succeeded")
-    if draft.state.failures:
+    if draft.state.failures and placement.executor in draft.state.executors:  # a gang may outlive its record
         record_success(draft, draft.state.executors[placement.executor])
     if event.results:
         _add_row(draft, placement, event.start, event.stop, outcome="succeeded", results=event.results, event=event)
@@ -526,7 +551,7 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
     assert job is not None, f"placement {placement.id} has no job"
     spec = group_spec(job, group)
     error = event.error or f"exit code {event.exit_code}"
-    if event.exit_code == NOT_STARTED:
+    if event.exit_code == NOT_STARTED and placement.executor in draft.state.executors:
         record_failed_start(draft, draft.state.executors[placement.executor], group, error)
     if not group.closed and _is_free_fault(draft, placement, spec, event):
         _log_attempts(draft, placement, bits, "failed", error, again=True)
@@ -565,7 +590,7 @@ def _is_final(spec: GroupSpec, event: TaskEvent) -> bool:
     return has_exited and bool(spec.retry.retry_on) and event.exit_code not in spec.retry.retry_on
 
 
-def _returned(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
+def return_tasks(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
     """Make tasks wait again that an executor returned or killed on request, which is no failure. In a closed group
     they are canceled."""
     group, bits = _remove_tasks(draft, placement, bits)
@@ -587,7 +612,7 @@ def _failures_after(draft: Draft, placement: Placement, retry: RetryPolicy) -> i
     return 0 if healthy else placement.failures
 
 
-_END_HANDLERS = {"succeeded": _succeeded, "failed": _failed, "released": _returned, "canceled": _returned}
+END_HANDLERS = {"succeeded": _succeeded, "failed": _failed, "released": return_tasks, "canceled": return_tasks}
 
 
 def _add_retries(

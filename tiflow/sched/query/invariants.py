@@ -146,6 +146,11 @@ def _check_group(state: State, group: Group) -> None:
             assert placement.attempt <= group.attempts, placement
             running = _joined(running, placement.left << placement.start)
             blocked += placement.blocked.bit_count()
+    if key in state.rounds:
+        for end in state.rounds[key].ends:
+            running = _joined(running, bitsets.mask(end.event.start, end.event.stop))
+    if state.is_gang(key):
+        _check_gang(state, group)
     for index, retry in state.retries.get(key, {}).items():
         assert index == retry.index < retry.stop, retry
         assert retry.attempt > 1 or group.steps or state.spec_of(group).limits, retry
@@ -171,6 +176,20 @@ def _check_group(state: State, group: Group) -> None:
                 retried, whole = retried | 1 << index, _joined(whole, 1 << index)
         assert whole & placed == placed, f"{key}: a task is missing"
         assert group.waiting == group.count - (whole & ~retried).bit_count(), group
+
+
+def _check_gang(state: State, group: Group) -> None:
+    """Check that all members of a gang are in the same state, and in the same attempt."""
+    key = (group.uid, group.name)
+    for count in (group.cursor, group.running, group.succeeded, group.failed, group.revoked):
+        assert count in (0, group.count), group
+    retries = state.retries.get(key, {}).values()
+    assert len({(one.attempt, one.due_at_ms, one.failures, one.lost_on) for one in retries}) <= 1, group
+    assert (key in state.rounds) == bool(group.running), group
+    if round := state.rounds.get(key):
+        assert round.ended < group.count, round
+        assert round.is_broken == any(end.event.kind != "succeeded" for end in round.ends), round
+        assert all(one.attempt == round.attempt for one in state.placements_of(group.uid) if one.group == group.name)
 
 
 def _check_placement(state: State, placement: Placement) -> None:
@@ -264,6 +283,7 @@ def _check_tables(state: State) -> None:
     assert all(len(record.events) <= state.bounds.events_max for record in state.events.values())
     assert all(uid == record.uid and uid in state.job_ids for uid, record in state.events.items())
     assert all(uid == attempt_log.uid and uid in state.job_ids for uid, attempt_log in state.attempt_logs.items())
+    assert all(state.is_gang(key) for key in state.rounds)
     assert len(state.submissions) <= state.bounds.clients_max
     assert len(state.joins) <= state.bounds.joins_max
     assert state.persisted <= state.revision

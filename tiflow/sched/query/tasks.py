@@ -158,6 +158,9 @@ def _running(state: Tables, group: Group) -> Iterator[Tasks]:
         for bits, status in ((placement.started, TaskState.RUNNING), (waits, TaskState.PLACED)):
             for start, stop in runs(bits, placement.start):
                 yield Tasks(group.name, start, stop, status, placement.attempt, placement.executor)
+    if round := state.rounds.get((group.uid, group.name)):  # the outcome of these members is still open
+        for end in round.ends:
+            yield Tasks(group.name, end.event.start, end.event.stop, TaskState.RUNNING, round.attempt, end.executor)
 
 
 def _retries(state: Tables, group: Group) -> Iterator[Tasks]:

@@ -3,6 +3,7 @@
 What is stored:
 
 - `commands` defines the entries of the Raft log, and `model` and `events` define the frozen records of the state.
+  `rounds` defines the records of running gangs.
 - `bounds` holds the bounds that handlers use. They are a part of the state, so that all masters use the same values.
 - `schema` declares the values and the plain tables. Add new state there.
 - `tables.Tables` adds the other tables, the indexes and the queries. Handlers receive this class, and only read it.

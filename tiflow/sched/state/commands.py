@@ -623,6 +623,14 @@ class BlockTasks(Record, frozen=True, tag=31):
     stalled: bool = False  #: see `Placement`
 
 
+class JoinGang(Record, frozen=True, tag=140):
+    """Record that the executor of a placement is ready to start its members of a gang. Idempotent: ignored if the
+    placement has joined before, or has ended."""
+
+    placement: int
+    port: int = 0  #: a free port of the executor; it counts only if the placement has rank 0
+
+
 class AskOnce(Record, frozen=True, tag=29):
     """Apply a command of a job master once, and ignore late repeats of it. Without this, a repeat could start workers
     again that were stopped and forgotten, or stop newer workers with the same name. Idempotent by `number`."""
@@ -810,6 +818,7 @@ AnyCommand: TypeAlias = (
     | StopWorkers
     | AskOnce
     | BlockTasks
+    | JoinGang
     | RetryTasks
     | UpgradeJob
     | UpdateJob

@@ -38,6 +38,7 @@ from tiflow.sched.state.model import (
     Starts,
     Submission,
 )
+from tiflow.sched.state.rounds import Round
 from tiflow.spec.model import Millis
 from tiflow.spec.record import Record
 
@@ -123,6 +124,10 @@ class Schema(Values, Generic[_Gone]):
     #: only the buckets with recent starts
     starts: dict[Bucket, Starts | _Gone] = _table(
         Starts, key="bucket", newest_last=True, size=lambda row: 9 * len(row.times_ms)
+    )
+    #: the gangs that are running, by job uid and name of the group
+    rounds: dict[tuple[int, str], Round | _Gone] = _table(
+        Round, key="key", size=lambda row: row.size_bytes, digest=("attempt", "ended")
     )
 
 

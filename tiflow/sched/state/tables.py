@@ -158,6 +158,11 @@ class Tables(StateSchema):
             names += [name for name in self.group_names.get(uid, ()) if (uid, name) in self.limit_index.queued]
         return names
 
+    def is_gang(self, key: GroupKey) -> bool:
+        """Whether this group exists and is a gang."""
+        group = self.groups.get(key)
+        return group is not None and self.spec_of(group).gang
+
     def spec_of(self, group: Group) -> GroupSpec:
         """Return the spec of a group."""
         return group_spec(self.jobs[self.job_ids[group.uid]], group)

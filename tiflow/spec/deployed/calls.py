@@ -42,7 +42,7 @@ def app_key(spec: JobSpec) -> str:
     return key_of(spec.project, name_and_version(spec)[0].partition("/")[0])
 
 
-def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False) -> JobSpec:
+def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False, has_started: bool = False) -> JobSpec:
     """Return a call by name with the code and the options of a version; None means that the app does not exist.
 
     This never fails. If the version cannot run the call, `Call.problem` says why, and the next attempt fails with
@@ -57,6 +57,8 @@ def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False) -
         function = find_function(version, name)
         _check_fits(spec, call, name, function, is_child=is_child)
         group = with_code(called_group(function, spec.groups[0], call), version)
+        if has_started and group.gang != spec.groups[0].gang:
+            raise InvalidArgument(f"{name}: its option gang was changed after the job had started")
     except InvalidArgument as error:
         problem = f"{error}. The call was made for another version than {version.id}; deploy a fix, and retry the job"
         return _with_problem(spec, call, version.id, problem)

@@ -174,10 +174,10 @@ class Registration:
                 reason = CANCELED
             elif p.id in recall:
                 reason = DRAINED
-            elif p.spec is not None:
-                reason = OUTDATED
             else:
-                reason = interruption(job, p)
+                reason = interruption(state, job, p)
+            if p.spec is not None and not reason:
+                reason = OUTDATED
             if reason:
                 ending.setdefault(reason, []).append(p.id)
         for reason, ids in ending.items():

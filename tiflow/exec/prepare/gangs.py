@@ -1,0 +1,80 @@
+"""Lets the members of a gang wait until all their executors are ready, and tells them where rank 0 listens."""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from tiflow.errors import NoSpace, OutcomeUnknown, Unavailable
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.prepare.step import doing
+from tiflow.rpc import api
+from tiflow.rpc.to_peers import Masters
+from tiflow.spec.gangs import PORTS, gang_variables
+
+PAUSE_S = 0.1  #: between two requests to the leader
+PORTS_TRIED_MAX = 1_000
+
+
+class Gangs:
+    """`prepare` is the last step of the preparation, because the other members start as soon as it has begun."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+        self._claims: dict[int, socket.socket] = {}  #: by placement; see `_claim_port`
+
+    async def prepare(self, assignment: Assignment) -> Assignment:
+        """Return the assignment with the variables of its gang. Raises OSError if no port is free."""
+        if not assignment.spec.gang:
+            return assignment
+        port = 0
+        if assignment.start == 0:
+            port = self._claim_port(assignment.placement)
+        with doing("waits for the other executors of the gang"):
+            host, port = await self._join(api.JoinGang(assignment.placement, port))
+        variables = gang_variables(assignment.spec.count, host, port)
+        # a process keeps the connections and the rank of its first round
+        spec = replace(assignment.spec, isolated=True)
+        return replace(assignment, spec=spec, variables=assignment.variables | variables)
+
+    def release_unless(self, is_needed: Callable[[int], bool]) -> None:
+        """Release the ports of the placements that are no longer needed."""
+        for placement in [one for one in self._claims if not is_needed(one)]:
+            self._claims.pop(placement).close()
+
+    async def _join(self, request: api.JoinGang) -> tuple[str, int]:
+        """Ask until the round starts. If it breaks first, the leader revokes the placement, which cancels this."""
+        while True:
+            with suppress(Unavailable, OutcomeUnknown, NoSpace):
+                if address := await self._masters.call(request):
+                    return address
+            await asyncio.sleep(PAUSE_S)
+
+    def _claim_port(self, placement: int) -> int:
+        """Return a free port. Ids of placements always grow, so each round tries another port first.
+
+        Rank 0 may listen much later. Until then, a name in the abstract namespace of Unix sockets keeps all executors
+        of this machine from choosing the same port. The kernel removes the name when this process dies.
+        """
+        for number in range(placement, placement + PORTS_TRIED_MAX):
+            port = PORTS[number % len(PORTS)]
+            claim = socket.socket(socket.AF_UNIX)
+            try:
+                claim.bind(f"\0tiflow-gang-{port}")
+                _try_to_bind(port)
+            except OSError:
+                claim.close()
+                continue
+            self._claims[placement] = claim
+            return port
+        raise OSError(f"found no free port for rank 0 between {PORTS[0]} and {PORTS[-1]}")
+
+
+def _try_to_bind(port: int) -> None:
+    """Raise OSError if a port is in use at any address of this machine."""
+    if socket.has_dualstack_ipv6():
+        socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True).close()
+    else:
+        socket.create_server(("", port)).close()
