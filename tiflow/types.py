@@ -40,7 +40,9 @@ from tiflow.views.records import (
     TaskInfo,
     TaskStep,
 )
+from tiflow.views.stacks import Stack, StackFrame, TaskStack
 from tiflow.views.steps import JobSteps, StepInfo
+from tiflow.views.usage import Usage
 
 __all__ = [
     "Alert",
@@ -91,10 +93,14 @@ __all__ = [
     "RunInfo",
     "ScheduleInfo",
     "SecretInfo",
+    "Stack",
+    "StackFrame",
     "StepInfo",
     "TaskFile",
     "TaskInfo",
+    "TaskStack",
     "TaskStep",
     "TokenInfo",
+    "Usage",
     "VersionInfo",
 ]

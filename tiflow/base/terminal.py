@@ -11,6 +11,11 @@ def size(number: int) -> str:
     return f"{value:.3g} TiB"
 
 
+def cores(number: float) -> str:
+    """Format a number of cores: `0.05`, `1.5`, `128`."""
+    return f"{round(number, 2):g}" if number < 100 else f"{number:.0f}"
+
+
 def known_size(number: int | None) -> str:
     return "unknown" if number is None else size(number)
 

@@ -33,6 +33,7 @@ from tiflow.spec.steps import check_signal_name, signal_token
 from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
 from tiflow.views.records import CheckpointInfo, Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
+from tiflow.views.stacks import TaskStack
 from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
@@ -363,6 +364,20 @@ class Job(HasFuture[R_co]):
             timestamps=timestamps,
         )
         return read_logs(self._client._masters, self._client._executors, self.id, request)
+
+    def stack(self, index: int | None = None, *, group: str = "") -> TaskStack:
+        """Return where a running Python task is: the calls of its threads and waiting coroutines. The task keeps
+        running. ``print(job.stack())`` looks like a traceback.
+
+        Args:
+            index: Index of the task. Default: the first task that is running.
+            group: Name of the task's group, or of a member. Default with `index`: the first group.
+
+        Raises:
+            NotFound: The task does not exist.
+            FailedPrecondition: The task is not running, is a command, or has not answered within 5 seconds.
+        """
+        return self._client._masters.call(api.GetStack(self.id, group, index, self.uid))
 
     def files(self) -> FileList:
         """List the files that were kept for the job, as selected by its `outputs`. `TaskFile.read` reads one.

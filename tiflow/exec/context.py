@@ -11,7 +11,7 @@ from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.reports.journal import Journal
-from tiflow.exec.reports.progress import ProgressReader
+from tiflow.exec.reports.progress import ProgressReader, UsageReport
 from tiflow.exec.worker.main import Settings
 from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.security.tls import Credentials
@@ -52,6 +52,7 @@ class ExecutorContext:
     cluster: JoinedCluster = field(default_factory=JoinedCluster)
     recent_output: RecentOutput = field(default_factory=RecentOutput)
     progress: ProgressReader = field(default_factory=ProgressReader)
+    usage: UsageReport = field(default_factory=UsageReport)
     oom_kills: OomKills = field(default_factory=OomKills)
 
     @property

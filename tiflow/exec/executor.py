@@ -34,6 +34,7 @@ from tiflow.exec.net.server import Server
 from tiflow.exec.net.session import Session
 from tiflow.exec.reports.journal import Journal
 from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
 from tiflow.exec.worker.main import Settings
 from tiflow.framework import types
@@ -148,7 +149,7 @@ class Executor:
         message_bytes_max = BODY_BYTES_MAX + (1 << 20)  # the largest message is a request to a member, with headers
         server = grpc.aio.server(options=[*SERVER_OPTIONS, ("grpc.max_receive_message_length", message_bytes_max)])
         guarded = GuardedServer(server, self._gate.admit)
-        service = Server(self._context, self._runner.members, self._blobs.store, tls, self._startup.cgroup_mode)
+        service = Server(self._context, self._runner, self._blobs.store, tls, self._startup.cgroup_mode)
         add_ExecutorServicer_to_server(service, guarded)
         guarded.add_generic_rpc_handlers((self._blobs.handler(),))
         if not add_port(server, config.addr, tls):
@@ -179,6 +180,7 @@ class Executor:
         context.tasks.spawn(self._disk.run())
         context.tasks.spawn(self._runner.shares.run(context.agent.assignments))
         context.tasks.spawn(LimitEnforcer(context, self._runner).run())
+        context.tasks.spawn(Sampler(context, self._runner).run())
         context.tasks.spawn(expiry.warn(self._startup.tls))
         context.tasks.spawn(self._blobs.holder.run())
         context.tasks.spawn(self._runner.preparer.task_files.run())

@@ -49,6 +49,7 @@ RESERVED_ROUTES: Final = frozenset(
         "resume",
         "retry",
         "signal",
+        "stack",
         "steps",
         "tasks",
         "timeline",

@@ -3,7 +3,7 @@
 runner, future, limits, workflows   what tasks and workflows are, and who runs their calls
 specs, code, versions               the groups that Python code submits, and the modules that travel with them
 calls, encoding, pickling/          how functions, arguments and results become bytes
-json_copy, raised, hints            results for other languages, exceptions, and remedies for common errors
+json_copy, raised, frames, hints    results for other languages, exceptions, and remedies for common errors
 discovery, signatures               the functions of an app, and their parameters
 running, event_loop, progress, django_connections, exiting
                                     what surrounds a call in a worker process

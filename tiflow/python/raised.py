@@ -18,6 +18,7 @@ from msgspec import Struct, msgpack
 from tiflow.errors import RemoteError, redact
 from tiflow.python import hints
 from tiflow.python.encoding import RAISED
+from tiflow.python.frames import INNER_FRAMES, LEADING_FRAMES
 from tiflow.spec.failures import cut, describe, describe_with_notes
 from tiflow.spec.model import TRACEBACK_CHARS_MAX
 
@@ -25,19 +26,6 @@ Mask: TypeAlias = Callable[[str], str]  #: hides the secrets in a text
 
 CAUSES_MAX = 8
 _OMITTED = "\n[…]\n"
-#: modules whose frames are left out of tracebacks: before the first frame of the user, and after it
-_LEADING_FRAMES = (
-    "tiflow.exec.",
-    "tiflow.python.",
-    "tiflow.sdk.",
-    "tiflow.replay.",
-    "tiflow.testing.eager",
-    "tiflow.django.",
-    "asyncio.",
-    "contextvars",
-    "importlib",
-)
-_INNER_FRAMES = ("tiflow.python.calls", "tiflow.python.runner", "tiflow.sdk.", "tiflow.replay.")
 
 
 class RemoteTraceback(Exception):
@@ -140,7 +128,7 @@ def user_traceback(error: BaseException, mask: Mask | None = None) -> str:
 def _user_frames(error: BaseException) -> TracebackType | None:
     kept, trace = list[TracebackType](), error.__traceback__
     while trace:
-        if not str(trace.tb_frame.f_globals.get("__name__")).startswith(_INNER_FRAMES if kept else _LEADING_FRAMES):
+        if not str(trace.tb_frame.f_globals.get("__name__")).startswith(INNER_FRAMES if kept else LEADING_FRAMES):
             kept.append(trace)
         trace = trace.tb_next
     for one in reversed(kept):

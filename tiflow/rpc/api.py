@@ -71,6 +71,7 @@ from tiflow.views.records import (
     SecretInfo,
     TaskInfo,
 )
+from tiflow.views.stacks import TaskStack
 
 SERVICE = "tiflow.internal.Tiflow"  #: name of the gRPC service
 STORE_SERVICE = "tiflow.internal.Store"  #: under this name, executors serve the subclasses of `HolderRequest`
@@ -97,6 +98,7 @@ class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_un
     right: ClassVar[Right]  #: who may call the method. Each class must declare its own
     reads: ClassVar[bool] = False  #: whether the method is read-only, so that its outcome is never unknown
     repeatable: ClassVar[bool] = True  #: whether it may be sent again if its outcome is unknown
+    is_slow: ClassVar[bool] = False  #: whether a healthy master may need longer than a usual attempt lasts
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
     is_frequent: ClassVar[bool] = False  #: whether one stream can carry many such requests; see `rpc.channel`
     anywhere: ClassVar[bool] = False  #: whether any master can answer, and not only the leader
@@ -391,6 +393,18 @@ class GetAttempts(Request[TaskAttempts], frozen=True):
     id: Text
     group: Text
     index: Count
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+
+
+class GetStack(Request[TaskStack], frozen=True):
+    """Ask the executor of a running Python task where the task is."""
+
+    right = Right(VIEWER, job="id")
+    reads = True
+    is_slow = True
+    id: Text
+    group: Text = ""  #: "": with `index` the first group, otherwise any
+    index: Count | None = None  #: None: the running task that was placed first
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 

@@ -145,6 +145,11 @@ class ExecutorStub(object):
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
                 )
+        self.Stack = channel.unary_unary(
+                '/tiflow.internal.Executor/Stack',
+                request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.StackRequest.SerializeToString,
+                response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+                )
 
 
 class ExecutorServicer(object):
@@ -233,6 +238,13 @@ class ExecutorServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Stack(self, request, context):
+        """Where a running Python task is: views.stacks.TaskStack as msgpack.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ExecutorServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -294,6 +306,11 @@ def add_ExecutorServicer_to_server(servicer, server):
             'Attempts': grpc.unary_unary_rpc_method_handler(
                     servicer.Attempts,
                     request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.FromString,
+                    response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.SerializeToString,
+            ),
+            'Stack': grpc.unary_unary_rpc_method_handler(
+                    servicer.Stack,
+                    request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.StackRequest.FromString,
                     response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.SerializeToString,
             ),
     }
@@ -507,6 +524,23 @@ class Executor(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/Attempts',
             tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.SerializeToString,
+            tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Stack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/Stack',
+            tiflow_dot_rpc_dot_tiflow__pb2.StackRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -177,7 +177,7 @@ class MasterChannel:
             metadata = self.metadata(address)
             try:
                 channel = self.channel(address)
-                limit_s = attempts.attempt_s() if kind.repeatable else self.timeout_s
+                limit_s = attempts.attempt_s() if kind.repeatable and not kind.is_slow else self.timeout_s
                 if kind.is_frequent:
                     reply = channel.exchange(api.path(kind), data, limit_s, metadata)
                 else:

@@ -72,6 +72,7 @@ RIGHTS: Final = {
     "Executor/AskMember": _CALL_MEMBER,
     "Executor/ReadItems": MASTERS_ONLY,
     "Executor/Attempts": MASTERS_ONLY,
+    "Executor/Stack": MASTERS_ONLY,
     "Executor/Inspect": MASTERS_ONLY,
     # ---- the public gRPC API, which calls the methods of `rpc.api`. Health checks are open, like /readyz
     "Jobs/StartJob": _SUBMIT,
@@ -125,6 +126,7 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/grid": _VIEW,
     "GET /api/v1/jobs/{id}/checkpoints": _SUBMIT,
     "GET /api/v1/jobs/{id}/logs": _VIEW,
+    "GET /api/v1/jobs/{id}/stack": _VIEW,
     "GET /api/v1/jobs/{id}/result": _VIEW,
     "GET /api/v1/jobs/{id}/results": _VIEW,
     "POST /api/v1/apps/{app}/functions/{function}/start": _SUBMIT,

@@ -10,6 +10,7 @@ from msgspec import Meta, Struct, msgpack
 
 from tiflow.base.terminal import span
 from tiflow.spec.model import JobSpec, Millis
+from tiflow.views.usage import Usage
 
 ENDED = ("succeeded", "failed", "canceled")
 
@@ -197,6 +198,8 @@ class JobInfo(Struct, frozen=True):
     #: of a workflow: values that a replay cannot compare, and signals that the ended job has never received
     warnings: tuple[str, ...] = ()
     scheduled_at: str = ""  #: the time that a run of a schedule is for, in ISO 8601 with the schedule's offset
+    #: the sum over its running tasks that were measured; None if there are none. Only from `Job.info`
+    usage: Usage | None = None
 
     @property
     def durable(self) -> bool:
@@ -403,6 +406,7 @@ class TaskInfo(Struct, frozen=True):
     exit_code: int | None = None  #: of an ended command; -N if signal N killed it; None if unknown
     missing: str = ""  #: why these two are unknown, for example because the executor is gone
     progress: Progress | None = None  #: the newest report of the running attempt; None if there is none
+    usage: Usage | None = None  #: what the running attempt uses; None in its first seconds, and after its end
 
 
 class JobEvent(Struct, frozen=True):
@@ -484,6 +488,7 @@ class ExecutorInfo(Struct, frozen=True):
     failed_last_hour: int | None = None
     data_bytes: int | None = None  #: data of jobs and clients in its store; None if unknown
     blobs_left: int = 0  #: while it is draining: the number of its blobs that other machines have yet to copy
+    usage: Usage | None = None  #: what its tasks and warm worker processes use; None if unknown
 
 
 class PeerInfo(Struct, frozen=True):

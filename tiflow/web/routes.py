@@ -106,6 +106,7 @@ ROUTES = (
               Paging),
     RestRoute("GET", "jobs/{id}/logs", "Read the output of a task", logs.get_logs,
               (downloads.TEXT, logs.EVENTS), logs.LogQuery, errors=(410,)),
+    direct("GET", "jobs/{id}/stack", "Show where a running Python task is", api.GetStack, (409,)),
     RestRoute("GET", "jobs/{id}/result", "Get a job with its result, or wait for it", functions.get_result,
               functions.JobWithResult, jobs.Wait),
     RestRoute("GET", "jobs/{id}/results", "Read results", results.get_results, (results.LINES,),

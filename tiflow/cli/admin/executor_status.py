@@ -5,12 +5,23 @@ from collections.abc import Iterable
 import click
 from msgspec.structs import asdict
 
-from tiflow.base.terminal import known_size, size
+from tiflow.base.terminal import cores, known_size, size
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import EXECUTOR
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, is_wide, note, plural, print_data, print_fields, print_table, span, when
+from tiflow.cli.common.output import (
+    echo,
+    is_wide,
+    note,
+    plural,
+    print_data,
+    print_fields,
+    print_table,
+    shows_live_values,
+    span,
+    when,
+)
 from tiflow.cli.common.several import for_each
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.executors import by_name, find
@@ -39,6 +50,9 @@ def parse_label_option(labels: Iterable[str]) -> dict[str, str]:
 def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     """List executors, including those that are gone.
 
+    CPU (in cores) and MEMORY are what an executor offers. USED is what its tasks and warm worker processes use now,
+    and REQ is what its tasks have requested.
+
     -o wide adds addresses, all resources, the size of stored data, and the labels that executors set by themselves.
 
     \b
@@ -56,8 +70,8 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
             ",".join([one.state, *_conditions(one)]),
             one.slots,
             one.running,
-            _amount("cpu", one.capacity.get("cpu")),
-            _amount("memory", one.capacity.get("memory")),
+            *_resource_cells(one, "cpu"),
+            *_resource_cells(one, "memory"),
             one.version,
             one.address,
             _other_resources(one),
@@ -67,7 +81,8 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         )
         for one in executors
     ]
-    print_table(("NAME", "STATE", "SLOTS", "TASKS", "CPU", "MEMORY", "VERSION", *wide, "LABELS"), rows, wide)
+    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ")
+    print_table(("NAME", "STATE", "SLOTS", "TASKS", *resources, "VERSION", *wide, "LABELS"), rows, wide)
     troubled = [one for one in executors if _conditions(one).keys() - {"drained", "health-unknown"}]
     for one in troubled[:REASONS_MAX]:
         note(f"executor {one.name} is {describe(one)}")
@@ -157,10 +172,12 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
     from tiflow.base.values import show_offset
 
     is_up, offset_ms = info.state != "gone", info.clock_offset_ms
-    resources = [
-        (name, f"{_amount(name, info.requested.get(name, 0))} of {_amount(name, amount)} requested by tasks")
-        for name, amount in info.capacity.items()
-    ]
+    resources, used = [], _used(info)
+    for name, amount in info.capacity.items():
+        text = f"{_amount(name, info.requested.get(name, 0))} of {_amount(name, amount)} requested by tasks"
+        if name in used:
+            text += f", {used[name]} in use"
+        resources.append((name, text))
     lease = "unknown" if info.lease_age_ms is None else f"renewed {span(info.lease_age_ms / 1_000)} ago"
     failed = "unknown" if info.failed_last_hour is None else f"{info.failed_last_hour} in the last hour"
     return [
@@ -180,6 +197,17 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
         ("version", info.version),
         ("uid", info.uid),
     ]
+
+
+def _used(info: ExecutorInfo) -> dict[str, str]:
+    if info.usage is None or not shows_live_values():
+        return {}
+    return {"cpu": cores(info.usage.cpu_cores), "memory": size(info.usage.memory_bytes)}
+
+
+def _resource_cells(info: ExecutorInfo, name: str) -> tuple[str, str, str]:
+    """Return how much of a resource an executor offers, uses and has promised to tasks."""
+    return _amount(name, info.capacity.get(name)), _used(info).get(name, "-"), _amount(name, info.requested.get(name))
 
 
 def _amount(name: str, amount: int | None) -> str:

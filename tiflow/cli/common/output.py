@@ -238,6 +238,11 @@ def print_fields(fields: Iterable[tuple[str, object]]) -> None:
             echo_parts(" " * width, line)
 
 
+def shows_live_values() -> bool:
+    """Whether to print values that change all the time. In a pipe, --watch prints each change of the output."""
+    return is_live() or not given().watch
+
+
 def when(at_ms: int | None) -> str:
     """Format a point in time: `12s ago`, `in 3m12s`, or `-` for none. It is absolute with `-o wide` and --utc, and
     where --watch compares outputs."""

@@ -16,6 +16,7 @@ COMMANDS = {
         "tasks": ("job.task_list:tasks", "List the tasks of a job."),
         "history": ("job.history:history", "Show the events of a job, and the attempts of its tasks."),
         "logs": ("job.logs:logs", "Print the output of tasks."),
+        "stack": ("job.stack:stack", "Print where a running Python task is."),
         "results": ("job.results:results", "Print the results of tasks."),
         "files": ("job.files:files", "List or download the output files of tasks."),
     },

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from tiflow.base.terminal import size
+from tiflow.base.terminal import cores, size
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, is_wide, note, print_fields, print_table, span, when
+from tiflow.cli.common.output import echo, is_wide, note, print_fields, print_table, shows_live_values, span, when
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
 from tiflow.cli.job.text import cell, cell_text, task_name, took
@@ -34,6 +34,8 @@ LAST_STEPS, PAGE_STEPS = 20, 1_000
 )
 def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
     """Show the state of jobs, why they wait, and why they failed.
+
+    A running job shows the CPU and the memory that its tasks use now; `tiflow job tasks` shows them for each task.
 
     Failed tasks are grouped by their errors. If no executor can run a task, a table shows how many executors each
     condition excludes. Workflows also show their steps, and long-running jobs their members and checkpoints.
@@ -92,6 +94,7 @@ def _show_job(info: JobDetails) -> None:
         ("took", took(info)),
         ("status", status.summary),
         ("progress", info.progress),
+        *_usage_fields(info),
         ("error", "" if repeats_task else info.error.strip()),
         ("warning", "\n".join(info.warnings)),
         ("skipped" if info.ended else "waiting", "\n".join(info.waiting)),
@@ -114,6 +117,20 @@ def _show_job(info: JobDetails) -> None:
     if info.failed and not info.has_members:
         echo()
     print_errors(info, err=False)
+
+
+def _usage_fields(info: JobInfo) -> list[tuple[str, str]]:
+    usage = info.usage
+    if usage is None or not shows_live_values():
+        return []
+    cpu, memory = f"{cores(usage.cpu_cores)} cores in use", f"{size(usage.memory_bytes)} in use"
+    if usage.requested_cpu_cores:
+        cpu += f", {cores(usage.requested_cpu_cores)} requested"
+    if usage.requested_memory_bytes:
+        memory += f", {size(usage.requested_memory_bytes)} requested"
+    if usage.tasks < info.running:
+        cpu += f" ({usage.tasks:,} of {info.running:,} running tasks are measured)"
+    return [("cpu", cpu), ("memory", memory)]
 
 
 def print_errors(info: JobDetails, *, err: bool) -> None:

@@ -9,12 +9,21 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
-from tiflow.base.terminal import size
+from tiflow.base.terminal import cores, size
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import EXECUTOR, JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, is_live, is_wide, note, print_data, print_table, span, when
+from tiflow.cli.common.output import (
+    echo,
+    is_wide,
+    note,
+    print_data,
+    print_table,
+    shows_live_values,
+    span,
+    when,
+)
 from tiflow.cli.common.tasks import Task
 from tiflow.cli.job.text import cell, cell_text, task_name
 from tiflow.client.job import Job
@@ -38,6 +47,9 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
     """List the tasks of a job.
 
     Short Python tasks are measured in batches and show an equal share. An EXIT of -N means signal N.
+
+    For an ended task, CPU and MEMORY are its CPU time and its peak. A running task shows what it uses now, and what
+    it has requested, as in "1.5 of 2 cores".
 
     \b
     Examples:
@@ -153,16 +165,28 @@ def _times(job: Job[Any], rows: list[TaskInfo]) -> tuple[dict[TaskInfo, int], ..
 
 def _so_far(task: TaskInfo, started_at_ms: int | None) -> TaskInfo:
     """Give a running task the time for which it has run, except where --watch prints each change."""
-    if task.state != "running" or not started_at_ms or given().is_stale or (given().watch and not is_live()):
+    if task.state != "running" or not started_at_ms or given().is_stale or not shows_live_values():
         return task
     return replace(task, duration_ms=time.time() * 1_000 - started_at_ms)
+
+
+def _cpu_and_memory(one: TaskInfo | Attempt) -> tuple[str, str]:
+    if isinstance(one, Attempt) or one.usage is None or not shows_live_values():
+        cpu = "-" if one.cpu_s is None else span(one.cpu_s)
+        return cpu, "-" if one.memory_bytes is None else size(one.memory_bytes)
+    usage = one.usage
+    cpu, memory = cores(usage.cpu_cores), size(usage.memory_bytes)
+    if usage.requested_cpu_cores:
+        cpu += f" of {cores(usage.requested_cpu_cores)}"
+    if usage.requested_memory_bytes:
+        memory += f" of {size(usage.requested_memory_bytes)}"
+    return f"{cpu} cores", memory
 
 
 def measured(one: TaskInfo | Attempt) -> tuple[object, ...]:
     return (
         "-" if one.duration_ms is None else span(one.duration_ms / 1_000),
-        "-" if one.cpu_s is None else span(one.cpu_s),
-        "-" if one.memory_bytes is None else size(one.memory_bytes),
+        *_cpu_and_memory(one),
         "-" if one.exit_code is None else one.exit_code,
         (one.reason if is_wide() else cell_text(one.reason)) or "-",
     )

@@ -177,9 +177,10 @@ class GuardianClient:
 
     async def pids(self) -> dict[str, int]:
         """Return the pids of all children, by token."""
-        self._pids = asyncio.get_running_loop().create_future()
-        self._send(protocol.ListPids())
-        return await self._pids
+        if self._pids is None or self._pids.done():  # otherwise the callers share a reply
+            self._pids = asyncio.get_running_loop().create_future()
+            self._send(protocol.ListPids())
+        return await asyncio.shield(self._pids)
 
     def set_final_report(self, report: str) -> None:
         """Set the report that the guardian sends if this process dies, once all children are dead; "": none."""

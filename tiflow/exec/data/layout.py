@@ -11,6 +11,7 @@
     work/<box>/                                          all that one process of a task can use; see `boxes`
     work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
     work/<box>/progress                                  see `tiflow.python.progress`
+    work/<box>/stack.…                                   see `tiflow.exec.worker.stacks`
     work/<box>/<process>.unpacked, .tick                 see `unpacking`
     work/<box>/result.…, files.…                         what it has made, until it is moved; see `persist`
     work/<box>.batch                                     see `salvage`
@@ -61,6 +62,10 @@ def token_path(box: str) -> str:
 
 def progress_path(box: str) -> str:
     return f"{box}/progress"
+
+
+def stack_paths(box: str) -> tuple[str, str, str]:
+    return f"{box}/stack.ask", f"{box}/stack.force", f"{box}/stack.reply"
 
 
 def batch_path(box: str) -> str:

@@ -17,6 +17,7 @@ from tiflow.exec.data.disk import DiskMonitor
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.session import Session
 from tiflow.exec.run.runner import Runner
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security import expiry
 from tiflow.security.tls import Tls
 from tiflow.web.monitoring import health_routes, metrics_route
@@ -32,6 +33,7 @@ class Monitoring:
         self._agent = context.agent
         self._session = session
         self._disk = disk
+        self._usage = context.usage
         self._data_dir = context.data_dir
         self._process = ProcessMetrics()
 
@@ -71,6 +73,9 @@ class Monitoring:
         page.counter("tiflow_executor_tasks_ended_total", "Attempts that have ended", outbox.totals, "outcome")
         page.counter("tiflow_executor_worker_starts_total", "Worker processes started", self._runner.workers.forked)
         page.gauge("tiflow_executor_outbox_events", "Reports that the leader has not committed", len(outbox))
+        usage = self._usage.newest or pb.Usage()
+        page.gauge("tiflow_executor_cpu_used_cores", "Cores that its tasks use", usage.cpu_cores)
+        page.gauge("tiflow_executor_memory_used_bytes", "Memory that its tasks use", usage.memory_bytes)
         with suppress(OSError):
             free = shutil.disk_usage(self._data_dir).free
             page.gauge("tiflow_executor_disk_free_bytes", "Free space in the data directory", free)

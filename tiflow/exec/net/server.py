@@ -16,11 +16,14 @@ from msgspec.structs import replace
 from tiflow.base import shared_store
 from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, redact
+from tiflow.exec.agent.actions import call_id
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
 from tiflow.exec.data.lineage import histories_set_aside
 from tiflow.exec.guardian import protocol
-from tiflow.exec.run.members import Members
+from tiflow.exec.reports.stacks import read_stack
+from tiflow.exec.run.driver import RunningTasks
+from tiflow.exec.run.runner import Runner
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
@@ -46,7 +49,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
     `tls` and `cgroup_mode` are shown to operators who inspect this host."""
 
     def __init__(
-        self, context: ExecutorContext, members: Members, blobs: Store, tls: Tls | None, cgroup_mode: str
+        self, context: ExecutorContext, runner: Runner, blobs: Store, tls: Tls | None, cgroup_mode: str
     ) -> None:
         reserve_bytes = context.config.retention.disk_reserve.bytes
         self._inspect = partial(
@@ -60,7 +63,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._agent = context.agent
         self._attempts = context.ended_attempts
         self._guardian = context.guardian
-        self._members = members
+        self._runner = runner
+        self._members = runner.members
         self._blobs = blobs
         self._item_readers = asyncio.Semaphore(ITEM_READERS_MAX)
         self._lister = ThreadPoolExecutor(4, thread_name_prefix="tiflow-files")
@@ -75,6 +79,21 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     async def Attempts(self, request: pb.AttemptsRequest, context: _Context) -> pb.Chunk:
         return pb.Chunk(data=await self._attempts.read(request))
+
+    async def Stack(self, request: pb.StackRequest, context: _Context) -> pb.Chunk:
+        run, _, process = self._running(request)
+        call = call_id(run.number, request.index) if run.assignment.worker else 0
+        try:
+            stack = await read_stack(process.box, run.assignment.mask(), call)
+        finally:
+            self._running(request)  # if the task has ended meanwhile, the stack may be that of another one
+        return pb.Chunk(data=msgpack.encode(stack))
+
+    def _running(self, request: pb.StackRequest) -> RunningTasks:
+        for batch in self._runner.running_tasks():
+            if batch.run.assignment.placement == request.placement and request.index in batch.indexes:
+                return batch
+        raise FailedPrecondition("it is not running at the moment")
 
     async def ReadItems(self, request: pb.ReadItemsRequest, context: _Context) -> pb.ReadItemsReply:
         """Read items in a helper process, which is killed at the deadline of the call."""

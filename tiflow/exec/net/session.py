@@ -357,6 +357,7 @@ class Session:
         self._context.masters.follow(address, self._masters)
         self._runner.members.resend_all()
         self._context.progress.resend_all()
+        self._context.usage.resend()
         self._runner.workers.step_calls.resend_all()
         if is_new:
             self._journal.begin(self._last_hello())
@@ -469,6 +470,8 @@ class Session:
         preparing = self._runner.preparer.activities()
         if preparing:
             beat.preparing.update(preparing)
+        if usage := self._context.usage.take():
+            beat.usage.CopyFrom(usage)
         await stream.write(pb.ExecutorMessage(heartbeat=beat))
 
     async def _watch_leader(self) -> None:

@@ -1,4 +1,5 @@
-"""Reads the progress that running tasks report (see `tiflow.python.progress`), for the session to send."""
+"""The reports on running tasks that may be lost: the progress that they report (see `tiflow.python.progress`), and
+what they use (see `tiflow.exec.run.sampler`). The session sends the newest of each."""
 
 import os
 from collections.abc import Iterable, Iterator
@@ -57,6 +58,25 @@ class ProgressReader:
         unsent, self._unsent = iter(self._unsent.values()), {}
         while part := list(islice(unsent, TASKS_PER_MESSAGE)):
             yield pb.Progress(tasks=part)
+
+
+class UsageReport:
+    """Keeps the newest sample of the usage."""
+
+    def __init__(self) -> None:
+        self.newest: pb.Usage | None = None
+        self._unsent: pb.Usage | None = None
+
+    def put(self, sample: pb.Usage) -> None:
+        self.newest = self._unsent = sample
+
+    def resend(self) -> None:
+        """Treat the sample as new, because a new session has none."""
+        self._unsent = self.newest
+
+    def take(self) -> pb.Usage | None:
+        unsent, self._unsent = self._unsent, None
+        return unsent
 
 
 def _read_file(box: Box) -> bytes:

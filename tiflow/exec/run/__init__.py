@@ -18,6 +18,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     result_copies       brings a durable result to two machines before its task is reported
     output_files        collects the output files of tasks whose processes have exited
     thread_disk_limits  kills attempts that use too many threads or too much disk space
+    sampler             measures the CPU and the memory of running attempts
     job_data            removes what deleted jobs have left
 
 An unexpected exception while serving a member or storing the outputs of a task is logged and fails that task. Any

@@ -3,7 +3,7 @@
 import signal
 from abc import ABC, abstractmethod
 from contextlib import suppress
-from typing import Generic, Protocol, TypeAlias, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import structlog
 
@@ -39,6 +39,14 @@ class Process(Protocol):
     @property
     def run(self) -> Run | None:
         """The current batch."""
+
+
+class RunningTasks(NamedTuple):
+    """The tasks of a batch that run now. Only calls that share their process run side by side."""
+
+    run: Run
+    indexes: list[int]  #: ascending, and never empty
+    process: Process
 
 
 P = TypeVar("P", bound=Process)
@@ -89,6 +97,15 @@ class Driver(ABC, Generic[P]):
     @abstractmethod
     def positions(self) -> dict[int, Position]:
         """Return the running task of each slot."""
+
+    def running_tasks(self) -> list[RunningTasks]:
+        found = []
+        for slot, (_, index, _) in self.positions().items():
+            process = self.busy[slot]
+            run = process.run
+            if run is not None and run.start <= index < run.stop:  # a task may have overwritten its position
+                found.append(RunningTasks(run, [index], process))
+        return found
 
     # ---- events of the guardian
 

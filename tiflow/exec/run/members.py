@@ -9,6 +9,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -16,10 +17,11 @@ import grpc
 import structlog
 from msgspec import Struct
 
-from tiflow.errors import InvalidArgument, NotFound, Unauthenticated, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux import procs
+from tiflow.exec.reports.stacks import read_stack
 from tiflow.exec.run.liveness import Liveness
 from tiflow.exec.run.programs import ProgramProcess
 from tiflow.exec.worker import member_protocol
@@ -144,14 +146,16 @@ class Members:
             if self._here.get(member.key) is not member:
                 return
             liveness.tick()
-            if liveness.stuck and not reported:
+            was_stuck = bool(reported)
+            if liveness.stuck != reported:
+                self._next_report(member).message.stuck = reported = liveness.stuck
+            if liveness.stuck and not was_stuck:
                 log.warning(
                     "member_stuck", job=member.run.assignment.job_id, member=member.key[1], reason=liveness.stuck
                 )
                 member.note(f"tiflow: {liveness.stuck}")
-                self._context.guardian.signal(member.token, member_protocol.PRINT_STACKS)
-            if liveness.stuck != reported:
-                self._next_report(member).message.stuck = reported = liveness.stuck
+                with suppress(FailedPrecondition):
+                    member.note(str(await read_stack(member.box, member.run.assignment.mask())))
         self._kill(member, liveness.stuck)
 
     def stop(self, member: MemberProcess, reason: str) -> None:

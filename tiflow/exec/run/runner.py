@@ -23,7 +23,7 @@ from tiflow.exec.guardian.protocol import (
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
-from tiflow.exec.run.driver import Driver, Position, Process
+from tiflow.exec.run.driver import Driver, Position, Process, RunningTasks
 from tiflow.exec.run.member_driver import MemberDriver
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.result_copies import ResultCopies
@@ -233,6 +233,9 @@ class Runner:
     def processes(self) -> list[Process]:
         """Return the processes that run tasks."""
         return [process for driver in self._drivers for process in driver.busy.values()]
+
+    def running_tasks(self) -> list[RunningTasks]:
+        return [batch for driver in self._drivers for batch in driver.running_tasks()]
 
     def boxes(self) -> list[tuple[Box, Assignment]]:
         """Return the assignments that have running tasks, each with the box of its process."""

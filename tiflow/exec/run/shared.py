@@ -18,7 +18,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs, persist
 from tiflow.exec.guardian.protocol import ChildEnded
 from tiflow.exec.linux.procs import boot_ns, now
-from tiflow.exec.run.driver import Driver, Position, identity_variables
+from tiflow.exec.run.driver import Driver, Position, RunningTasks, identity_variables
 from tiflow.exec.run.pipes import open_log
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_pool import WorkerPool
@@ -92,6 +92,14 @@ class SharedDriver(Driver[WorkerProcess]):
 
     def positions(self) -> dict[int, Position]:
         return {}
+
+    def running_tasks(self) -> list[RunningTasks]:
+        batches: dict[tuple[int, int], RunningTasks] = {}
+        for slot, channel in self._channels.items():
+            for call in channel.calls.values():
+                batch = batches.setdefault((slot, call.run.number), RunningTasks(call.run, [], channel.process))
+                batch.indexes.append(call.index)
+        return list(batches.values())
 
     def _on_message(self, slot: int) -> None:
         self._perform(self._read(slot))

@@ -26,7 +26,7 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
+from tiflow.exec.worker import env_entry, functions, stacks, task_paths, unfinished
 from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
@@ -152,6 +152,7 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
     os.close(memory_fd)
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
     worker = Worker(fd, memory, settings)
+    stacks.start(settings.box)
     _log_at_info()
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)

@@ -7,7 +7,6 @@ msgspec and small modules.
 
 import asyncio
 import contextlib
-import signal
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Iterable
@@ -30,8 +29,6 @@ ASKED_MAX = 1_024  #: questions that are answered concurrently; the others are r
 ASKED_BYTES_MAX = 64 << 20  #: limit on the total size of these questions
 UNSENT_BYTES_MAX = 32 << 20  #: limit on unread data; after that the socket is closed
 HEARTBEAT_S = 1.0
-#: makes a member print the stacks of its threads. Its children get the signal, too, and ignore this one by default
-PRINT_STACKS = signal.SIGURG
 
 _LENGTH = struct.Struct("<I")
 

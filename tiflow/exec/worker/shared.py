@@ -28,7 +28,7 @@ from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
 from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import functions, main, streams
+from tiflow.exec.worker import functions, main, stacks, streams
 from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.python import event_loop, progress, running
 from tiflow.python.exiting import exit_code, exit_process
@@ -68,6 +68,7 @@ class SharedWorker:
     def serve(self) -> Never:
         """Run calls until the agent closes the socket, and exit."""
         running.is_shared = True
+        stacks.coroutine_of = self._coroutine_of
         script.separate_calls()
         for number, name in enumerate(streams.NAMES):
             file = io.TextIOWrapper(_Stream(number + 1), "utf-8", "backslashreplace", write_through=True)
@@ -81,6 +82,10 @@ class SharedWorker:
             with suppress(SystemExit, KeyboardInterrupt):
                 self.loop.run_forever()
         exit_process()
+
+    def _coroutine_of(self, id: int) -> Coroutine[Any, Any, Any] | None:
+        call = self.calls.get(id)
+        return call.coroutine if call else None
 
     def _receive(self) -> None:
         try:
@@ -180,6 +185,7 @@ class _Call:
         batch = begin.batch
         self.id = call_id(batch.number, index)
         self.task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
+        self.coroutine: Coroutine[Any, Any, Any] | None = None  #: of the user, while it is awaited
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()  #: of the leader; None: the call is being stopped
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
         self.group = batch.spec
@@ -282,11 +288,11 @@ class _Call:
         if self.stopped:
             function.close()
             raise TaskStopped
-        self._cancelable = asyncio.current_task()
+        self._cancelable, self.coroutine = asyncio.current_task(), function
         try:
             return await self._marked(function)
         finally:
-            self._cancelable = None
+            self._cancelable = self.coroutine = None
 
     @coroutine
     def _marked(self, function: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:

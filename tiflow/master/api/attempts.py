@@ -8,6 +8,7 @@ from itertools import islice
 
 import grpc
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import next_turn
@@ -15,6 +16,7 @@ from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.auth.redaction import shown_tasks
 from tiflow.master.context import Context
 from tiflow.master.views import attempts as views
+from tiflow.master.views import usage
 from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.item_pages import Pages
 from tiflow.master.views.jobs import check_task
@@ -26,14 +28,18 @@ from tiflow.sched.apply.executors import find_executor
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job
+from tiflow.sched.state.model import Job, Placement
 from tiflow.security.principal import Caller
+from tiflow.spec.failures import cut
+from tiflow.spec.model import Command
 from tiflow.spec.names import shown
 from tiflow.views.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.views.records import MemberReply, TaskInfo
+from tiflow.views.stacks import STACK_S_MAX, TaskStack
 from tiflow.web.members import ask_member, route_to_member
 
 ASK_S = 3.0  #: for all executors together
+STACK_BYTES_MAX = 1 << 20  #: of an encoded `TaskStack`; a correct executor sends far less
 CALLS_MAX = 32  #: concurrent calls of one request
 
 _decode = msgpack.Decoder(list[Attempt]).decode
@@ -52,6 +58,7 @@ class AttemptService:
         page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
         if leader := self._context.reading_leader:
             page = leader.progress.added_to(job, page)
+            page = await usage.added_to(self._context.state, leader.sessions, job, page)
         if not (ended := [task for task in page if views.has_run(task)]):
             return page
         names = {task.executor for task in ended}
@@ -68,6 +75,8 @@ class AttemptService:
         )
         page = await list_tasks(state, job, one_task, copy.executors)
         page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
+        if leader := self._context.reading_leader:
+            page = await usage.added_to(self._context.state, leader.sessions, job, page)
         known = await offload(lambda: views.replicated(copy, job, (request.group, request.index)))
         names = {one.executor for one in known if one.ended_at_ms}
         if _lacks_steps(copy, job) and not any(one.attempt == 1 for one in known):
@@ -76,6 +85,31 @@ class AttemptService:
         (task,) = await offload(lambda: views.with_measurements(page, measured, missing))
         attempts = await offload(lambda: views.of_task(known, measured))
         return TaskAttempts(task, tuple(attempts[-LIST_MAX:]), missing)
+
+    async def get_stack(self, request: api.GetStack, caller: Caller) -> TaskStack:
+        state, job = await self._find(request.id, request.uid)
+        placement, index = _running_task(state, job, request.group, request.index)
+        task = f"task {placement.group}/{index} of job {shown(job.id)}"
+        if isinstance(state.placed_spec(placement).work, Command):
+            raise FailedPrecondition(
+                f"{task} is a command, and only Python functions have a stack; see `tiflow job logs {shown(job.id)}`"
+            )
+        executor = state.executors[placement.executor]
+        try:
+            reply = await self._channels.executor(executor.address).Stack(
+                pb.StackRequest(placement=placement.id, index=index),
+                timeout=STACK_S_MAX + ASK_S,
+                metadata=((EXPECTED_UID, executor.uid.encode()),),
+            )
+            stack = msgpack.decode(reply.data[:STACK_BYTES_MAX], type=TaskStack)
+        except grpc.RpcError as error:
+            reason = f"executor {executor.name} does not answer at {executor.address} ({error.code().name})"
+            if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+                reason = cut(error.details())
+            raise FailedPrecondition(f"the stack of {task} cannot be read: {reason}") from None
+        except ValueError as error:
+            raise FailedPrecondition(f"executor {executor.name} has sent an invalid answer: {error}") from None
+        return replace(stack, group=placement.group, index=index, attempt=placement.attempt, executor=executor.name)
 
     async def get_timeline(self, request: api.GetTimeline, caller: Caller) -> Timeline:
         state, job = await self._find(request.id, request.uid)
@@ -178,6 +212,25 @@ class AttemptService:
 
         await asyncio.gather(*(ask() for _ in left[:CALLS_MAX]))
         return await offload(decode), missing
+
+
+def _running_task(state: State, job: Job, group: str, index: int | None) -> tuple[Placement, int]:
+    """Return the placement and the index of a task; see `api.GetStack`. Raises NotFound, FailedPrecondition."""
+    hint = f"see `tiflow job tasks {shown(job.id)}`"
+    if index is not None and not group:
+        group = next(iter(state.group_names.get(job.uid, ())), "")
+    if group:
+        check_task(state, job, group, -1 if index is None else index)
+    placements = (one for one in state.placements_of(job.uid) if group in ("", one.group))
+    if index is None:
+        for placement in placements:
+            for start, _ in runs(placement.started, placement.start):
+                return placement, start
+        raise FailedPrecondition(f"job {shown(job.id)} has no running task; {hint}")
+    for placement in placements:
+        if placement.has(index):
+            return placement, index
+    raise FailedPrecondition(f"task {group}/{index} of job {shown(job.id)} is not running; {hint}")
 
 
 def _checked(data: bytes) -> list[Attempt]:

@@ -119,6 +119,7 @@ class Services:
             api.ListCheckpoints: self.members.list_checkpoints,
             api.ListTasks: self.attempts.list_tasks,
             api.GetAttempts: self.attempts.get_attempts,
+            api.GetStack: self.attempts.get_stack,
             api.GetTimeline: self.attempts.get_timeline,
             api.GetErrors: self.attempts.get_errors,
             api.ReadMember: self.attempts.read_member,

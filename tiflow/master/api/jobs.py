@@ -24,6 +24,7 @@ from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.steps import step_page
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import preparations
+from tiflow.master.views import usage
 from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure, open_steps
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
@@ -172,6 +173,7 @@ class JobService:
         waiting += [one.summary for one in explanations]
         if job.restore_note and job.paused:
             waiting.append(f"the restore from the metadata database has paused it: {job.restore_note}")
+        used = await usage.of_job(state, leader.sessions, job) if leader and info.running else None
         self._context.record_wait(request.waiter, job.uid)
         return replace(
             info,
@@ -181,6 +183,7 @@ class JobService:
             preparing=tuple(preparing),
             members=tuple(members),
             progress=self._context.progress_of(job.uid),
+            usage=used,
             data_bytes=data_bytes(job, groups),
             spec=shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)
             if request.with_spec

@@ -8,7 +8,7 @@ from tiflow.daemon.metrics import MetricsPage
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.sessions.session import Session
-from tiflow.master.views.jobs import executor_state
+from tiflow.master.views.jobs import executor_state, executor_usage
 from tiflow.raft.node import RaftNode
 from tiflow.sched.apply.schedules import problem_of
 from tiflow.sched.plan.scaling import Demands
@@ -16,6 +16,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JobState
 from tiflow.spec.limits import JOB_PREFIX
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
+from tiflow.views.usage import Usage
 
 LIMITS_SHOWN_MAX = 100  #: limits with the most waiting calls
 HOLDERS_SHOWN_MAX = 10  #: executors with the most data
@@ -92,6 +93,16 @@ def write_executors(
     executors, slots = count_executors(state, sessions)
     page.gauge("tiflow_executors", "Executors", executors, "state")
     page.gauge("tiflow_slots", "Slots of all executors", slots, "state")
+
+
+async def write_executor_usage(page: MetricsPage, state: State, sessions: Mapping[str, Session]) -> None:
+    total = Usage()
+    async for session in in_slices(list(sessions.values())):
+        total += executor_usage(state, session) or Usage()
+    cores = {"used": total.cpu_cores, "requested": total.requested_cpu_cores}
+    page.gauge("tiflow_executors_cpu_cores", "Cores of the tasks on all executors", cores, "kind")
+    memory = {"used": total.memory_bytes, "requested": total.requested_memory_bytes}
+    page.gauge("tiflow_executors_memory_bytes", "Memory of the tasks on all executors", memory, "kind")
 
 
 def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict[str, int], dict[str, int]]:

@@ -26,6 +26,7 @@ from tiflow.master.leader.placement import PLAN_SECONDS
 from tiflow.master.monitoring import gauges, refusals
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.server.grpc_server import ServerCounts
+from tiflow.master.views import usage
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import FORMAT
 from tiflow.security import expiry
@@ -138,6 +139,9 @@ class Monitoring:
         self.http.write(page)
         self._process.write(page)
         expiry.write_metrics(page, self._tls)
+        if leader is not None:
+            await gauges.write_executor_usage(page, state, leader.sessions)
+            self._work.projects.write_usage(page, await usage.by_project(state, leader.sessions))
         # Followers, too, so that an autoscaler can ask any master. An old state would make it stop busy executors.
         if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:
             sessions = leader.sessions if leader is not None else {}

@@ -10,7 +10,8 @@ tasks, and `hold.py` extends all leases for a planned stop of the masters. Both 
 
 An executor may be faulty or hostile. `message_limits.py` limits a message before it is parsed, and `task_events.py`
 validates the reports about tasks before they enter the log. `tickets.py` uses the key that an executor has sent in
-its session to sign the tickets with which others may call that executor.
+its session to sign the tickets with which others may call that executor. `usage.py` checks and keeps its newest
+measurement of CPU and memory.
 
 `tiflow.master.leader` opens the sessions and decides what to send.
 """

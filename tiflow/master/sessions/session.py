@@ -8,6 +8,7 @@ import structlog
 
 from tiflow.base.values import OFFSET_MS_MAX
 from tiflow.daemon.turns import Turns
+from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.model import Placement
@@ -44,6 +45,7 @@ class Session:
         self.full_projects: list[str] = []  #: see `exec.data.shares`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
+        self.usage = Sample()  #: the newest one
         self.relay = ""  #: name of the master that relays the session; "": none
         self.caller = Caller(STRANGER)  #: the executor, as far as it is proven
         self.key = b""  #: see `security.signed`
@@ -77,6 +79,8 @@ class Session:
         self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
         self.hold = beat.hold
         self.full_projects = beat.full_projects[:FULL_PROJECTS_MAX]
+        if beat.HasField("usage"):
+            self.usage = Sample(beat.usage)
         if self.preparing or beat.preparing:
             activities = islice(beat.preparing.items(), PREPARING_MAX)
             self.preparing = {uid: text[:ACTIVITY_CHARS_MAX] for uid, text in activities}

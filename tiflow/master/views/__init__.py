@@ -7,6 +7,7 @@ same way for an archived job, which is loaded as a small state of its own.
     jobs.py           jobs and executors
     tasks.py          pages of tasks, and the grid of the dashboard; `item_pages.py` adds inputs that are in blobs
     attempts.py       merges the attempts in the state with the measurements of the executors
+    usage.py          adds up the CPU and the memory that running tasks use
     error_groups.py   groups the failures of a job that have similar messages
     failed_jobs.py    remembers the newest failed jobs, for the overview
     wait_reasons.py   picks the main reason why a job waits

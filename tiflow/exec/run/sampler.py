@@ -1,0 +1,102 @@
+"""Measures the CPU and the memory that running attempts use. The next heartbeat takes the sample to the leader."""
+
+import asyncio
+import os
+import time
+from collections.abc import Iterator
+from itertools import islice
+
+from tiflow.daemon.eventloop import next_round
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.linux.usage import Reading, read_trees
+from tiflow.exec.run.driver import RunningTasks
+from tiflow.exec.run.runner import Runner
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.views.usage import ATTEMPTS_MAX, SAMPLE_AGE_S_MAX
+
+SAMPLE_S = 2.0
+IDLE_SAMPLE_S = 20.0  #: while the executor runs nothing
+IDLE_CORES = 0.05
+CPU_SHARE_MAX = 0.01  #: of a core; with much memory or many processes, samples become rarer to stay below it
+
+
+class Sampler:
+    """CPU use is the difference between two readings, so only attempts that ran at both have a measurement. Shorter
+    ones count only in the usage of the whole executor."""
+
+    def __init__(self, context: ExecutorContext, runner: Runner) -> None:
+        self._guardian = context.guardian
+        self._agent = context.agent
+        self._runner = runner
+        self._usage = context.usage
+        self._readings: dict[int, Reading] = {}  #: of the previous sample, by pid
+        self._running: dict[str, list[RunningTasks]] = {}  #: at the previous sample, by token
+
+    async def run(self) -> None:
+        """Take samples until canceled."""
+        while True:
+            cost_s = await self._sample()
+            until_s = time.monotonic() + min(cost_s / CPU_SHARE_MAX, SAMPLE_AGE_S_MAX / 2)
+            idle_until_s = time.monotonic() + IDLE_SAMPLE_S
+            ended = sum(self._agent.outbox.totals.values())
+            await asyncio.sleep(SAMPLE_S / 2)  # the clock of CPU time is too coarse for a shorter interval
+            await next_round(SAMPLE_S)
+            while time.monotonic() < until_s or (time.monotonic() < idle_until_s and self._is_idle(ended)):
+                await next_round(SAMPLE_S)
+
+    def _is_idle(self, ended: int) -> bool:
+        """`ended`: the number of attempts that had ended at the last sample."""
+        newest = self._usage.newest
+        if newest is None or newest.cpu_cores > IDLE_CORES or self._running:
+            return False
+        return not self._agent.busy_slots and ended == sum(self._agent.outbox.totals.values())
+
+    async def _sample(self) -> float:
+        """Take a sample, and return the CPU time that this has needed."""
+        running: dict[str, list[RunningTasks]] = {}
+        for batch in self._runner.running_tasks():
+            running.setdefault(batch.process.token, []).append(batch)
+        pids = await self._guardian.pids()
+        root = self._guardian.pid
+        readings, cost_s = await asyncio.to_thread(_timed_read, root)
+        if root in readings and root in self._readings:
+            attempts = islice(self._attempts(running, pids, readings), ATTEMPTS_MAX)
+            cpu_cores = _cores(self._readings[root], readings[root])
+            self._usage.put(
+                pb.Usage(cpu_cores=cpu_cores, memory_bytes=readings[root].memory_bytes, attempts=attempts)
+            )
+        self._readings, self._running = readings, running
+        return cost_s
+
+    def _attempts(
+        self, running: dict[str, list[RunningTasks]], pids: dict[str, int], readings: dict[int, Reading]
+    ) -> Iterator[pb.AttemptUsage]:
+        for token, batches in sorted(running.items(), key=lambda item: len(item[1])):  # shared calls are cut first
+            pid = pids.get(token, 0)
+            if pid not in readings or pid not in self._readings:
+                continue
+            cpu_cores = _cores(self._readings[pid], readings[pid])
+            calls = sum(len(batch.indexes) for batch in batches)
+            before = {(one.run.number, index) for one in self._running.get(token, ()) for index in one.indexes}
+            for run, indexes, _ in batches:
+                if (run.number, indexes[0]) in before:
+                    yield pb.AttemptUsage(
+                        placement=run.assignment.placement,
+                        start=indexes[0],
+                        stop=indexes[-1] + 1,
+                        cpu_cores=cpu_cores,
+                        memory_bytes=readings[pid].memory_bytes,
+                        calls=calls,
+                    )
+
+
+def _timed_read(root: int) -> tuple[dict[int, Reading], float]:
+    began_s = time.thread_time()
+    return read_trees(root), time.thread_time() - began_s
+
+
+def _cores(before: Reading, after: Reading) -> float:
+    """The CPU time falls if a process exits whose parent does not wait for it, and jumps after a reading has missed
+    a process."""
+    cores = (after.cpu_s - before.cpu_s) / (after.at_s - before.at_s)
+    return min(max(0.0, cores), os.cpu_count() or 1)

@@ -1,0 +1,65 @@
+"""What an executor has measured of its running tasks (see `tiflow.exec.run.sampler`).
+
+Like progress, usage is not replicated. A sample arrives with a heartbeat, replaces the previous one, and is lost with
+its session. It stays a protobuf message until someone reads it, so 1,000 executors cost the leader almost nothing.
+"""
+
+import time
+from collections.abc import Iterator
+from functools import cached_property
+
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.state.model import Placement
+from tiflow.spec.model import AMOUNT_MAX
+from tiflow.views.usage import ATTEMPTS_MAX, SAMPLE_AGE_S_MAX, Usage
+
+CORES_MAX = 1e6
+
+
+class Sample:
+    def __init__(self, message: pb.Usage | None = None) -> None:
+        """An invalid message counts as none."""
+        if message is not None and not (_is_valid(message) and len(message.attempts) <= ATTEMPTS_MAX):
+            message = None
+        self._message = message
+        self._until_s = time.monotonic() + SAMPLE_AGE_S_MAX
+
+    def of_executor(self, requested: dict[str, int], tasks: int) -> Usage | None:
+        """`requested`: the resources of all tasks that are placed on the executor."""
+        if self._message is None or time.monotonic() > self._until_s:
+            return None
+        return _usage(self._message, requested, tasks=tasks, share=1)
+
+    def of_tasks(self, placement: Placement, resources: dict[str, int], indexes: range) -> Iterator[Usage]:
+        """Yield the usage of the tasks with these indexes that were measured and have not ended."""
+        if time.monotonic() > self._until_s:
+            return
+        for attempt in self._by_placement.get(placement.id, ()):
+            start = max(attempt.start, indexes.start, placement.start) - placement.start
+            stop = min(attempt.stop, indexes.stop, placement.stop) - placement.start
+            if start < stop and _is_valid(attempt):
+                tasks = ((placement.left & ((1 << stop) - 1)) >> start).bit_count()
+                if tasks:
+                    yield _usage(attempt, resources, tasks=tasks, share=tasks / max(tasks, attempt.calls))
+
+    @cached_property
+    def _by_placement(self) -> dict[int, list[pb.AttemptUsage]]:
+        found: dict[int, list[pb.AttemptUsage]] = {}
+        if self._message is not None:
+            for attempt in self._message.attempts:
+                found.setdefault(attempt.placement, []).append(attempt)
+        return found
+
+
+def _is_valid(measured: pb.Usage | pb.AttemptUsage) -> bool:
+    return 0 <= measured.cpu_cores <= CORES_MAX and measured.memory_bytes <= AMOUNT_MAX
+
+
+def _usage(measured: pb.Usage | pb.AttemptUsage, requested: dict[str, int], *, tasks: int, share: float) -> Usage:
+    return Usage(
+        round(measured.cpu_cores * share, 6),
+        round(measured.memory_bytes * share),
+        round(requested.get("cpu", 0) / 1_000 * share, 6),
+        round(requested.get("memory", 0) * share),
+        tasks,
+    )

@@ -1,0 +1,44 @@
+"""The values that describe where a running Python task is. The rules of `views` apply."""
+
+from msgspec import Struct
+
+STACK_S_MAX = 5.0  #: time that the process of a task has to answer
+
+
+class StackFrame(Struct, frozen=True):
+    """A call of a function that has not returned."""
+
+    file: str  #: path of the source file
+    line: int  #: number of the line that runs; 0 if unknown
+    function: str  #: name of the function
+
+
+class Stack(Struct, frozen=True):
+    """The calls of a thread, or of a coroutine that waits."""
+
+    kind: str  #: thread or coroutine
+    name: str  #: name of the thread or of the asyncio task; otherwise a number
+    frames: tuple[StackFrame, ...]  #: the most recent call last, as in a traceback
+
+
+class TaskStack(Struct, frozen=True):
+    """Where a running Python task is, from `Job.stack`. `str` formats it like a traceback."""
+
+    group: str = ""  #: name of the group
+    index: int = 0  #: index of the task in its group
+    attempt: int = 0  #: number of the running attempt
+    executor: str = ""  #: name of its executor
+    stacks: tuple[Stack, ...] = ()  #: without tiflow's own frames, and without threads that have no others
+    notes: tuple[str, ...] = ()  #: what is missing or may be misleading
+
+    def __str__(self) -> str:
+        parts = []
+        for stack in self.stacks:
+            lines = [f"{stack.kind} {stack.name} (most recent call last):"]
+            lines += [f'  File "{frame.file}", line {frame.line}, in {frame.function}' for frame in stack.frames]
+            parts.append("\n".join(lines))
+        if not parts:
+            parts.append("no Python code of the task is running; it is starting, ending, or a built-in function")
+        if self.notes:
+            parts.append("\n".join(f"note: {note}" for note in self.notes))
+        return "\n\n".join(parts)

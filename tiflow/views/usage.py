@@ -1,0 +1,28 @@
+"""The value that describes what running tasks use. The rules of `views` apply."""
+
+from msgspec import Struct
+
+ATTEMPTS_MAX = 1_000  #: entries in a sample of one executor
+SAMPLE_AGE_S_MAX = 60.0  #: the leader does not show older samples
+
+
+class Usage(Struct, frozen=True):
+    """What running tasks use now, with all of their child processes, and what they have requested.
+
+    Async calls that share a process each get an equal share of all four amounts.
+    """
+
+    cpu_cores: float = 0.0  #: cores in use, on average over the last few seconds
+    memory_bytes: int = 0  #: resident memory; a page that n processes share counts 1/n in each
+    requested_cpu_cores: float = 0.0  #: the option `cpu`; 0 if it is not set
+    requested_memory_bytes: int = 0  #: the option `memory`; 0 if it is not set
+    tasks: int = 0  #: number of tasks that the amounts are for
+
+    def __add__(self, other: "Usage") -> "Usage":
+        return Usage(
+            round(self.cpu_cores + other.cpu_cores, 6),
+            self.memory_bytes + other.memory_bytes,
+            round(self.requested_cpu_cores + other.requested_cpu_cores, 6),
+            self.requested_memory_bytes + other.requested_memory_bytes,
+            self.tasks + other.tasks,
+        )
