@@ -6,6 +6,7 @@ from tiflow.client.results import Result
 from tiflow.errors import escape
 from tiflow.views.attempts import Attempt, ErrorGroup
 from tiflow.views.records import JobInfo, Progress, RunInfo, TaskInfo
+from tiflow.views.stacks import TaskStack
 from tiflow.views.steps import StepInfo
 
 CELL_CHARS = 80
@@ -53,7 +54,7 @@ def took(info: JobInfo | RunInfo) -> str:
     return span((info.ended_at_ms - info.submitted_at_ms) / 1_000)
 
 
-def task_name(task: Attempt | ErrorGroup | Result | StepInfo | Task | TaskInfo) -> str:
+def task_name(task: Attempt | ErrorGroup | Result | StepInfo | TaskStack | Task | TaskInfo) -> str:
     return f"{task.group}/{task.index}"
 
 

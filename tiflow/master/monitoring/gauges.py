@@ -19,6 +19,7 @@ from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
 from tiflow.views.usage import Usage
 
 LIMITS_SHOWN_MAX = 100  #: limits with the most waiting calls
+PROJECTS_SHOWN_MAX = 10  #: projects whose tasks use the most CPU
 HOLDERS_SHOWN_MAX = 10  #: executors with the most data
 
 
@@ -103,6 +104,16 @@ async def write_executor_usage(page: MetricsPage, state: State, sessions: Mappin
     page.gauge("tiflow_executors_cpu_cores", "Cores of the tasks on all executors", cores, "kind")
     memory = {"used": total.memory_bytes, "requested": total.requested_memory_bytes}
     page.gauge("tiflow_executors_memory_bytes", "Memory of the tasks on all executors", memory, "kind")
+
+
+def write_task_usage(page: MetricsPage, by_project: Mapping[str, Usage]) -> None:
+    cores, memory = {}, {}
+    measured = (item for item in by_project.items() if item[1].tasks)
+    for name, usage in nlargest(PROJECTS_SHOWN_MAX, measured, key=lambda item: item[1].cpu_cores):
+        cores["used", name], cores["requested", name] = usage.cpu_cores, usage.requested_cpu_cores
+        memory["used", name], memory["requested", name] = usage.memory_bytes, usage.requested_memory_bytes
+    page.gauge("tiflow_tasks_cpu_cores", "Cores of the measured running tasks", cores, "kind", "project")
+    page.gauge("tiflow_tasks_memory_bytes", "Memory of the measured running tasks", memory, "kind", "project")
 
 
 def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict[str, int], dict[str, int]]:

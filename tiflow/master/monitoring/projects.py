@@ -14,7 +14,6 @@ from tiflow.sched.state.model import JOB_TERMINAL
 from tiflow.sched.state.quota import data_quota, memory_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.views.usage import Usage
 
 OTHER: Final = "other"
 LABELS_MAX: Final = 50
@@ -79,17 +78,6 @@ class ProjectMetrics:
         running = {name: state.usage_of(name).running for name in self._labeled}
         running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())
         page.gauge("tiflow_tasks_running", "Tasks that are placed or running", running, "project")
-
-    def write_usage(self, page: MetricsPage, by_project: Mapping[str, Usage]) -> None:
-        totals = dict.fromkeys((*self._labeled, OTHER), Usage())
-        for name, usage in by_project.items():
-            totals[name if name in totals else OTHER] += usage
-        cores, memory = {}, {}
-        for name, usage in totals.items():
-            cores["used", name], cores["requested", name] = usage.cpu_cores, usage.requested_cpu_cores
-            memory["used", name], memory["requested", name] = usage.memory_bytes, usage.requested_memory_bytes
-        page.gauge("tiflow_tasks_cpu_cores", "Cores of the measured running tasks", cores, "kind", "project")
-        page.gauge("tiflow_tasks_memory_bytes", "Memory of the measured running tasks", memory, "kind", "project")
 
     def write_quotas(self, page: MetricsPage, state: Tables, needed_bytes: Mapping[str, int]) -> None:
         memory = {name: state.usage_of(name).memory_bytes for name in self._labeled}

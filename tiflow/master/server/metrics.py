@@ -141,7 +141,7 @@ class Monitoring:
         expiry.write_metrics(page, self._tls)
         if leader is not None:
             await gauges.write_executor_usage(page, state, leader.sessions)
-            self._work.projects.write_usage(page, await usage.by_project(state, leader.sessions))
+            gauges.write_task_usage(page, await usage.by_project(state, leader.sessions))
         # Followers, too, so that an autoscaler can ask any master. An old state would make it stop busy executors.
         if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:
             sessions = leader.sessions if leader is not None else {}
