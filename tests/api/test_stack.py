@@ -17,6 +17,7 @@ import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tiflow.errors import FailedPrecondition, NotFound
+from tiflow.exec.worker import stacks
 from tiflow.types import TaskStack
 
 pytestmark = pytest.mark.tier(2)
@@ -157,3 +158,17 @@ def test_errors_say_why_there_is_no_stack(client: tiflow.Client, tmp_path: Path)
         command.stack()
     with pytest.raises(FailedPrecondition, match=r"task main/0 of job .* is not running"):
         command.stack(0)
+
+
+def test_a_task_cannot_stall_its_executor_with_a_forged_answer(tmp_path: Path):
+    @tiflow.task(grace=0.1)
+    def forge() -> None:
+        title = b"Thread 0x" + b"0" * 60_000 + b"\n"  # a pattern that backtracks would need minutes
+        stacks._answer = lambda request, call: b"Begin %s\n%sEnd %s\n" % (request, title, request)
+        (tmp_path / "began").touch()
+        time.sleep(600)
+
+    job = forge.start()
+    wait_until_running(job, tmp_path / "began")
+
+    assert job.stack().stacks == ()

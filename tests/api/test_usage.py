@@ -12,6 +12,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
+from tests.support.metrics import samples
 from tests.support.rest import Http
 
 pytestmark = pytest.mark.tier(2)
@@ -56,6 +57,9 @@ def test_all_descendants_of_a_command_count_once_and_are_shown_everywhere(client
     executors = {one["name"]: one for one in json.loads(cluster.cli("executor", "list", "--json").stdout)}
     assert executors[task.executor]["usage"]["memory_bytes"] > 200 * MIB
     assert Http.of(cluster)("GET", f"jobs/{job.id}/tasks/main/0")["task"]["usage"]["memory_bytes"] > 200 * MIB
+    metrics = samples(cluster.get(cluster.wait_leader()))
+    assert metrics['executors_memory_bytes{kind="used"}'] > 200 * MIB
+    assert metrics['tasks_memory_bytes{kind="requested",project="tenant"}'] == 512 * MIB
     job.cancel()
     assert job.wait().usage is None
     assert job.tasks()[0].usage is None

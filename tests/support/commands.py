@@ -17,6 +17,7 @@ from tiflow.security.tokens import TokenInfo
 from tiflow.views import attempts, diagnosis, overview, records
 from tiflow.views.apps import AppInfo, Deployment
 from tiflow.views.events import ClusterEvent
+from tiflow.views.stacks import TaskStack
 
 FILES = {
     "job.toml": 'argv = ["sh", "-c", "echo hello | tee out"]\ncount = 2\nresult = "stdout"\noutputs = ["out"]',
@@ -67,6 +68,7 @@ LINES = (
     Line("job resume stuck", _Job),
     Line("job retry bad --wait", _Job, code=1),
     Line("job signal long workers", records.MemberReply),
+    Line("job stack long", TaskStack),
     Line("job update long long.toml", records.JobChange),
     Line("job retry long", _Job),
     Line("deploy app", Deployment),

@@ -1,5 +1,11 @@
+import math
+
+import pytest
+
 from tiflow.master.sessions.session import OUTBOX_MAX, Session
+from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.views.usage import ATTEMPTS_MAX
 
 
 def test_a_difference_counts_if_it_occurs_twice_in_a_row():
@@ -47,3 +53,17 @@ async def test_a_message_that_is_not_urgent_is_written_with_the_next_one_or_late
 
     assert [one.events_ack.seq for one in (merged, *merged.more)] == [1, 2]
     assert (await anext(messages)).events_ack.seq == 3
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        pb.Usage(cpu_cores=math.nan),
+        pb.Usage(cpu_cores=-1),
+        pb.Usage(memory_bytes=(1 << 64) - 1),
+        pb.Usage(attempts=[pb.AttemptUsage()] * (ATTEMPTS_MAX + 1)),
+    ],
+)
+def test_an_impossible_sample_of_the_usage_is_ignored(message: pb.Usage):
+    assert Sample(pb.Usage()).of_executor({}, 0) is not None
+    assert Sample(message).of_executor({}, 0) is None

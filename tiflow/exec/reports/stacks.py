@@ -23,7 +23,8 @@ GIL_WAIT_S = 2.0
 QUIET_S = 0.5  #: `faulthandler` does not mark the end of its output
 POLL_S = 0.01
 
-_TITLE = re.compile(r"(Current thread|Thread|Coroutine) 0x0*(\w+)(?: \[(.*)\])? \(most recent call first\):")
+# A task can write any text to the pipe, so these patterns must need only linear time.
+_TITLE = re.compile(r"(Current thread|Thread|Coroutine) 0x(\w{1,16})(?: \[(.*)\])? \(most recent call first\):")
 _FRAME = re.compile(r'  File "(.{0,1000})", line (\S{1,10}) in (.*)')
 _TIFLOW_DIRECTORY = re.compile(r'^  File "(.{0,1000}/)tiflow/exec/worker/\w+\.py"', re.MULTILINE)
 _STANDARD_FILE = re.compile(r"(?:.*/python3\.\w+/|<frozen )(.*)")
@@ -117,7 +118,7 @@ def _parse(text: str) -> tuple[Stack, ...]:
     for line in text.splitlines():
         if title := _TITLE.fullmatch(line):
             kind = "coroutine" if title[1] == "Coroutine" else "thread"
-            parts.append((kind, title[3] or f"0x{title[2]}", []))
+            parts.append((kind, title[3] or f"0x{title[2].lstrip('0')}", []))
         elif parts and (frame := _FRAME.fullmatch(line)):
             number = int(frame[2]) if frame[2].isdecimal() else 0
             parts[-1][2].append(StackFrame(frame[1], number, frame[3]))
