@@ -59,6 +59,7 @@ def test_all_descendants_of_a_command_count_once_and_are_shown_everywhere(client
     assert Http.of(cluster)("GET", f"jobs/{job.id}/tasks/main/0")["task"]["usage"]["memory_bytes"] > 200 * MIB
     metrics = samples(cluster.get(cluster.wait_leader()))
     assert metrics['executors_memory_bytes{kind="used"}'] > 200 * MIB
+    assert metrics['executors_cpu_cores{kind="requested"}'] == 0.5
     assert metrics['tasks_memory_bytes{kind="requested",project="tenant"}'] == 512 * MIB
     job.cancel()
     assert job.wait().usage is None

@@ -83,7 +83,7 @@ def limit(*, memory_bytes: int, open_files: int, nice: int) -> None:
 boot_ns: Callable[[], int] = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
 #: `signal.signal` and `signal.pthread_sigmask` without their conversions to enums, which are slow in a new process
 set_handler: Callable[[int, object], object] = _signal.signal
-set_mask: Callable[[int, Iterable[int]], set[int]] = _signal.pthread_sigmask
+set_mask: Callable[[int, Iterable[int]], object] = _signal.pthread_sigmask
 DEFAULT_HANDLER: object = _signal.SIG_DFL
 
 

@@ -7,6 +7,7 @@ While C code holds the GIL, the thread cannot run. The agent then writes to `for
 this thread alone, so that no system call of the task is interrupted. The handler of `faulthandler` needs no GIL.
 """
 
+import _signal  # type: ignore[import-not-found]  # `signal` converts masks to enums, which is slow
 import _thread
 import faulthandler
 import fcntl
@@ -22,7 +23,6 @@ from types import FrameType
 from typing import Any
 
 from tiflow.exec.data import layout
-from tiflow.exec.linux import procs
 
 FRAMES_MAX = 100  #: the innermost frames of each thread, as in `faulthandler`
 REPLY_BYTES_MAX = 1 << 16  #: the capacity of a pipe
@@ -38,7 +38,9 @@ coroutine_of: Callable[[int], Any] | None = None
 
 def start(box: str) -> None:
     """Start the thread. If the disk is full or no thread can be started, tasks run without it."""
-    mask = procs.set_mask(signal.SIG_BLOCK, _ALL_SIGNALS)  # the thread inherits it, and gets no signal of the task
+    mask = _signal.pthread_sigmask(
+        signal.SIG_BLOCK, _ALL_SIGNALS
+    )  # the thread inherits it, and gets no signal of the task
     default_bytes = _thread.stack_size(_STACK_BYTES)
     with suppress(OSError, RuntimeError):
         ask, force, reply = map(_make_pipe, layout.stack_paths(box))
@@ -52,7 +54,7 @@ def start(box: str) -> None:
         _thread.start_new_thread(_serve, (ask, force, reply, is_starting))
         is_starting.acquire()  # the first task may take the GIL at once
     _thread.stack_size(default_bytes)
-    procs.set_mask(signal.SIG_SETMASK, mask)
+    _signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _make_pipe(path: str) -> int:
@@ -65,7 +67,7 @@ def _serve(ask: int, force: int, reply: int, is_starting: _thread.LockType) -> N
         fcntl.fcntl(force, _F_SETOWN_EX, struct.pack("ii", _F_OWNER_TID, _thread.get_native_id()))
         fcntl.fcntl(force, fcntl.F_SETSIG, _SIGNAL)
         fcntl.fcntl(force, fcntl.F_SETFL, os.O_ASYNC)
-    procs.set_mask(signal.SIG_UNBLOCK, [_SIGNAL])
+    _signal.pthread_sigmask(signal.SIG_UNBLOCK, [_SIGNAL])
     is_starting.release()
     with suppress(Exception):  # a task has closed or replaced a descriptor; its log must not get a traceback
         while True:

@@ -8,7 +8,8 @@ from tiflow.daemon.metrics import MetricsPage
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.sessions.session import Session
-from tiflow.master.views.jobs import executor_state, executor_usage
+from tiflow.master.sessions.usage import total_used
+from tiflow.master.views.jobs import executor_state, requested_of
 from tiflow.raft.node import RaftNode
 from tiflow.sched.apply.schedules import problem_of
 from tiflow.sched.plan.scaling import Demands
@@ -96,13 +97,12 @@ def write_executors(
     page.gauge("tiflow_slots", "Slots of all executors", slots, "state")
 
 
-async def write_executor_usage(page: MetricsPage, state: State, sessions: Mapping[str, Session]) -> None:
-    total = Usage()
-    async for session in in_slices(list(sessions.values())):
-        total += executor_usage(state, session) or Usage()
-    cores = {"used": total.cpu_cores, "requested": total.requested_cpu_cores}
+def write_executor_usage(page: MetricsPage, state: State, sessions: Mapping[str, Session]) -> None:
+    used_cores, used_bytes = total_used([session.usage for session in sessions.values()])
+    requests = [requested_of(state, uid) for uid, loads in state.loads.items() if loads]
+    cores = {"used": used_cores, "requested": sum(one.get("cpu", 0) for one in requests) / 1_000}
     page.gauge("tiflow_executors_cpu_cores", "Cores of the tasks on all executors", cores, "kind")
-    memory = {"used": total.memory_bytes, "requested": total.requested_memory_bytes}
+    memory = {"used": used_bytes, "requested": sum(one.get("memory", 0) for one in requests)}
     page.gauge("tiflow_executors_memory_bytes", "Memory of the tasks on all executors", memory, "kind")
 
 

@@ -128,6 +128,7 @@ class Monitoring:
             gauges.write_jobs(page, state, self._context.proposer.wall_ms())
             gauges.write_executors(page, state, leader.sessions, self._executor_groups)
             page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.leases.age_s())
+            gauges.write_executor_usage(page, state, leader.sessions)
             gauges.write_data(page, state, leader.blobs)
             if leader.blobs.census.knows_projects:
                 self._work.projects.write_quotas(page, state, leader.blobs.catalog.needed_bytes)
@@ -140,7 +141,6 @@ class Monitoring:
         self._process.write(page)
         expiry.write_metrics(page, self._tls)
         if leader is not None:
-            await gauges.write_executor_usage(page, state, leader.sessions)
             gauges.write_task_usage(page, await usage.by_project(state, leader.sessions))
         # Followers, too, so that an autoscaler can ask any master. An old state would make it stop busy executors.
         if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:

@@ -5,7 +5,7 @@ its session. It stays a protobuf message until someone reads it, so 1,000 execut
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 
 from tiflow.rpc import tiflow_pb2 as pb
@@ -49,6 +49,16 @@ class Sample:
             for attempt in self._message.attempts:
                 found.setdefault(attempt.placement, []).append(attempt)
         return found
+
+
+def total_used(samples: Iterable[Sample]) -> tuple[float, int]:
+    """Return the cores and the bytes that executors use together. This is cheap enough for each scrape."""
+    now_s, cpu_cores, memory_bytes = time.monotonic(), 0.0, 0
+    for sample in samples:
+        if sample._message is not None and now_s <= sample._until_s:
+            cpu_cores += sample._message.cpu_cores
+            memory_bytes += sample._message.memory_bytes
+    return round(cpu_cores, 6), memory_bytes
 
 
 def _is_valid(measured: pb.Usage | pb.AttemptUsage) -> bool:

@@ -17,7 +17,6 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import Step, workflow_warnings
 from tiflow.views.records import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
-from tiflow.views.usage import Usage
 
 UPDATE_BYTES = 1 << 20  #: maximum size of the results in one update; a row has at most 128 KiB
 
@@ -205,6 +204,7 @@ def executor_info(state: Tables, executor: Executor, session: Session | None, no
     failures = state.failures.get(executor.name)
     if failures is not None and state.are_forgotten(failures):
         failures = None
+    requested = requested_of(state, executor.uid)
     return ExecutorInfo(
         uid=executor.uid,
         name=executor.name,
@@ -227,10 +227,10 @@ def executor_info(state: Tables, executor: Executor, session: Session | None, no
         excluded_ms=state.excluded_ms(executor, now_ms),
         clock_offset_ms=session.clock_offset_ms if session is not None else 0,
         relay=session.relay if session is not None else "",
-        requested=requested_of(state, executor.uid),
+        requested=requested,
         trouble=trouble_of(state, executor, session, now_ms),
         gone_at_ms=None if executor.alive else executor.ended_at_ms,
-        usage=executor_usage(state, session) if session is not None else None,
+        usage=session.usage.of_executor(requested, state.running(executor.uid)) if session is not None else None,
     )
 
 
@@ -238,11 +238,6 @@ def requested_of(state: Tables, executor_uid: str) -> dict[str, int]:
     """See `ExecutorInfo.requested`."""
     loads = state.loads.get(executor_uid, {})
     return {resource: sum(need * tasks for need, tasks in load.items()) for resource, load in loads.items()}
-
-
-def executor_usage(state: Tables, session: Session) -> Usage | None:
-    uid = session.executor_uid
-    return session.usage.of_executor(requested_of(state, uid), state.running(uid))
 
 
 def trouble_of(state: Tables, executor: Executor, session: Session | None, now_ms: Millis) -> str:
