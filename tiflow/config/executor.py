@@ -35,6 +35,7 @@ from tiflow.config.settings import (
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
+from tiflow.spec.gpus import DEVICE, DEVICE_VARIABLES, DEVICES_MAX
 from tiflow.spec.model import TYPE_CHARS_MAX
 from tiflow.spec.parse import check_label, parse_labels, parse_resources
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
@@ -57,6 +58,7 @@ _OVERRIDES = SHARED_OVERRIDES | {
     "slots": "slots",
     "labels": "labels",
     "resources": "resources",
+    "gpus": "gpus.devices",
     "job_types": "job-types",
 }
 
@@ -108,6 +110,22 @@ class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
         return self.level or ("user" if self.user or self.task_uids else "basic")
 
 
+class GpusConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """The GPUs that the executor hands out to tasks."""
+
+    vendor: Annotated[str, rules.OneOf(("nvidia", "amd"))] = "nvidia"
+    devices: str = "auto"  #: "auto": those that the executor can see; "none"; or numbers or UUIDs, such as "0,1"
+
+    @property
+    def named(self) -> tuple[str, ...] | None:
+        """The devices; None if they must be detected."""
+        if self.devices == "auto":
+            return None
+        if self.devices == "none":
+            return ()
+        return tuple(name.strip() for name in self.devices.split(","))
+
+
 class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     name: str = ""  #: name of this executor; "": that in its token or certificate, or else `address_name`
     join: tuple[str, ...] = ()  #: host:port of one or more masters
@@ -131,6 +149,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     packages: PackagesConfig = PackagesConfig()
     limits: LimitsConfig = LimitsConfig()
     sandbox: SandboxConfig = SandboxConfig()
+    gpus: GpusConfig = GpusConfig()
     retention: RetentionConfig = RetentionConfig()
     results: ResultsConfig = ResultsConfig()
     security: ExecutorSecurity = ExecutorSecurity()
@@ -157,14 +176,14 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 
     @property
     def capacity(self) -> dict[str, int]:
-        """The `resources`, with cpu in thousandths of a core, memory in bytes, and others in whole units."""
+        """The `resources`, with cpu and gpu in thousandths, memory in bytes, and others in whole units."""
         return parse_resources(self.resources, "resources")
 
 
 def load_executor(path: str | None, **overrides: Any) -> ExecutorConfig:
     """Read the settings of an executor; see `load_master`. Overrides: name, join, addr, advertise_addr, data_dir,
     slots, labels, resources and job_types (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
-    token_file, sandbox, sandbox_user, sandbox_hide, http_addr."""
+    token_file, sandbox, sandbox_user, sandbox_hide, http_addr, gpus."""
     if overrides.get("labels"):
         overrides["labels"] = parse_labels(split_commas(overrides["labels"]), "--labels")
     if overrides.get("resources"):
@@ -200,6 +219,7 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     for label, text in config.labels.items():
         check_label(label, text, where("labels"))
     _check_tasks(config, where)
+    _check_gpus(config, where)
     check_packages(config.packages, where)
     http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
     check_executor_security(config.security, where)
@@ -230,6 +250,25 @@ def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
     for path in sandbox.hide:
         if not os.path.isabs(path) or "\0" in path:
             raise InvalidArgument(f"{where('sandbox.hide')} = {show(path)}: must be an absolute path")
+
+
+def _check_gpus(config: ExecutorConfig, where: Where) -> None:
+    amount, named = config.capacity.get("gpu", 0), config.gpus.named or ()
+    if amount % DEVICE or amount > DEVICES_MAX * DEVICE:
+        raise InvalidArgument(
+            f"{where('resources')}.gpu = {amount / DEVICE:g}: must be a whole number of devices up to {DEVICES_MAX}"
+        )
+    are_names = all(re.fullmatch(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[\w/-]{1,80}", name) for name in named)
+    if not are_names or len(set(named)) < len(named) or len(named) > DEVICES_MAX:
+        raise InvalidArgument(
+            f'{where("gpus.devices")} = {show(config.gpus.devices)}: must be "auto", "none", or the numbers or UUIDs '
+            f'of at most {DEVICES_MAX} different devices, for example "0,1"'
+        )
+    for name in DEVICE_VARIABLES:
+        if name in config.env:
+            raise InvalidArgument(
+                f"{where('env')}.{name}: is set for each task by the executor; name the devices in gpus.devices"
+            )
 
 
 def _check_tasks(config: ExecutorConfig, where: Where) -> None:

@@ -10,6 +10,7 @@ from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.linux.capacity import OomKills
+from tiflow.exec.linux.gpus import Gpus
 from tiflow.exec.reports.journal import Journal
 from tiflow.exec.reports.progress import ProgressReader, UsageReport
 from tiflow.exec.worker.main import Settings
@@ -49,6 +50,7 @@ class ExecutorContext:
     masters: Masters
     tasks: Scope  #: background tasks that live at most as long as the executor; a failure stops the executor
     memory_bytes: int = AMOUNT_MAX  #: the resource `memory` of this executor
+    gpus: Gpus = field(default_factory=Gpus)
     cluster: JoinedCluster = field(default_factory=JoinedCluster)
     recent_output: RecentOutput = field(default_factory=RecentOutput)
     progress: ProgressReader = field(default_factory=ProgressReader)

@@ -28,6 +28,7 @@ from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.disk import DiskMonitor
 from tiflow.exec.data.location import location
 from tiflow.exec.linux import procs
+from tiflow.exec.linux.gpus import Gpus
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.server import Server
@@ -73,6 +74,7 @@ class Startup:
     settings: Settings
     slots: int
     resources: dict[str, int]
+    gpus: Gpus
     sandbox: Confinement
     cgroup_mode: str  #: see `HostInfo.cgroups`
     guardian: GuardianClient
@@ -184,6 +186,8 @@ class Executor:
         context.tasks.spawn(expiry.warn(self._startup.tls))
         context.tasks.spawn(self._blobs.holder.run())
         context.tasks.spawn(self._runner.preparer.task_files.run())
+        if context.gpus.devices:
+            context.tasks.spawn(self._runner.shortages.run())
         if self._startup.tls is not None:
             context.tasks.spawn(context.boxes.keep_ca_published())
         if enrollment is not None:
@@ -261,7 +265,8 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         uid=startup.uid,
         settings=startup.settings,
         credentials=credentials,
-        agent=Agent(startup.slots),
+        agent=Agent(startup.slots, startup.gpus.devices),
+        gpus=startup.gpus,
         guardian=startup.guardian,
         boxes=Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env),
         journal=Journal(f"{data_dir}/journal"),
@@ -275,7 +280,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
 
 def _identity(startup: Startup) -> pb.Hello:
     config = startup.config
-    labels = {versions.LABEL: versions.PYTHON} | startup.sandbox.labels
+    labels = {versions.LABEL: versions.PYTHON} | startup.sandbox.labels | startup.gpus.labels
     return pb.Hello(
         uid=startup.uid,
         name=config.name,

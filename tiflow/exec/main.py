@@ -31,9 +31,10 @@ from tiflow.errors import FailedPrecondition
 from tiflow.exec.boxes import confinement
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.data.location import location
-from tiflow.exec.linux import capacity, cgroups, procs, task_user
+from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user
 from tiflow.exec.worker.main import Settings
 from tiflow.security.principal import EXECUTOR
+from tiflow.spec.gpus import DEVICE
 from tiflow.spec.model import BLOCKED_MAX
 from tiflow.views.diagnosis import NO_MEMORY_CONTROLLER
 
@@ -90,12 +91,14 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
             machine = capacity.detect()
             slots = config.slots or machine.slots
             _check_open_files(slots)
+            devices = _gpus(config)
             startup = executor.Startup(
                 config=config,
                 uid=uid,
                 settings=settings,
                 slots=slots,
-                resources=machine.resources | config.capacity,
+                resources=machine.resources | config.capacity | devices.resources,
+                gpus=devices,
                 sandbox=sandbox,
                 cgroup_mode=cgroup_mode,
                 guardian=guardian,
@@ -189,6 +192,16 @@ def _cgroups(config: ExecutorConfig, uid: str) -> tuple[cgroups.Cgroups | None, 
         return found, NO_MEMORY_CONTROLLER
     log.info("cgroups_used", path=found.path)
     return found, "on"
+
+
+def _gpus(config: ExecutorConfig) -> gpus.Gpus:
+    """Find the devices for tasks. Raises FailedPrecondition."""
+    count = config.capacity.get("gpu", 0) // DEVICE
+    found = gpus.detect(config.gpus.vendor, config.gpus.named, count, os.environ)
+    gpus.prepare_device_files(found)
+    if found.devices:
+        log.info("gpus_used", devices=",".join(found.devices), detected=len(found.cards))
+    return found
 
 
 def _check_open_files(slots: int) -> None:

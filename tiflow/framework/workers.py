@@ -18,7 +18,7 @@ class WorkerSpec(Struct, frozen=True):
     selectors: Sequence[str] = ()  #: this and the following fields are options, as in `tiflow.task`
     cpu: float | str | None = None
     memory: int | str | None = None
-    gpu: int | None = None
+    gpu: float | None = None
     resources: Mapping[str, float | str] | None = None
     #: how the workers of its kind are spread; ``{"max_per_executor": 1}`` puts each on another executor
     placement: Mapping[str, str | int] | None = None

@@ -1125,6 +1125,9 @@ class FindBlobs(Request[Sources], frozen=True):
     holder: Text = ""  #: the one that asks; "": a client
 
 
+GPU_HOLDERS_MAX = 1_000
+
+
 class RefusePlacement(Request[bool], frozen=True):
     """Tell the leader that an executor has no room for what tasks need. Return whether they can run elsewhere."""
 
@@ -1132,6 +1135,9 @@ class RefusePlacement(Request[bool], frozen=True):
     reads = True
     placement: Count
     reason: Text = ""
+    #: if its GPUs have no room: placement and index of the tasks of which one must end first
+    gpu_holders: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=GPU_HOLDERS_MAX)] | None = None
+    must_leave: bool = False  #: whether these tasks are blocked, so that it is no use to wait for their GPUs there
 
 
 class JoinGang(Request[tuple[str, int] | None], frozen=True):

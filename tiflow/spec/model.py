@@ -202,7 +202,7 @@ class ExecutorGroup(NamedTuple):
     name: str
     slots: int
     labels: dict[str, str]  #: including GROUP_LABEL
-    capacity: dict[str, int]  #: cpu in thousandths of a core, memory in bytes; these two are unlimited if missing
+    capacity: dict[str, int]  #: in the units of `GroupSpec.resources`; cpu and memory are unlimited if missing
 
 
 class RetryPolicy(Record, frozen=True):
@@ -389,7 +389,7 @@ class GroupSpec(Record, frozen=True):
     retry: RetryPolicy = RetryPolicy()
     timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0  #: run time limit per attempt; 0 means unlimited
     grace_ms: Annotated[Millis, Between(0, GRACE_MS_MAX)] = GRACE_MS  #: time between SIGTERM and SIGKILL
-    #: resources that each task needs while it runs: cpu in thousandths of a core, memory in bytes, others in units
+    #: resources that each task needs while it runs: cpu and gpu in thousandths, memory in bytes, others in units
     resources: dict[str, int] = {}
     placement: PlacementPolicy = PlacementPolicy()
     after: tuple[After, ...] = ()  #: groups that have to end before tasks of this group are placed

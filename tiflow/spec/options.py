@@ -74,7 +74,7 @@ class Options(TypedDict, total=False):
     grace: Duration | None
     cpu: float | str | None  #: cores that each call needs
     memory: int | str | None  #: memory that each call needs
-    gpu: int | None  #: GPUs that each call needs
+    gpu: float | None  #: GPUs that each call gets: whole devices, or a part of one such as 0.25
     resources: Mapping[str, float | str] | None  #: other resources that each call needs, such as ``{"license": 1}``
     selectors: Sequence[str] | None  #: conditions on the labels of executors, such as ``["zone=eu", "gpu"]``
     #: how calls are distributed over the executors: ``strategy``, ``spread_over`` and ``max_per_executor``
@@ -195,8 +195,10 @@ def _selectors(value: list[str], key: str) -> tuple[Selector, ...]:
     return tuple(parse_selector(text, key) for text in value)
 
 
-def _gpu(value: int, key: str) -> int:
-    return value and parse_amount("gpu", value, key)
+def _gpu(value: float, key: str) -> int:
+    if not value:
+        return 0
+    return parse_amount("gpu", value, key)
 
 
 def _table(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str) -> dict[str, Any]:
@@ -255,7 +257,7 @@ CALL_KINDS = {
     "grace": _duration(0, GRACE_MS_MAX),
     "cpu": Kind(float | str, partial(parse_amount, "cpu")),
     "memory": Kind(float | str, partial(parse_amount, "memory")),
-    "gpu": Kind(int, _gpu),
+    "gpu": Kind(float, _gpu),
     "resources": Kind(dict[str, Any], parse_resources),
     "selectors": Kind(list[str], _selectors),
     "placement": Kind(dict[str, Any], _placement),

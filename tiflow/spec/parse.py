@@ -66,7 +66,7 @@ def master_work(type: str, config: Mapping[str, Any], path: tuple[str, ...] = ()
 def parse_resources(amounts: Mapping[str, Any], key: str) -> dict[str, int]:
     """Parse resources such as `{"cpu": 0.5, "memory": "512MiB", "gpu": 1}`.
 
-    The result is sorted by name, with cpu in thousandths of a core and memory in bytes.
+    The result is sorted by name, with cpu and gpu in thousandths and memory in bytes.
     """
     return {name: parse_amount(name, amounts[name], f"{key}.{name}") for name in sorted(amounts)}
 
@@ -86,6 +86,8 @@ def parse_amount(name: str, value: Any, key: str) -> int:
     amount = Decimal(match[1] + (match[2] or "")) * (part[unit] if unit else whole)
     if amount != int(amount) and name == "cpu":
         raise InvalidArgument(f"{key} = {show(value)}: is more precise than a thousandth of a core; {remedy}")
+    if amount != int(amount) and name == "gpu":
+        raise InvalidArgument(f"{key} = {show(value)}: is more precise than a thousandth of a device; {remedy}")
     if not 1 <= amount <= AMOUNT_MAX:
         raise InvalidArgument(f"{key} = {show(value)}: must be greater than 0 and at most {AMOUNT_MAX}; {remedy}")
     return int(amount)
@@ -94,6 +96,7 @@ def parse_amount(name: str, value: Any, key: str) -> int:
 #: name → (factor for amounts without a unit, factors of the units, remedy for errors)
 _AMOUNTS: dict[str, tuple[int, dict[str, int], str]] = {
     "cpu": (1_000, {"m": 1}, 'write cores, for example 0.5, or thousandths, for example "500m"'),
+    "gpu": (1_000, {}, "write a number of devices, or a part of one device, for example 0.25"),
     "memory": (1, SIZE_UNITS, 'write bytes, or a number and a unit, for example "512MiB" or "2GB"'),
 }
 

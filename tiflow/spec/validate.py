@@ -16,6 +16,7 @@ from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, chec
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
 from tiflow.spec.gangs import check_gang
+from tiflow.spec.gpus import check_gpu
 from tiflow.spec.limits import check_uses
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
@@ -184,6 +185,7 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     for selector in group.selectors:
         check_selector(selector, f"{at}selectors")
     check_resources(group.resources, f"{at}resources")
+    check_gpu(group, at)
     _check_outputs(group, at)
     if group.calls_per_worker > 1:
         _check_shared_process(group, at)

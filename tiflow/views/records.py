@@ -468,7 +468,7 @@ class ExecutorInfo(Struct, frozen=True):
     incarnation: int = 0  #: revision of the latest registration; a restarted executor registers again
     registered_at_ms: Millis = 0  #: time of the registration
     version: str = ""  #: release of tiflow
-    capacity: dict[str, int] = {}  #: resources, with cpu in thousandths of a core and memory in bytes
+    capacity: dict[str, int] = {}  #: resources, with cpu and gpu in thousandths and memory in bytes
     drain: bool = False  #: whether the executor is drained, which also holds after it is gone
     #: time until the drain stops and moves running tasks; None without a deadline
     drain_left_ms: Millis | None = None

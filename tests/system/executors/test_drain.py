@@ -128,7 +128,7 @@ def test_tasks_wait_for_the_resources_that_they_need(new_cluster: NewCluster):
     assert reasons[0]["summary"] == "main: 8 of 8 tasks wait: needs gpu=3: 0 of 2 executors have it"
     assert client.job("fitting").info().waiting == ("main: 5 of 9 tasks wait: 2 of 2 have no gpu=1 free",)
     capacity = listed(cluster, "e1")["capacity"]
-    assert (capacity["cpu"], capacity["gpu"]) == (1_500, 2)
+    assert (capacity["cpu"], capacity["gpu"]) == (1_500, 2_000)
     assert capacity["memory"] > 1 << 20, "the default is the memory of this machine"
     for job in (hungry, fitting):
         job.cancel()

@@ -306,8 +306,8 @@ def test_the_examples_are_good(name: str):
         ),
         ("argv = ['a']\nresources = {memory = '9999999GB'}", "must be greater than 0 and at most 9007199254740992"),
         (
-            "argv = ['a']\nresources = {gpu = 0.5}",
-            "resources.gpu = 0.5: is not an amount of gpu; write a whole number",
+            "argv = ['a']\nresources = {seats = 0.5}",
+            "resources.seats = 0.5: is not an amount of seats; write a whole number",
         ),
         ("argv = ['a']\nresources = {gpu = true}", "resources.gpu = true: is not an amount of gpu"),
         ("type = 'fake'\nargv = ['a']", 'argv: has no effect with type = "fake"'),
@@ -464,8 +464,8 @@ def test_where_a_job_runs(tmp_path: Path):
     )
 
     assert [group.resources for group in spec.groups] == [
-        {"cpu": 500, "gpu": 1, "memory": 512 << 20},
-        {"cpu": 250, "gpu": 2, "memory": 1_000},
+        {"cpu": 500, "gpu": 1_000, "memory": 512 << 20},
+        {"cpu": 250, "gpu": 2_000, "memory": 1_000},
     ]
     assert [group.placement for group in spec.groups] == [
         PlacementPolicy("binpack"),

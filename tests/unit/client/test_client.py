@@ -98,7 +98,7 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
         (group,) = spec.groups
         assert (spec.project, spec.priority, spec.labels) == ("p", 7, {"a": "b"})
         assert group.selectors[0] == Selector("zone", "eq", ("eu",))
-        assert (group.resources, group.placement.max_per_executor) == ({"gpu": 1}, 1)
+        assert (group.resources, group.placement.max_per_executor) == ({"gpu": 1_000}, 1)
         assert group.retry == RetryPolicy(2, 0.5)
         assert (group.timeout_ms, group.grace_ms, group.ulimits.memory_bytes) == (1_500, 2_000, 1 << 30)
 

@@ -196,7 +196,7 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("", {"slots": -1}, ["--slots = -1", "must be between 0"]),
         ("slots = 1.5", {}, ["slots = 1.5", "must be a whole number"]),
         ("", {"resources": ["gpu"]}, ['--resources = "gpu"', "write NAME=VALUE, for example gpu=2"]),
-        ("", {"resources": ["gpu=-2"]}, ['--resources.gpu = "-2"', "write a whole number"]),
+        ("", {"resources": ["seats=-2"]}, ['--resources.seats = "-2"', "write a whole number"]),
         ("[resources]\nmemory = 'much'", {}, ['resources.memory = "much"', '"512MiB"']),
         ("", {"labels": ["zone"]}, ['--labels = "zone"', "write NAME=VALUE"]),
         ("[labels]\nzone = 1", {}, ['labels = {"zone": 1}', "must be a string"]),

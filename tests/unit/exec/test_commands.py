@@ -385,7 +385,7 @@ async def test_tasks_have_only_the_environment_that_the_settings_name(start, lea
     leader.assign(command(3, "sh", "-c", 'test "$SECRET$MINE_A$GIVEN$OWN" = ago', env={"OWN": "o"}))
     await leader.until(lambda: len(leader.ends()) == 3)
 
-    assert leader.results(2)[0] == {"MINE_A": "a", "GIVEN": "g"}
+    assert leader.results(2)[0] == {"MINE_A": "a", "GIVEN": "g", "CUDA_VISIBLE_DEVICES": ""}
     assert leader.ends()[3, 0].kind == "succeeded"
 
 

@@ -29,6 +29,7 @@ def idle_runner() -> Any:
         members=SimpleNamespace(resend_all=lambda: None, has_unsent=False, on_report=None),
         workers=SimpleNamespace(step_calls=StepCalls()),
         preparer=SimpleNamespace(activities=dict, blobs=Mock()),
+        shortages=SimpleNamespace(activities=dict),
         perform=lambda _: None,
         boxes=list,
         on_change=None,

@@ -368,14 +368,14 @@ def test_the_number_of_drained_executors_is_limited(cluster, monkeypatch):
 
 
 def test_the_explanation_of_waiting_tasks_lists_the_effect_of_each_filter(cluster):
-    job = cluster.submit(count=5, resources={"gpu": 1}, selectors=(Selector("zone", "in", ("eu", "us")),))
+    job = cluster.submit(count=5, resources={"gpu": 1_000}, selectors=(Selector("zone", "in", ("eu", "us")),))
     summaries = [reason(cluster, job).summary]
     for i in range(9):
         cluster.register(f"plain{i}", labels={"zone": "eu"} if i else {})
     for name in "xyz":
         cluster.apply(DrainExecutor(cluster.register(name, labels={"zone": "eu"}).name))
     summaries.append(reason(cluster, job).summary)
-    gpu = cluster.register("gpu", slots=3, labels={"zone": "us"}, capacity={"gpu": 2})
+    gpu = cluster.register("gpu", slots=3, labels={"zone": "us"}, capacity={"gpu": 2_000})
     summaries.append(reason(cluster, job).summary)
     cluster.place(job, gpu, 0, 2)
     last = reason(cluster, job)
@@ -399,7 +399,7 @@ def test_the_explanation_of_waiting_tasks_lists_the_effect_of_each_filter(cluste
 
 
 def test_an_explanation_has_short_forms_that_name_a_need_that_no_executor_meets(cluster):
-    job = cluster.submit(resources={"gpu": 1})
+    job = cluster.submit(resources={"gpu": 1_000})
     assert reason(cluster, job).waits_for == "an executor"
     cluster.register("a")
     cluster.register("b")

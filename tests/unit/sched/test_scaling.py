@@ -56,9 +56,9 @@ def start(cluster: Cluster, name: str, ordinal: int = 0, boot_id: str = "b") -> 
     ("fields", "expected"),
     [
         ({}, {"cpu": 3}),
-        ({"resources": {"gpu": 1}}, {"gpu": 5}),
+        ({"resources": {"gpu": 1_000}}, {"gpu": 5}),
         ({"resources": {"cpu": 3_000}}, {"cpu": 10}),
-        ({"resources": {"gpu": 3}}, {}),
+        ({"resources": {"gpu": 3_000}}, {}),
         ({"selectors": (Selector("group", values=("gpu",)),)}, {"gpu": 3}),
         ({"selectors": (Selector("zone", values=("eu",)),)}, {"eu": 1}),
         ({"selectors": (Selector("zone", values=("us",)),)}, {}),
@@ -89,7 +89,7 @@ def test_tasks_that_more_executors_would_not_help_do_not_count():
     cluster.submit("b", count=100)
     cluster.apply(SetProject("default", slots_max=8))
     assert loads(cluster)["cpu"] == GroupLoad(executors=1, used_slots=0, waiting_slots=8, wanted_executors=2)
-    cluster.submit("urgent", count=8, priority=90, resources={"gpu": 1})
+    cluster.submit("urgent", count=8, priority=90, resources={"gpu": 1_000})
     assert wanted(cluster) == {"gpu": 4}
 
 
@@ -199,7 +199,7 @@ JOBS = st.fixed_dictionaries(
         "at": st.integers(0, 12),
         "steps": st.integers(1, 8),
         "count": st.integers(1, 30),
-        "resources": st.sampled_from([{}, {"cpu": 1_000}, {"cpu": 3_000}, {"gpu": 1}, {"gpu": 2}]),
+        "resources": st.sampled_from([{}, {"cpu": 1_000}, {"cpu": 3_000}, {"gpu": 1_000}, {"gpu": 2_000}]),
         "placement": st.sampled_from([PlacementPolicy(), PlacementPolicy(max_per_executor=1)]),
     }
 )

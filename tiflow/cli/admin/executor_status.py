@@ -213,11 +213,14 @@ def _resource_cells(info: ExecutorInfo, name: str) -> tuple[str, str, str]:
 def _amount(name: str, amount: int | None) -> str:
     if amount is None:
         return "-"
-    return size(amount) if name == "memory" else f"{amount / 1_000:g}" if name == "cpu" else str(amount)
+    if name in ("cpu", "gpu"):
+        return f"{amount / 1_000:g}"
+    return size(amount) if name == "memory" else str(amount)
 
 
 def _other_resources(info: ExecutorInfo) -> str:
-    return ",".join(f"{name}={n}" for name, n in info.capacity.items() if name not in ("cpu", "memory")) or "-"
+    names = [name for name in info.capacity if name not in ("cpu", "memory")]
+    return ",".join(f"{name}={_amount(name, info.capacity[name])}" for name in names) or "-"
 
 
 def _labels(info: ExecutorInfo) -> str:

@@ -331,6 +331,8 @@ class Cluster:
             has_project = Path.cwd().is_relative_to(self.directory)
             private = [self.directory / one.name for one in self.children] if has_project else [self.directory]
             sandbox = [f"--sandbox={self.sandbox}", *(f"--sandbox-hide={path}" for path in private)]
+            if child is not next(one for one in self.children if one.kind == "executor"):
+                own += ["--gpus", "none"]  # two executors would hand out the same devices
             return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types, *sandbox]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]

@@ -18,6 +18,7 @@ from tiflow.cli.common.command import Group, only_on_linux
 @click.option("--data-dir", metavar="DIR", help="Directory for results and logs. Default: ./data/executor.")
 @click.option("--labels", metavar="K=V,...", multiple=True, help="Labels that jobs can select, for example zone=eu.")
 @click.option("--resources", metavar="R=N,...", multiple=True, help="Resources, for example cpu=4,memory=8GiB,gpu=2.")
+@click.option("--gpus", metavar="ID,...", help="GPUs for tasks, for example 0,1, or none. Default: all.")
 @click.option(
     "--slots", type=int, metavar="N", help="Number of tasks to run at the same time. Default: one per core."
 )

@@ -98,6 +98,7 @@ class Run(Struct, frozen=True):
     start: int
     stop: int
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
+    devices: tuple[str, ...] = ()  #: its GPUs, by their numbers or UUIDs on this machine
 
 
 class Skip(Struct, frozen=True):

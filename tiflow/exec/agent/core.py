@@ -24,7 +24,7 @@ consistency" (1989).
 
 import math
 from collections import deque
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Unpack
 
@@ -44,6 +44,7 @@ from tiflow.exec.agent.actions import (
     is_only_here,
 )
 from tiflow.exec.agent.batch_size import Key, Paces
+from tiflow.exec.agent.devices import Holder, Share, Shortage, Warm, choose, shortage
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.exec.agent.shared import STARTED_AFTER_S, Call, Death, SharedProcess, Verdict, verdict_of
 from tiflow.spec.failures import cut
@@ -112,6 +113,7 @@ class _Batch(Struct):
     truncate_at: float | None = None  #: when the tasks after `current` can be taken back, since they cannot start
     resumed_at: float = 0.0  #: the end of a wait for room, which restarts the time limit; infinite until then
     has_time_limit: bool = True  #: see `end_time_limit`
+    devices: tuple[str, ...] = ()
 
     @property
     def timeout_s(self) -> float:
@@ -123,13 +125,16 @@ class _Batch(Struct):
 
 
 class Agent:
-    def __init__(self, slots: int) -> None:
+    def __init__(self, slots: int, devices: tuple[str, ...] = ()) -> None:
         self.outbox = Outbox()
         self.ended: list[EndedAttempt] = []  #: for `exec.data.attempts`; the caller empties it
         self.lease_until = float("-inf")  #: end of the lease; no task runs after it
         self.lapsed = False  #: whether the incarnation is over, so that the executor must register again
         self.draining = False
         self.unhealthy = ""  #: why no task may start now, for example a full disk; "": healthy
+        self.shortages: dict[int, Shortage] = {}  #: the placements whose next task has a slot but no GPU
+        self.warm_for: Callable[[Assignment], Warm] = lambda _: Warm()  #: asks the pool of worker processes
+        self._devices = devices
         self._killing = False  #: whether a KillAll is in progress
         self._slots = slots
         self._batches: list[_Batch | None] = [None] * slots  #: by slot; longer than `slots` once tasks were blocked
@@ -193,6 +198,13 @@ class Agent:
             if batch is not None and batch.placement.is_outdated:
                 actions.append(Skip(slot, batch.number))
         return actions
+
+    def release_placement(self, placement_id: int, now: float) -> list[Action]:
+        """Release the waiting tasks of a placement."""
+        actions = self._check_lease(now)
+        if (placement := self._placements.get(placement_id)) is not None:
+            self._end_waiting(placement, "released")
+        return actions + self._fill(now)
 
     def revoke_tasks(
         self, placement_id: int, indexes: Iterable[int], now: float, why: str = "canceled"
@@ -561,15 +573,15 @@ class Agent:
         """Return the running process that the waiting calls of a placement can join."""
         return next((process for process in self._processes_of(placement) if not process.is_closed), None)
 
-    def _start_calls(self, placement: _Placement, now: float) -> list[Action]:
+    def _start_calls(self, placement: _Placement, devices: tuple[str, ...], now: float) -> list[Action]:
         """Start all waiting calls of a placement. Unless their process runs already, they need a free slot."""
         assignment, process = placement.assignment, self._open_process(placement)
         if process is None:
-            process = SharedProcess(-self._number - 1, assignment.worker)
+            process = SharedProcess(-self._number - 1, assignment.worker, devices)
             self._shared[process.slot] = process
         runs: list[Action] = []
         while placement.waiting:
-            run = self._run(process.slot, assignment, *placement.waiting.popleft())
+            run = self._run(process.slot, assignment, *placement.waiting.popleft(), process.devices)
             process.add(run, now)
             placement.calls += run.stop - run.start
             runs.append(run)
@@ -676,6 +688,20 @@ class Agent:
         shared = [next(iter(process.calls.values())).assignment for process in self._shared.values()]
         return [batch.placement.assignment for batch in self._batches if batch is not None] + shared
 
+    def holders(self) -> dict[int, Holder]:
+        """Return the tasks that have GPUs, by slot. One call stands for a shared process."""
+        holders = {}
+        for slot, batch in enumerate(self._batches):
+            if batch is not None and batch.devices:
+                task, index = batch.placement.assignment, min(batch.next, batch.stop - 1)
+                holders[slot] = Holder(Share.of(task, batch.devices), task.placement, index, self._is_blocked(batch))
+        for slot, process in self._shared.items():
+            if process.devices and process.calls:
+                call = next(iter(process.calls.values()))
+                share = Share.of(call.assignment, process.devices)
+                holders[slot] = Holder(share, call.assignment.placement, call.index, not self._has_slot(process))
+        return holders
+
     def has(self, placement_id: int) -> bool:
         """Whether a placement has unfinished tasks."""
         return placement_id in self._placements
@@ -715,6 +741,7 @@ class Agent:
         return self.expire() if now >= self.lease_until and self.busy_slots else []
 
     def _fill(self, now: float) -> list[Action]:
+        self.shortages.clear()
         if self._killing or self.draining or self.unhealthy or now >= self.lease_until:
             return []
         actions: list[Action] = []
@@ -735,20 +762,39 @@ class Agent:
                 lacks_resources = (
                     process is None and placement.assignment.spec.resources and self._processes_of(placement)
                 )
-                if not (needs_slot and free <= 0) and not lacks_resources:
-                    actions += self._start_calls(placement, now)
+                if (needs_slot and free <= 0) or lacks_resources:
+                    continue
+                if (devices := self._devices_for(placement.assignment, process)) is not None:
+                    actions += self._start_calls(placement, devices, now)
                     free -= needs_slot
                 continue
-            while placement.waiting and free > 0:
-                actions.append(self._start(placement, now))
+            while placement.waiting and free > 0 and (devices := self._devices_for(placement.assignment)) is not None:
+                actions.append(self._start(placement, devices, now))
                 free -= 1
-            if placement.waiting:
+            if placement.waiting and free <= 0:
                 oldest = oldest or placement
                 if not self._shared:  # otherwise later calls may join a process
                     break
         if oldest is not None and not actions:
             self._release_backlog(oldest, now)
         return actions
+
+    def _devices_for(self, assignment: Assignment, process: SharedProcess | None = None) -> tuple[str, ...] | None:
+        """Return the GPUs for the next tasks of an assignment, which may join `process`; None: they must wait.
+
+        No task passes an earlier one that waits for devices, or small tasks would starve a large one. The exception
+        is a task that waits for the devices of blocked tasks, because these may need the later ones to end."""
+        need = assignment.spec.resources.get("gpu")
+        if not need:
+            return ()
+        holders = list(self.holders().values())
+        if all(earlier.is_blocked for earlier in self.shortages.values()):
+            if process is not None:
+                return process.devices
+            if devices := choose(self._devices, need, holders, self.warm_for(assignment)):
+                return devices
+        self.shortages[assignment.placement] = shortage(self._devices, need, holders)
+        return None
 
     def _free_slots(self) -> int:
         batches = sum(batch is not None and not self._is_blocked(batch) for batch in self._batches)
@@ -773,7 +819,7 @@ class Agent:
         tasks = self._blocked.get(batch.placement.assignment.placement, ())
         return any(batch.next <= index < batch.stop for index in tasks)
 
-    def _start(self, placement: _Placement, now: float) -> Run:
+    def _start(self, placement: _Placement, devices: tuple[str, ...], now: float) -> Run:
         if None not in self._batches:
             self._batches.append(None)
         slot = self._batches.index(None)
@@ -781,14 +827,16 @@ class Agent:
         stop = min(end, start + self._batch_tasks(placement.assignment))
         if stop < end:
             placement.waiting.appendleft((stop, end))
-        run = self._run(slot, placement.assignment, start, stop)
-        self._batches[slot] = _Batch(run.number, placement, start, start, stop, start, now, now + STARTED_AFTER_S)
+        run = self._run(slot, placement.assignment, start, stop, devices)
+        self._batches[slot] = _Batch(
+            run.number, placement, start, start, stop, start, now, now + STARTED_AFTER_S, devices=devices
+        )
         return run
 
-    def _run(self, slot: int, assignment: Assignment, start: int, stop: int) -> Run:
+    def _run(self, slot: int, assignment: Assignment, start: int, stop: int, devices: tuple[str, ...]) -> Run:
         self._number += 1
         items = assignment.items[start - assignment.start : stop - assignment.start]
-        return Run(slot, self._number, assignment, start, stop, items)
+        return Run(slot, self._number, assignment, start, stop, items, devices)
 
     def _batch_tasks(self, assignment: Assignment) -> int:
         if isinstance(assignment.spec.work, Command | Framework) or assignment.spec.gang:

@@ -63,9 +63,10 @@ class Death(NamedTuple):
 class SharedProcess:
     """A process with at least one call. `name` is the name that the leader has given it."""
 
-    def __init__(self, slot: int, name: str) -> None:
+    def __init__(self, slot: int, name: str, devices: tuple[str, ...] = ()) -> None:
         self.slot = slot
         self.name = name
+        self.devices = devices
         self.calls: dict[int, Call] = {}  #: by id
         self.is_closed = False  #: whether further calls need another process
         self.tick_at = math.inf  #: when `tick` must be called

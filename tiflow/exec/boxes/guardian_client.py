@@ -224,7 +224,6 @@ class GuardianClient:
             asyncio.get_running_loop().remove_reader(self._sock)
 
     def _read(self) -> None:
-        self._sock.setblocking(False)  # `recvmsg` would wait for the timeout set by `_send`
         for message, _ in self._reader.read():
             self._handle(message)
         if self._reader.closed:
@@ -264,3 +263,5 @@ class GuardianClient:
             self._kill()
         except ConnectionError:
             pass  # the next read detects that the guardian is gone
+        finally:
+            self._sock.setblocking(False)  # or `_read`, which may be the caller, would wait for the timeout

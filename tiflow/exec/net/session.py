@@ -467,7 +467,7 @@ class Session:
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = ceil(self._lease_left_s() * 1_000)
         beat.full_projects.extend(self._runner.shares.full_projects)
-        preparing = self._runner.preparer.activities()
+        preparing = self._runner.preparer.activities() | self._runner.shortages.activities()
         if preparing:
             beat.preparing.update(preparing)
         if usage := self._context.usage.take():

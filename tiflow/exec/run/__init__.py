@@ -13,6 +13,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     shared              the driver of async calls that share worker processes
     worker_pool         forks, reuses and ends worker processes
     worker_process      the agent's end of one worker process: its socket, shared memory and output
+    gpus                frees the devices of a batch before it starts, and reports tasks that get none
     pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader
     result_copies       brings a durable result to two machines before its task is reported

@@ -141,7 +141,11 @@ class Driver(ABC, Generic[P]):
             variables["RANK"] = str(run.start)
         if assignment.spec.cause:
             variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
-        return variables | identity_variables(run)
+        return variables | self._gpu_variables(run) | identity_variables(run)
+
+    def _gpu_variables(self, run: Run) -> dict[str, str]:
+        """Return the variables that name the devices of a batch. Like `identity_variables`, they replace `env`."""
+        return self._context.gpus.variables(run.devices)
 
     def _describe_exit(self, exited: Exited) -> str:
         text = exited.describe()

@@ -161,7 +161,7 @@ class ProgramDriver(Driver[P]):
         """Return the environment of a program. `own` has the variables that its job sets."""
         run = process.run
         env = self._context.settings.env | self._variables(run) | process.box.variables | own
-        env |= identity_variables(run)
+        env |= self._gpu_variables(run) | identity_variables(run)
         if run.start in run.assignment.traceparents:
             env.setdefault("TRACEPARENT", run.assignment.traceparents[run.start])
         return env

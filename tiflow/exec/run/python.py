@@ -33,7 +33,8 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def start(self, run: Run) -> list[Action]:
         self._outputs.reset(run.slot)
-        self.workers.start(run, self._variables(run) | run.assignment.spec.env | identity_variables(run))
+        variables = self._variables(run) | run.assignment.spec.env
+        self.workers.start(run, variables | self._gpu_variables(run) | identity_variables(run))
         return []
 
     def skip(self, slot: int, number: int) -> None:

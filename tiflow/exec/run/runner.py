@@ -24,6 +24,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
 from tiflow.exec.run.driver import Driver, Position, Process, RunningTasks
+from tiflow.exec.run.gpus import DeviceGate, ShortageReporter
 from tiflow.exec.run.member_driver import MemberDriver
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.result_copies import ResultCopies
@@ -58,6 +59,9 @@ class Runner:
         self._slot_drivers: dict[int, Driver[Any]] = {}  #: the driver of the current or last batch, by slot
         self.members = self._member_driver.members
         self.workers = self._python_driver.workers
+        self._agent.warm_for = self.workers.warm_for
+        self._gpu_gate = DeviceGate(context, self.workers, self._started_slots)
+        self.shortages = ShortageReporter(context, self.perform)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
@@ -88,13 +92,20 @@ class Runner:
             self._is_warm = True
             for driver in self._drivers:
                 driver.warm_up()
+        gate = self._gpu_gate
         waiting = deque(actions)
+        if gate.held and not agent.killing:
+            waiting.extendleft(reversed(gate.retry()))
         while waiting:
             match waiting.popleft():
+                case Skip(slot) | Terminate(slot) | Cancel(slot) | Kill(slot) if slot in gate.held:
+                    waiting += gate.give_back(slot)
                 case Run() as run:
                     driver = self._driver_for(run.assignment)
                     if run.slot >= 0:
                         self._slot_drivers[run.slot] = driver
+                    if run.devices and not gate.admit(run):
+                        continue
                     waiting += driver.start(run)
                     if "memory" in run.assignment.spec.resources:
                         self.workers.make_room()
@@ -107,6 +118,7 @@ class Runner:
                 case Kill(slot):
                     self._slot_drivers.get(slot, self._shared_driver).signal(slot, signal.SIGKILL)
                 case KillAll():
+                    gate.held.clear()
                     self._killed.clear()
                     context.tasks.spawn(self._kill_all())
                 case Replicate(assignment, result):
@@ -130,6 +142,9 @@ class Runner:
                 return self._shared_driver
             case _:
                 return self._python_driver
+
+    def _started_slots(self) -> set[int]:
+        return {slot for driver in self._drivers for slot in driver.busy}
 
     def set_health(self, problem: str) -> None:
         """Start no tasks while there is a `problem`, such as a full disk. An empty string means healthy."""

@@ -57,14 +57,14 @@ class SharedDriver(Driver[WorkerProcess]):
 
     def start(self, run: Run) -> list[Action]:
         if run.slot not in self.busy:
-            process = self.busy[run.slot] = self._workers.take(run.assignment)
+            process = self.busy[run.slot] = self._workers.take(run)
             on_message = partial(self._on_message, run.slot)
             self._channels[run.slot] = _Channel(self._context, process, self._workers.step_calls, on_message)
         elif not self._workers.can_run(self.busy[run.slot], run.assignment):
             calls = [call_id(run.number, index) for index in range(run.start, run.stop)]
             return self._agent.calls_ended(run.slot, (), now(), refused=calls)
         own = identity_variables(run)
-        common = self._variables(run) | run.assignment.spec.env
+        common = self._variables(run) | run.assignment.spec.env | self._gpu_variables(run)
         common = {name: value for name, value in common.items() if name not in own}
         self._channels[run.slot].begin(run, common | {"TIFLOW_PROJECT": own["TIFLOW_PROJECT"]}, own)
         return []

@@ -13,12 +13,13 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Collection, Set
+from collections.abc import Callable, Collection, Iterator, Set
 
 import structlog
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.devices import Share, Warm
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux import capacity
 from tiflow.exec.linux.procs import now
@@ -56,18 +57,19 @@ class WorkerPool:
 
     def start(self, run: Run, variables: dict[str, str]) -> None:
         """Run a batch in an idle process of its program, or in a clean one."""
-        process = self.busy[run.slot] = self.take(run.assignment)
+        process = self.busy[run.slot] = self.take(run)
         process.start(run, variables)
 
-    def take(self, assignment: Assignment) -> WorkerProcess:
-        """Return a process for the tasks of an assignment. The caller has it until `put_back` or `remove`."""
-        key = _key(assignment)
-        process = self._take_idle(assignment, key)
-        if process is None:
-            if "gpu" in assignment.spec.resources:  # only the exit of a process frees its memory on a GPU
-                self._end_idle(lambda other: other.has_used_gpu and other.key != key)
+    def take(self, run: Run) -> WorkerProcess:
+        """Return a process for a batch. The caller has it until `put_back` or `remove`."""
+        assignment, key = run.assignment, _key(run.assignment)
+        process = next((one for one in self._idle_for(assignment, key) if one.gpus.devices == run.devices), None)
+        if process is not None:
+            self._idle.remove(process)
+        else:
             process = self._take_clean(assignment)
             process.key = key
+            process.gpus = Share.of(assignment, run.devices)
             process.assignment = replace(assignment, items=())
         self.refill()
         return process
@@ -77,19 +79,36 @@ class WorkerPool:
         is_current = not (process.has_old_secret or process.stopping)
         return is_current and process.key == _key(assignment) and assignment.gid in (0, process.box.gid)
 
-    def _take_idle(self, assignment: Assignment, key: object) -> WorkerProcess | None:
-        """Return the most recently used idle process that can run the tasks of an assignment."""
+    def _idle_for(self, assignment: Assignment, key: object) -> Iterator[WorkerProcess]:
+        """Yield the idle processes that can run the tasks of an assignment, the most recently used one first."""
         if assignment.spec.isolated:
-            return None
+            return
         now_s = now()
         for process in reversed(self._idle):
             if assignment.losses and process.has_left_threads:
                 continue  # the task must run alone, so that another crash has a known culprit
             is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
             if is_available and process.key == key and assignment.gid in (0, process.box.gid):
-                self._idle.remove(process)
-                return process
-        return None
+                yield process
+
+    def warm_for(self, assignment: Assignment) -> Warm:
+        """Return the GPUs of the processes that have no batch."""
+        own = []
+        if isinstance(assignment.spec.work, Python):
+            own = [process.gpus for process in self._idle_for(assignment, _key(assignment))]
+        return Warm(own, self.idle_shares())
+
+    def idle_shares(self) -> list[Share]:
+        return [process.gpus for process in self._idle]
+
+    def ending_shares(self) -> list[Share]:
+        return [process.gpus for process in self._ending.values()]
+
+    def end_oldest_on(self, devices: Set[str]) -> bool:
+        """End the least recently used idle process that has one of these GPUs. Return whether there is one."""
+        oldest = next((process for process in self._idle if not devices.isdisjoint(process.gpus.devices)), None)
+        self._end_idle(lambda process: process is oldest)
+        return oldest is not None
 
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
         while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
@@ -261,5 +280,5 @@ def _key(assignment: Assignment) -> object:
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits, "gpu" in spec.resources, bool(assignment.worker), serial),
+        (spec.threads, spec.ulimits, spec.resources.get("gpu"), bool(assignment.worker), serial),
     )

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from tiflow.base.files import memory_file
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.devices import Share
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, persist
@@ -79,6 +80,7 @@ class WorkerProcess:
         self.token = token
         self.key: object = None  #: identifies the tasks that it serves; None: it is clean
         self.assignment: Assignment | None = None  #: of its first batch
+        self.gpus = Share((), 0)  #: the devices of its first batch, which it has until it exits
         self.run: Run | None = None  #: current batch; None: idle or clean
         self.stopping = False  #: whether its task was asked to stop; then the process exits, too
         self.bound_job = 0  #: uid of the only job that it may serve; 0: all jobs of its program
@@ -206,10 +208,6 @@ class WorkerProcess:
         """Whether threads of earlier tasks ran when the current task started or, in an idle process, still ran after
         the last task."""
         return bool(self._words[worker.THREADS])
-
-    @property
-    def has_used_gpu(self) -> bool:
-        return self.assignment is not None and "gpu" in self.assignment.spec.resources
 
     def position(self) -> tuple[int, float] | None:
         """Return the current or last task of the batch and its start time (s, CLOCK_BOOTTIME); None: no task has

@@ -206,6 +206,8 @@ class BlobService:
         state, placer = self._context.state, self._context.leader.placer
         if (row := self._context.own_placement(request.placement, caller)) is None:
             return False
+        if request.gpu_holders is not None:
+            return placer.gpus.add(state, row, request.gpu_holders, placer.targets(), must_leave=request.must_leave)
         if placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic()):
             return True
         if state.jobs[row.job_id].spec.durable:  # its executor tries again until there is room

@@ -415,4 +415,4 @@ class JobService:
 def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
     yield from leader.waits.explain(leader.term.machine.state, uid)
     yield from leader.members.explain(uid)
-    yield from leader.placer.explain(uid)
+    yield from leader.placer.gpus.explained(leader.term.machine.state, uid, leader.placer.explain(uid))

@@ -127,6 +127,20 @@ class Waits:
                 "its executor (100 plus one per slot) is reached, and no slot is free; let fewer tasks wait at a time"
             )
 
+    def waiter(self, task: Task, job_uid: int) -> tuple[int, int] | None:
+        """Return the placement and the index of a task, if it waits for this job."""
+        wait = self._waits.get((task.job_uid, task.group, task.index, task.attempt, job_uid))
+        if wait is None:
+            return None
+        return wait.placement, wait.index
+
+    def awaited(self) -> dict[tuple[int, int], set[int]]:
+        """Return the uids of the jobs that tasks wait for, by placement and index."""
+        found: dict[tuple[int, int], set[int]] = {}
+        for wait in self._waits.values():
+            found.setdefault((wait.placement, wait.index), set()).add(wait.job_uid)
+        return found
+
     def check_calls(self, state: State, task: Task, job_uid: int, group: GroupSpec) -> None:
         """Raise FailedPrecondition if calls that a task submits need a limit that the task holds. The task cannot
         end before its calls. Call `record_wait` first."""

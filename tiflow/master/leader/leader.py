@@ -143,8 +143,10 @@ class Leader:
     # ---- tasks that wait for other jobs
 
     def record_wait(self, task: Task, job_uid: int) -> None:
-        """See `Waits.record_wait`."""
+        """See `Waits.record_wait` and `GpuRefusals.check_deadlock`."""
         self.waits.record_wait(self._machine.state, task, job_uid)
+        if self.placer.gpus and (waiter := self.waits.waiter(task, job_uid)):
+            self.placer.gpus.check_deadlock(self._machine.state, waiter, self.waits.awaited())
 
     async def _block_tasks(self) -> NoReturn:
         """Block tasks while they wait, so that they hold no slot."""

@@ -13,6 +13,7 @@ from tiflow.daemon.histogram import Histogram
 from tiflow.errors import TiflowError
 from tiflow.master.leader.avoided import AvoidedExecutors
 from tiflow.master.leader.dispatch import Dispatcher
+from tiflow.master.leader.gpu_refusals import GpuRefusals
 from tiflow.master.leader.job_faults import JobFaults
 from tiflow.master.leader.sampling import (
     SAMPLE_MAX,
@@ -58,6 +59,7 @@ class Placer:
     ) -> None:
         self.times = TaskTimes()
         self.refusals = AvoidedExecutors()
+        self.gpus = GpuRefusals()
         self.holders = holders
         self._term = term
         self._machine = term.machine
@@ -103,7 +105,10 @@ class Placer:
         return found
 
     def _avoided(self) -> Avoided:
-        return dict(chain(self.refusals.avoided(monotonic()).items(), self._full_executors().items()))
+        groups = self.refusals.avoided(monotonic())
+        for key, uids in self.gpus.avoided(self._machine.state).items():
+            groups[key] = groups.get(key, ()) + uids
+        return dict(chain(groups.items(), self._full_executors().items()))
 
     def _backlog(self, uid: int, group: str) -> int:
         return self.times.backlog(self._machine.state, uid, group)

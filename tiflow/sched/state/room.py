@@ -90,8 +90,8 @@ def addable(load: Load, slots: int, capacity: int, need: int) -> int:
 
 
 def show_amount(resource: str, amount: int) -> str:
-    """Format an amount for display: cpu in cores, memory in the largest exact unit, other resources unchanged."""
-    if resource == "cpu":
+    """Format an amount for display: cpu in cores, gpu in devices, and memory in the largest exact unit."""
+    if resource in ("cpu", "gpu"):
         return f"{amount / 1_000:g}"
     if resource == "memory":
         for unit, size in (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):

@@ -9,9 +9,14 @@ import { Output, Terminal } from "../terminal.js";
 import { Command, Empty, Heading, Icon, Name, Stat, State, Table, Time, loaded } from "../ui.js";
 import { labelsOf, stateOf, usedSlots } from "./executors.js";
 
+const RESOURCE_NAMES = new Map([
+  ["cpu", "CPU cores"],
+  ["gpu", "GPUs"],
+]);
+
 function amount(resource, value) {
   if (resource === "memory") return bytes(value);
-  return number(resource === "cpu" ? value / 1000 : value);
+  return number(resource === "cpu" || resource === "gpu" ? value / 1000 : value);
 }
 
 const drain = ({ name, running }) =>
@@ -85,7 +90,7 @@ function Details({ one, query }) {
   const isGone = one.state === "gone";
   const trouble = troubleOf(one);
   const resourceStat = ([resource, total]) =>
-    html`<${Stat} label=${resource === "cpu" ? "CPU cores" : capital(resource)} value=${amount(resource, total)}>
+    html`<${Stat} label=${RESOURCE_NAMES.get(resource) ?? capital(resource)} value=${amount(resource, total)}>
       ${amount(resource, one.requested[resource] ?? 0)} requested
     <//>`;
   const tabLink = (tab) =>

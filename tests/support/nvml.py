@@ -1,0 +1,44 @@
+"""A fake of NVIDIA's C library NVML, which the real bindings call instead of it."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import pynvml
+
+A100 = "NVIDIA A100-SXM4-80GB", 81_920
+T4 = "Tesla T4", 15_360
+
+
+class FakeNvml:
+    """`cards` has the model and the memory in MiB of each device; None: the device may not be opened."""
+
+    def __init__(self, cards: Sequence[tuple[str, int] | None]) -> None:
+        self._cards = cards
+        self._number = 0  #: of the latest handle
+
+    def __getattr__(self, function: str) -> Any:
+        return lambda *args: self._call(function, *args)
+
+    def _call(self, function: str, *args: Any) -> int:
+        if function == "nvmlDeviceGetCount_v2":
+            args[0]._obj.value = len(self._cards)
+            return 0
+        if function == "nvmlDeviceGetHandleByIndex_v2":
+            self._number = args[0].value
+        if not function.startswith("nvmlDevice"):
+            return 0
+        card = self._cards[self._number]
+        if card is None:
+            return int(pynvml.NVML_ERROR_NO_PERMISSION)
+        if function == "nvmlDeviceGetUUID":
+            args[1].value = f"GPU-{self._number}abc".encode()
+        elif function == "nvmlDeviceGetName":
+            args[1].value = card[0].encode()
+        elif function == "nvmlDeviceGetMemoryInfo":
+            args[1]._obj.total = card[1] << 20
+        return 0
+
+
+def patch(*cards: tuple[str, int]) -> str:
+    """Return the code for `Cluster.patch` that gives an executor these devices."""
+    return f"import pynvml, runpy\npynvml.nvmlLib = runpy.run_path({__file__!r})['FakeNvml']({cards!r})"

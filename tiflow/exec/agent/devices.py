@@ -1,0 +1,84 @@
+"""Chooses the GPUs of a process. The shares of the running processes on a device never add up to more than one."""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from tiflow.exec.agent.actions import Assignment
+from tiflow.spec.gpus import DEVICE
+
+
+class Share(NamedTuple):
+    """What one process has: some whole devices, or a part of one."""
+
+    devices: tuple[str, ...]
+    amount: int  #: thousandths of each of them
+
+    @classmethod
+    def of(cls, assignment: Assignment, devices: tuple[str, ...]) -> "Share":
+        return cls(devices, min(assignment.spec.resources.get("gpu", 0), DEVICE))
+
+
+class Holder(NamedTuple):
+    """A running task that has devices. It keeps them while it is blocked, because its data is still on them."""
+
+    share: Share
+    placement: int
+    task: int
+    is_blocked: bool
+
+
+class Warm(NamedTuple):
+    """The shares of the idle worker processes, as an assignment sees them."""
+
+    own: Sequence[Share] = ()  #: of the processes that can run its tasks, the best one first
+    others: Sequence[Share] = ()
+
+
+class Shortage(NamedTuple):
+    """Why the waiting tasks of a placement get no devices."""
+
+    holders: tuple[tuple[int, int], ...]  #: placement and index of the tasks of which at least one must end first
+    #: Whether these are all blocked. They may wait for the very tasks that need their devices, so these must leave.
+    is_blocked: bool
+
+
+def load_of(shares: Iterable[Share]) -> Counter[str]:
+    """Return the sum of the shares on each device."""
+    load = Counter[str]()
+    for share in shares:
+        for device in share.devices:
+            load[device] += share.amount
+    return load
+
+
+def choose(devices: Sequence[str], need: int, holders: Iterable[Holder], warm: Warm) -> tuple[str, ...]:
+    """Return the devices for a process that needs `need` thousandths; none if they are not free.
+
+    A warm process of the same program comes first. Otherwise parts go to the fullest device on which they fit, which
+    keeps other devices whole. Among equal devices, those are preferred on which no warm process has to end."""
+    amount, count = min(need, DEVICE), max(1, need // DEVICE)
+    load = load_of(holder.share for holder in holders)
+    fitting = [device for device in devices if load[device] + amount <= DEVICE]
+    if len(fitting) < count:
+        return ()
+    for share in warm.own:
+        if set(share.devices).issubset(fitting):
+            return share.devices
+    idle = load_of(warm.others)
+
+    def cost(device: str) -> tuple[int, int, int]:
+        evicted = max(0, load[device] + idle[device] + amount - DEVICE)
+        return -load[device], evicted, -idle[device]
+
+    chosen = sorted(fitting, key=cost)[:count]
+    return tuple(device for device in devices if device in chosen)
+
+
+def shortage(devices: Sequence[str], need: int, holders: Sequence[Holder]) -> Shortage:
+    """Explain why a process does not get its devices."""
+    blocked = [holder for holder in holders if holder.is_blocked]
+    is_blocked = not choose(devices, need, blocked, Warm())
+    if is_blocked:
+        holders = blocked
+    return Shortage(tuple((holder.placement, holder.task) for holder in holders), is_blocked)

@@ -1,0 +1,104 @@
+"""What happens around the agent's choice of devices (`tiflow.exec.agent.devices`).
+
+Only the exit of a process frees its memory on a GPU. So an idle worker process keeps its share, and `DeviceGate`
+holds a batch back until the processes whose shares it needs are dead.
+
+The leader only adds up amounts, so it may place a task here that fits no device. `ShortageReporter` tells the leader,
+and gives the task back if it is better off elsewhere.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import NoReturn
+
+from tiflow.errors import TiflowError
+from tiflow.exec.agent.actions import Action, Perform, Run, call_id
+from tiflow.exec.agent.devices import Share, load_of
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.linux.procs import now
+from tiflow.exec.prepare.pipeline import ACTIVITIES_MAX
+from tiflow.exec.run.worker_pool import WorkerPool
+from tiflow.rpc import api
+from tiflow.spec.gpus import DEVICE
+
+ASK_INTERVAL_S = 1.0
+
+
+class DeviceGate:
+    """`started` returns the slots that have a process."""
+
+    def __init__(self, context: ExecutorContext, workers: WorkerPool, started: Callable[[], set[int]]) -> None:
+        self.held: dict[int, list[Run]] = {}  #: by slot, oldest first; only a shared process has several batches
+        self._agent = context.agent
+        self._workers = workers
+        self._started = started
+
+    def admit(self, run: Run) -> bool:
+        """Return whether a batch with devices can start. If not, `retry` returns it again."""
+        if run.slot not in self.held and self._has_room(run):
+            return True
+        self.held.setdefault(run.slot, []).append(run)
+        return False
+
+    def retry(self) -> list[Run]:
+        """Return the batches that were held back, for another call of `admit`."""
+        runs = [run for runs in self.held.values() for run in runs]
+        self.held.clear()
+        return runs
+
+    def give_back(self, slot: int) -> list[Action]:
+        """Return the batches of a slot to the agent, which wants to stop them. None of their tasks has begun."""
+        runs = self.held.pop(slot)
+        if slot >= 0:
+            return self._agent.batch_ended(slot, runs[0].number, now())
+        calls = [call_id(run.number, index) for run in runs for index in range(run.start, run.stop)]
+        return self._agent.calls_ended(slot, (), now(), refused=calls)
+
+    def _has_room(self, run: Run) -> bool:
+        """End the idle processes that are in the way of a batch, and return whether all of those are gone."""
+        share, started = Share.of(run.assignment, run.devices), self._started()
+        if run.slot in started or share in self._workers.warm_for(run.assignment).own:
+            return True
+        holders = self._agent.holders()
+        shares = [holder.share for slot, holder in holders.items() if slot in started or slot in self.held]
+
+        def overfull(others: Iterable[Share]) -> set[str]:
+            load = load_of([share, *shares, *others])
+            return {device for device in run.devices if load[device] > DEVICE}
+
+        while devices := overfull(self._workers.idle_shares()):
+            if not self._workers.end_oldest_on(devices):
+                break
+        return not overfull([*self._workers.idle_shares(), *self._workers.ending_shares()])
+
+
+class ShortageReporter:
+    def __init__(self, context: ExecutorContext, perform: Perform) -> None:
+        self._context = context
+        self._agent = context.agent
+        self._perform = perform
+
+    def activities(self) -> dict[int, str]:
+        """Return by job uid what `job get` shows after the name of this executor."""
+        waiting = (one for one in self._agent.assignments() if one.placement in self._agent.shortages)
+        return {one.job_uid: "waits until a GPU has room for a task" for one in islice(waiting, ACTIVITIES_MAX)}
+
+    async def run(self) -> NoReturn:
+        while True:
+            await asyncio.sleep(ASK_INTERVAL_S)
+            for placement in list(self._agent.shortages):
+                await self._report(placement)
+
+    async def _report(self, placement: int) -> None:
+        shortage = self._agent.shortages.get(placement)
+        if shortage is None:
+            return
+        holders = shortage.holders[: api.GPU_HOLDERS_MAX]
+        request = api.RefusePlacement(placement, gpu_holders=holders, must_leave=shortage.is_blocked)
+        try:
+            leaves = await self._context.masters.call(request)
+        except TiflowError:
+            return  # the next round asks the next leader
+        if leaves and placement in self._agent.shortages:
+            self._perform(self._agent.release_placement(placement, now()))
