@@ -45,11 +45,15 @@ if [ "$tier" -ge 2 ]; then
     need mkfs.ext4 e2fsprogs                 # power cuts
     need curl curl                           # the health check of the image
     need chromium chromium fonts-dejavu-core # the dashboard
+    need podman podman runc uidmap           # containers
+    need busybox busybox-static              # their images
     need npx npm                             # `make web-check`
     [ -e $cpython ] && [ -x .tools/promtool ] || has_files=false
 fi
 if [ "$tier" -ge 3 ]; then
     need iptables iptables
+    need dockerd docker.io
+    need tini tini
     need systemd-analyze systemd
     need wine wine wine64
     need x86_64-w64-mingw32-ld binutils-mingw-w64-x86-64

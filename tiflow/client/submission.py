@@ -26,6 +26,7 @@ from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
 from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.images import engine_in
 from tiflow.spec.model import (
     ITEMS_PER_BLOCK,
     TASKS_PER_JOB_MAX,
@@ -59,6 +60,19 @@ def check(spec: JobSpec) -> None:
             check_config(group.work)
         elif isinstance(group.work, Command) and (group.items or group.items_from or group.has_pages):
             _warn_about_script(group.name, group.work)
+        if isinstance(group.work, Command):
+            _warn_about_container(group.name, group.work)
+
+
+def _warn_about_container(group: str, command: Command) -> None:
+    engine = engine_in(command)
+    if engine:
+        logging.getLogger(__name__).warning(
+            "group %s: tiflow cannot stop a container that `%s run` starts, so it may still run after a timeout and "
+            "beside the next attempt; set the option `image` instead, and give only the command in argv",
+            group,
+            engine,
+        )
 
 
 def _warn_about_script(group: str, command: Command) -> None:

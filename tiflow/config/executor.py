@@ -18,6 +18,7 @@ from tiflow.base.values import (
     split_commas,
 )
 from tiflow.config.executor_groups import SLOTS_MAX
+from tiflow.config.images import ImagesConfig, check_images
 from tiflow.config.packages import PackagesConfig, check_packages
 from tiflow.config.security import (
     OWN_TLS,
@@ -147,6 +148,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     job_types: dict[str, str] = {}  #: job types in addition to the installed ones: name = "module:Class"
     worker: WorkerConfig = WorkerConfig()
     packages: PackagesConfig = PackagesConfig()
+    images: ImagesConfig = ImagesConfig()
     limits: LimitsConfig = LimitsConfig()
     sandbox: SandboxConfig = SandboxConfig()
     gpus: GpusConfig = GpusConfig()
@@ -221,6 +223,7 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     _check_tasks(config, where)
     _check_gpus(config, where)
     check_packages(config.packages, where)
+    check_images(config.images, where)
     http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
     check_executor_security(config.security, where)
     return replace(config, http_addr=http_addr)

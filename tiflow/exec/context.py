@@ -51,6 +51,7 @@ class ExecutorContext:
     tasks: Scope  #: background tasks that live at most as long as the executor; a failure stops the executor
     memory_bytes: int = AMOUNT_MAX  #: the resource `memory` of this executor
     gpus: Gpus = field(default_factory=Gpus)
+    image_engine: str = ""  #: the program that pulls images; "": this executor runs no containers
     cluster: JoinedCluster = field(default_factory=JoinedCluster)
     recent_output: RecentOutput = field(default_factory=RecentOutput)
     progress: ProgressReader = field(default_factory=ProgressReader)

@@ -51,7 +51,7 @@ from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import EXECUTOR
 from tiflow.security.signed import KEY_BYTES
 from tiflow.security.tls import Credentials, Tls, add_port
-from tiflow.spec.model import AMOUNT_MAX, BLOCKED_MAX
+from tiflow.spec.model import AMOUNT_MAX, BLOCKED_MAX, CONTAINERS_LABEL
 from tiflow.store.holder import machine
 
 if TYPE_CHECKING:  # only executors that join with a token need its libraries
@@ -274,6 +274,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         channels=channels,
         masters=Masters(channels, config.join),
         tasks=tasks,
+        image_engine=sandbox.labels.get(CONTAINERS_LABEL, ""),
         memory_bytes=startup.resources.get("memory", AMOUNT_MAX),
     )
 

@@ -64,7 +64,9 @@ def _for_module(name: str, group: GroupSpec) -> str:
         return ""
     if top in sys.modules and (found := _installed_package(top)):
         return f"the executor has {found}, which lacks {name!r}; name another version in `packages`"
-    if group.packages is None:
+    if group.image:
+        package = f"install its package in the image {group.image}"
+    elif group.packages is None:
         package = "name its package in `packages`"
     elif group.packages.prebuilt:
         package = f"install its package in the environment {group.packages.prebuilt}"

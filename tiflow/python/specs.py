@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.python import running, versions
 from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.images import with_inherited_image
 from tiflow.spec.model import MASTER_GROUP, Command, Files, GroupSpec, Python, Work
 from tiflow.spec.options import with_call_options
 
@@ -31,7 +32,10 @@ def group_spec(name: str, work: Work, given: Mapping[str, Any], stdin: Any = Non
     if not isinstance(work, Command):
         if running.working_dir:
             given = {"working_dir": running.working_dir, **given}
-        if running.inherited and "packages" not in given:
+        has_environment = "packages" in given or "image" in given
+        if running.group is not None and running.group.image and not has_environment:
+            group = replace(group, image=running.group.image)
+        if running.inherited and not has_environment:
             packages, files = running.inherited
             group = replace(group, packages=packages, attachments=(*group.attachments, *files))
     group = with_call_options(group, given, directory)
@@ -63,7 +67,10 @@ def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) 
     Nothing has to be uploaded for it. Raises InvalidArgument."""
     _check_files(owner.files or Files(""), work.function, options)
     group = group_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
-    packages = group.packages or owner.packages
+    group = with_inherited_image(group, owner)
+    packages = group.packages
+    if not group.image:
+        packages = packages or owner.packages
     if packages is not None and packages.file:
         if os.path.basename(packages.file) != os.path.basename(owner.packages.file if owner.packages else ""):
             raise InvalidArgument(f"packages of {work.function}: give this file to the job, or list the packages")

@@ -225,7 +225,8 @@ def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
             changed = with_item_keys(changed)
         if "selectors" in given:
             needed = [selector for selector in group.selectors if is_automatic(selector.key)]
-            changed = replace(changed, selectors=(*changed.selectors, *needed))
+            missing = [selector for selector in needed if selector not in changed.selectors]
+            changed = replace(changed, selectors=(*changed.selectors, *missing))
         groups.append(changed)
     return with_job_options(replace(spec, groups=tuple(groups)), given, Path())
 

@@ -183,6 +183,7 @@ class Framework(Record, frozen=True, tag="framework", tag_field="work"):
 Work: TypeAlias = Command | Python | Framework
 MASTER_GROUP = "master"  #: name of the group whose only task is the job master
 GROUP_LABEL = "group"  #: its value is the name of the `ExecutorGroup` of an executor
+CONTAINERS_LABEL = "containers"  #: executors have it if they can run tasks with an image
 TYPE_LABEL = "job-type."  #: prefix of the labels for the job types that an executor has installed
 
 
@@ -193,7 +194,7 @@ def advertised(type: str) -> Selector:
 
 def is_automatic(label: str) -> bool:
     """Whether executors set a label by themselves."""
-    return label in ("python", "sandbox", "sandbox.kernel") or label.startswith(TYPE_LABEL)
+    return label in ("python", "sandbox", "sandbox.kernel", CONTAINERS_LABEL) or label.startswith(TYPE_LABEL)
 
 
 class ExecutorGroup(NamedTuple):
@@ -423,6 +424,7 @@ class GroupSpec(Record, frozen=True):
     calls_per_worker: Annotated[int, Between(1, CALLS_PER_WORKER_MAX)] = 1
     scheduled: ScheduledTime | None = None  #: set by the schedule that starts the job
     gang: bool = False  #: whether all tasks start together or not at all, and restart together
+    image: str = ""  #: name of the container image in which the tasks run; "": they run on the machine
 
     @property
     def threads(self) -> int:
@@ -472,6 +474,7 @@ GROUP_FIELDS = {
     "env": "env",
     "secrets": "secrets",
     "outputs": "outputs",
+    "image": "image",
     "setup": "setup",
     "calls_per_worker": "calls_per_worker",
     "keep_warm": "keep_warm_ms",

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms, parse_bytes, show
 from tiflow.errors import InvalidArgument
+from tiflow.spec.images import full_name, with_selector
 from tiflow.spec.limit_option import Limit, as_table, parse_limits, with_limits
 from tiflow.spec.model import (
     ATTEMPTS_MAX,
@@ -84,6 +85,9 @@ class Options(TypedDict, total=False):
     #: a list such as ``["numpy==2.*"]``, a requirements file, pyproject.toml, uv.lock, or the path or name of an
     #: environment on the executors. By default, calls use the packages of the executor or of the calling task
     packages: Sequence[str] | Path | None
+    #: container image in which the calls run, such as ``"python:3.12-slim"``. For a function, it needs the same minor
+    #: version of Python as the executor. By default, functions use the image of the calling task
+    image: str | None
     #: environment variables. ``$NAME`` and ``${NAME}`` are variables of the executor, and ``$$`` is a dollar
     env: Mapping[str, str] | None
     secrets: Mapping[str, str] | None  #: environment variables with secret values, such as ``{"DB": "payroll/db"}``
@@ -191,6 +195,11 @@ def _delay(value: float | str, key: str) -> tuple[int, int]:
     return 0, min(max(1, math.ceil(time.timestamp() * 1_000)), START_AT_MS_MAX)
 
 
+def _image(value: str, key: str) -> str:
+    full_name(value, key)
+    return value
+
+
 def _selectors(value: list[str], key: str) -> tuple[Selector, ...]:
     return tuple(parse_selector(text, key) for text in value)
 
@@ -263,6 +272,7 @@ CALL_KINDS = {
     "placement": Kind(dict[str, Any], _placement),
     "ulimits": Kind(dict[str, Any], _ulimits),
     "packages": Kind(str | list[str]),
+    "image": Kind(str, _image),
     "env": Kind(dict[str, str]),
     "secrets": Kind(dict[str, str]),
     "working_dir": Kind(str),
@@ -339,7 +349,7 @@ STEP = Place(
 )
 WORKFLOW = Place(
     "a workflow",
-    _NEEDS | _FILES | _PROCESS | {"packages", "env", "limit", "concurrency"} | _JOB - {"max_failures"},
+    _NEEDS | _FILES | _PROCESS | {"packages", "image", "env", "limit", "concurrency"} | _JOB - {"max_failures"},
     "set it on the tasks of the workflow instead; deadline limits the time of the whole workflow",
 )
 DEPLOY = WORKFLOW._replace(options=WORKFLOW.options | frozenset(SCHEDULE_KINDS))
@@ -498,7 +508,7 @@ def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str
     if isinstance(group.work, Python) and group.work.options is not None:
         names = {*group.work.options, *(CALL_KINDS.keys() & given)}
         fields["work"] = replace(group.work, options=tuple(sorted(names)))
-    return replace(group, **fields)
+    return with_selector(replace(group, **fields))
 
 
 def retry_policy(given: Mapping[str, Any]) -> RetryPolicy:

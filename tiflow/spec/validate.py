@@ -17,6 +17,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
 from tiflow.spec.gangs import check_gang
 from tiflow.spec.gpus import check_gpu
+from tiflow.spec.images import check_image
 from tiflow.spec.limits import check_uses
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
@@ -132,6 +133,8 @@ def _is_callers_field(path: str) -> bool:
         return part in RetryPolicy.__struct_fields__
     if field in ("env", "secrets", "resources"):
         return True
+    if field == "image":  # it belongs to the code
+        return False
     return path in (*GROUP_FIELDS.values(), "limits", "on_failure", "on_success")
 
 
@@ -197,6 +200,8 @@ def check_group(group: GroupSpec, at: str = "") -> None:
         check_secrets(group.secrets, group.env, f"{at}secrets")
     if group.packages is not None:
         check_packages(group, group.packages, at)
+    if group.image:
+        check_image(group, at)
     _check_retry_on(group, f"{at}retry_on")
     if group.limits:
         _check_limits(group, at)

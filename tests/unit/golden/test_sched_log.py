@@ -404,7 +404,7 @@ class Recorder:
         )
         ulimits = Ulimits(1 << 30, 99, 1 << 20, 9)
         groups = (
-            GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, ulimits=ulimits, gang=True),
+            GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, ulimits=ulimits, gang=True, image="a"),
             GroupSpec(
                 "python",
                 python,

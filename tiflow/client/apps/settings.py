@@ -14,7 +14,7 @@ from tiflow.spec.options import START, check_options
 
 FILE_NAME = "pyproject.toml"
 MODULES_MAX = 1_000
-_OPTIONS = ("project", "setup", "env", "secrets", "packages", "selectors", "inputs")
+_OPTIONS = ("project", "setup", "env", "secrets", "packages", "image", "selectors", "inputs")
 _KEYS = ("app", "modules", *_OPTIONS)
 _EXAMPLE = 'add a table [tool.tiflow] with app = "shop" and modules = ["shop.tasks"]'
 

@@ -26,7 +26,7 @@ from tiflow.spec.validate import check_group
 T = TypeVar("T")
 
 CACHED_MAX = 256
-_SHIPPED = ("working_dir", "inputs", "packages")  #: options that send files
+_SHIPPED = ("working_dir", "inputs", "packages", "image")  #: options that send files, or replace `packages`
 
 
 @dataclass(frozen=True, eq=False)

@@ -10,6 +10,22 @@ from tiflow.spec.data.packs import Pack
 from tiflow.spec.model import GroupSpec, KeptResult, Result
 
 
+class Mount(Struct, frozen=True):
+    """A file or a directory of the machine that a container sees, unless it is missing or hidden from tasks."""
+
+    source: str
+    target: str
+    is_writable: bool = False
+
+
+class Container(Struct, frozen=True):
+    """What a process needs to run in an image. See `tiflow.exec.prepare.images`."""
+
+    root: str  #: the directory with the files of the image
+    env: dict[str, str] = {}  #: replaces the variables that the executor gives to other tasks
+    mounts: tuple[Mount, ...] = ()
+
+
 class Assignment(Struct, frozen=True):
     """Tasks [start, stop) of a group that the leader placed on this executor."""
 
@@ -36,9 +52,14 @@ class Assignment(Struct, frozen=True):
     job_key: str = ""  #: see `tiflow.spec.keys`
     losses: int = 0  #: earlier attempts that were lost, or have failed without a known culprit
     worker: str = ""  #: name of the process that the tasks share with other calls; "": each task needs a slot
+    container: Container | None = None  #: set by the preparation if `spec` has an image
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)
+
+    def base_env(self, of_executor: dict[str, str]) -> dict[str, str]:
+        """Return the variables to which all others are added. `of_executor`: those of tasks without an image."""
+        return of_executor if self.container is None else self.container.env
 
     @property
     def group(self) -> str:

@@ -1,6 +1,7 @@
 """Turns the settings in `[sandbox]` into the policy of the guardian, the uids of tasks, and labels."""
 
 import os
+import shutil
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path, PurePath
@@ -10,14 +11,21 @@ import structlog
 
 import tiflow
 from tiflow.config.executor import TASK_UIDS, ExecutorConfig, parse_uids
+from tiflow.config.images import ImagesConfig
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.linux import task_user
+from tiflow.exec.agent.actions import Container
+from tiflow.exec.data import layout
+from tiflow.exec.linux import syscalls, task_user
 from tiflow.exec.linux.task_user import TaskUser
-from tiflow.exec.sandbox import private_paths
-from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide, measure
+from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.sandbox import container, private_paths
+from tiflow.exec.sandbox.entry import BoxSpec, Sandbox
+from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide, measure, works
 from tiflow.security.files import check_trusted, config_dir
+from tiflow.spec.model import CONTAINERS_LABEL
 
 DEFAULT_USER = "nobody"  #: lends its group to tasks with their own uids
+_DOCKER_SOCKET = "/var/run/docker.sock"
 _NAMESPACES = "allow the executor to create namespaces (CAP_SYS_ADMIN, or user namespaces)"
 #: what tasks can do if a promise is not kept, and the remedy
 _GAPS = {
@@ -117,7 +125,47 @@ def set_up(
     if user is None and os.geteuid() == 0:
         log.warning("tasks_run_as_root", remedy="set sandbox.user, or level user (docs/sandbox.md)")
     labels = {"sandbox": policy.label} | ({} if level == "off" else {"sandbox.kernel": kernel.label})
+    engine = _image_engine(config.images)
+    if engine:
+        if _can_enter_containers(policy, data_dir, user):
+            labels[CONTAINERS_LABEL] = engine
+        else:
+            log.info("containers_not_offered", remedy=f"use Linux 5.11 or newer, and {_NAMESPACES}")
     return Confinement(policy, uids, labels)
+
+
+def _image_engine(images: ImagesConfig) -> str:
+    """Return the program that pulls images, or "" if there is none. Raises FailedPrecondition."""
+    if not images.allowed:
+        return ""
+    if images.engine:
+        if not shutil.which(images.engine):
+            raise FailedPrecondition(f"images.engine = {images.engine}: not found; install it, or remove the setting")
+        return images.engine
+    if shutil.which("podman"):
+        return "podman"
+    if shutil.which("docker") and (os.environ.get("DOCKER_HOST") or os.access(_DOCKER_SOCKET, os.W_OK)):
+        return "docker"
+    return ""
+
+
+def _can_enter_containers(policy: Policy, data_dir: str, user: TaskUser | None) -> bool:
+    """Let a child enter an empty image, in the same way as a task."""
+    is_privileged = syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1
+    needs_privileges = user is not None or os.geteuid() == 0  # see `measure`
+    if not container.is_supported() or (needs_privileges and not is_privileged):
+        return False
+    box = f"{layout.boxes_dir(data_dir)}/probe"
+
+    def enter() -> None:
+        os.makedirs(f"{box}/image")
+        Sandbox(policy).enter(BoxSpec(box, os.geteuid()), Container(f"{box}/image"))
+
+    remove_tree(box)
+    try:
+        return works(enter)
+    finally:
+        remove_tree(box)
 
 
 def hide_from_tasks(paths: Iterable[str]) -> list[str]:

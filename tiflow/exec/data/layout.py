@@ -14,12 +14,14 @@
     work/<box>/stack.…                                   see `tiflow.exec.worker.stacks`
     work/<box>/<process>.unpacked, .tick                 see `unpacking`
     work/<box>/result.…, files.…                         what it has made, until it is moved; see `persist`
+    work/<box>/container/                                its changes to its image; see `sandbox.container`
     work/<box>.batch                                     see `salvage`
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/blobs/…                                       see `store.files`
     public/outputs/…                                     see `task_files`
     public/envs/…                                        see `envs.cache`
     public/store-dir                                     link whose text names the directory in the shared store
+    images/…                                             see `images.cache`
     tls/…                                                see `joining`
     attempts.db                                          see `attempts`
     journal                                              see `journal`
@@ -48,12 +50,20 @@ def public_dir(data_dir: str) -> str:
     return f"{data_dir}/public"
 
 
+def images_dir(data_dir: str) -> str:
+    return f"{data_dir}/images"
+
+
 def data_dir_of(box: str) -> str:
     return box.rsplit("/", 2)[0]
 
 
 def tmp_dir(box: str) -> str:
     return f"{box}/tmp"
+
+
+def container_dir(box: str) -> str:
+    return f"{box}/container"
 
 
 def token_path(box: str) -> str:

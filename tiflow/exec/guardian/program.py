@@ -68,9 +68,10 @@ def become(
         procs.limit_open_files(usual_files)
         memory_bytes = 0 if bounded else limits.memory_bytes
         procs.limit(memory_bytes=memory_bytes, open_files=limits.open_files, nice=limits.nice)
-        _execute(command.argv, env)
+        execute(command.argv, env)
     except FileNotFoundError:
-        raise CannotStart(f"program {program!r} not found on this executor") from None
+        place = "on this executor" if command.container is None else "in the image"
+        raise CannotStart(f"program {program!r} not found {place}") from None
     except PermissionError as error:
         raise CannotStart(f"program {program!r} may not be executed: {error.strerror}") from None
     except OSError as error:
@@ -101,7 +102,7 @@ def _enter(cwd: str, directory: str) -> None:
         raise CannotStart(f"the working directory {cwd!r} cannot be entered: {error.strerror}") from None
 
 
-def _execute(argv: list[str], env: dict[str, str]) -> Never:
+def execute(argv: list[str], env: dict[str, str]) -> Never:
     """Execute a program like execvp(3), with the PATH of `env`. Text files without "#!" are run by /bin/sh."""
     program, missing = argv[0], FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
     directories = env.get("PATH", os.defpath).split(":")

@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from msgspec import Struct, convert, to_builtins
 
 from tiflow.base.values import show_bytes
+from tiflow.exec.agent.actions import Container
 from tiflow.exec.sandbox.entry import BoxSpec
 from tiflow.exec.worker.main import Settings
 from tiflow.spec.model import Ulimits
@@ -46,6 +47,7 @@ class StartWorker(Message, frozen=True):
 
     token: str
     box: BoxSpec
+    container: Container | None = None
 
 
 class Unpack(Struct, frozen=True):
@@ -77,6 +79,7 @@ class StartCommand(Message, frozen=True):
     #: Whether the last descriptor is a file with further variables. The guardian passes the file on unread, because
     #: its memory becomes the memory of later worker processes.
     has_secrets: bool = False
+    container: Container | None = None
 
 
 class CollectOutputs(Message, frozen=True):

@@ -37,6 +37,7 @@ from tiflow.exec.linux import cgroups, procs
 from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.sandbox.entry import Sandbox
 from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker
 
 CHECK_S = 0.01  #: interval of checks whether killed processes are gone
@@ -297,7 +298,8 @@ class Guardian:
 
     def _execute(self, command: protocol.StartCommand, fds: list[int], *, bounded: bool) -> None:
         try:
-            program.become(command, fds, self._usual_files, lambda: self._sandbox.enter(command.box), bounded=bounded)
+            enter_box = partial(self._sandbox.enter, command.box, command.container)
+            program.become(command, fds, self._usual_files, enter_box, bounded=bounded)
         except program.CannotStart as error:
             # all children share the pipe, so each failure is one short line, which `_failure_of` reads
             line = json.dumps([command.token, str(error)[:_ERROR_MAX], error.final], ensure_ascii=False) + "\n"
@@ -333,14 +335,16 @@ class Guardian:
         gc.enable()
         box, cgroup, lent = request.box.path, "", tuple[int, ...]()
         if self._cgroups is not None and self._cgroups.memory:
-            if self._sandbox.changes_user:
+            if self._sandbox.changes_user or request.container is not None:
                 lent = self._cgroups.lend(token)
             else:  # to enter a cgroup takes time, and most jobs have no limit
                 cgroup = f"{self._cgroups.path}/{token}"
-        self._sandbox.enter(request.box)
+        self._sandbox.enter(request.box, request.container)
         self._sandbox.close()
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
         settings = replace(self._settings, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent)
+        if request.container is not None:
+            program.execute(image_entry.command(fds[0], fds[1], settings), request.container.env)
         to_share = worker.serve(fds[0], fds[1], settings)
         from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
 

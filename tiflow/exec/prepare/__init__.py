@@ -1,12 +1,13 @@
 """Obtains what the tasks of an assignment need before they start. This code runs in the agent process.
 
-An assignment with attachments, files or packages is not ready when it arrives. It waits without a slot, while
-`Preparer` in `pipeline.py` runs these steps in order. Each step returns the assignment with what it has added:
+An assignment with attachments, files, packages or an image is not ready when it arrives. It waits without a slot,
+while `Preparer` in `pipeline.py` runs these steps in order. Each step returns the assignment with what it has added:
 
     blobs            fetches the attachments into the executor's blob store
     task_files       lists the packs of files, and downloads the outputs of earlier groups (with `earlier_outputs`)
     envs/            builds or finds the Python environment
     project_groups   lets only the tasks of the same project read these directories
+    images/          pulls and unpacks the image
     gangs            waits until the other executors of a gang are ready, too
 
 The preparer then tells the state machine that the assignment is ready, or fails or releases its tasks. A preparation

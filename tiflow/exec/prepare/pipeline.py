@@ -14,6 +14,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.blobs import Blobs
 from tiflow.exec.prepare.envs.cache import Environments
 from tiflow.exec.prepare.gangs import Gangs
+from tiflow.exec.prepare.images.cache import Images
 from tiflow.exec.prepare.project_groups import ProjectGroups
 from tiflow.exec.prepare.step import STEP_ERRORS, NotYet, bugs_fail_tasks, current_activities
 from tiflow.exec.prepare.task_files import TaskFiles
@@ -41,6 +42,7 @@ class Preparer:
         self.blobs = Blobs(context)
         self.task_files = TaskFiles(context, in_use)
         self._environments = Environments(context, in_use)
+        self._images = Images(context, in_use)
         self._project_groups = ProjectGroups(context.data_dir, context.boxes.uids)
         self._gangs = Gangs(context.masters)
         self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
@@ -94,7 +96,8 @@ class Preparer:
         spec = assignment.spec
         if not isinstance(spec.work, Python) or not spec.env:
             return assignment
-        variables = self._context.settings.env | self._context.cluster.variables | assignment.variables
+        variables = assignment.base_env(self._context.settings.env)
+        variables = variables | self._context.cluster.variables | assignment.variables
         try:
             env = {name: placeholders.expand(name, value, variables) for name, value in spec.env.items()}
         except ValueError as error:
@@ -108,6 +111,7 @@ class Preparer:
                 assignment = await self.task_files.prepare(assignment)
                 assignment = await self._environments.prepare(assignment)
                 assignment = await self._project_groups.prepare(assignment)
+                assignment = await self._images.prepare(assignment)
                 assignment = self._with_expanded_env(assignment)
                 assignment = await self._gangs.prepare(assignment)
         except STEP_ERRORS as error:

@@ -4,17 +4,23 @@ A step is a method `prepare`, which returns the assignment with what the step ha
 retry would not help, and otherwise NotYet, OSError or TiflowError. It is canceled if the tasks are revoked.
 """
 
-from collections.abc import Iterator
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import Any, TypeVar
 
 import structlog
 
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import TiflowError
 from tiflow.spec.failures import CannotRun
 
 #: what the current preparation is doing, with the innermost activity last
 current_activities: ContextVar[list[str]] = ContextVar("activities")
+
+T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -37,6 +43,29 @@ def bugs_fail_tasks(job_id: str) -> Iterator[None]:
     except Exception as bug:
         log.exception("preparation_failed", job=job_id)
         raise OSError(str(bug) or type(bug).__name__) from bug
+
+
+class SharedWork:
+    """Builds and downloads that several preparations wait for. The last waiter that leaves cancels the work."""
+
+    def __init__(self, tasks: Scope) -> None:
+        self._tasks = tasks
+        self._running: dict[str, asyncio.Task[Any]] = {}  #: by key
+        self._waiters: Counter[str] = Counter()
+
+    async def run(self, key: str, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return the result of the work with this key, and start `work` if none is running."""
+        if key not in self._running:
+            self._running[key] = self._tasks.spawn(work(), expected=(Exception,))  # the waiters get the exception
+        self._waiters[key] += 1
+        try:
+            result: T = await asyncio.shield(self._running[key])
+            return result
+        finally:
+            self._waiters[key] -= 1
+            if not self._waiters[key]:
+                del self._waiters[key]
+                self._running.pop(key).cancel()
 
 
 @contextmanager

@@ -83,4 +83,4 @@ def _needs_preparation(spec: GroupSpec) -> bool:
         return True
     if not isinstance(spec.work, Command) and any("$" in value for value in spec.env.values()):
         return True
-    return bool(spec.attachments) or spec.files is not None or spec.packages is not None
+    return bool(spec.attachments or spec.image) or spec.files is not None or spec.packages is not None

@@ -118,8 +118,9 @@ class CommandDriver(ProgramDriver[CommandProcess]):
     def start(self, run: Run) -> list[Action]:
         assignment, spec = run.assignment, run.assignment.spec
         assert isinstance(spec.work, Command)
+        variables = assignment.base_env(self._context.settings.env) | self._variables(run)
         try:
-            argv, own_env, cwd = expand_command(run, self._context.settings.env | self._variables(run))
+            argv, own_env, cwd = expand_command(run, variables)
         except CannotStart as error:
             return self._agent.command_ended(run.slot, run.number, 127, str(error), True, 0, now())
         command = CommandProcess(self._context, self._new_token("c"), run, has_result=bool(spec.work.result))

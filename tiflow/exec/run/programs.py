@@ -160,7 +160,8 @@ class ProgramDriver(Driver[P]):
     def _environment(self, process: P, own: dict[str, str]) -> dict[str, str]:
         """Return the environment of a program. `own` has the variables that its job sets."""
         run = process.run
-        env = self._context.settings.env | self._variables(run) | process.box.variables | own
+        env = run.assignment.base_env(self._context.settings.env)
+        env = env | self._variables(run) | process.box.variables | own
         env |= self._gpu_variables(run) | identity_variables(run)
         if run.start in run.assignment.traceparents:
             env.setdefault("TRACEPARENT", run.assignment.traceparents[run.start])
@@ -193,6 +194,7 @@ class ProgramDriver(Driver[P]):
             grace_ms=grace_ms,
             timeout_ms=spec.timeout_ms,
             unpack=process.files_to_unpack(),
+            container=run.assignment.container,
         )
         self._context.guardian.start_command(command, process.child_fds, run.assignment.secrets)
         for fd in process.child_fds:

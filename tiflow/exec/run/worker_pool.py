@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Set
 import structlog
 from msgspec.structs import replace
 
-from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.actions import Assignment, Container, Run
 from tiflow.exec.agent.devices import Share, Warm
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux import capacity
@@ -113,8 +113,9 @@ class WorkerPool:
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
         while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
             self._end(self._clean.pop(0))
-        if assignment.gid or not self._clean:  # clean processes have given up the right to join a group
-            return self._fork(gid=assignment.gid)
+        # clean processes have given up the rights to join a group and to enter a container
+        if assignment.gid or assignment.container is not None or not self._clean:
+            return self._fork(gid=assignment.gid, container=assignment.container)
         return self._clean.pop(0)
 
     def refill(self) -> None:
@@ -127,13 +128,13 @@ class WorkerPool:
         while len(self._clean) < self._slots:
             self._clean.append(self._fork())
 
-    def _fork(self, *, gid: int = 0) -> WorkerProcess:
+    def _fork(self, *, gid: int = 0, container: Container | None = None) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
         process = WorkerProcess(self._context, token, self._on_ends, self.step_calls)
         self.processes[token] = process
         process.box.gid = gid
-        self._guardian.start_worker(token, process.box, process.child_fds)
+        self._guardian.start_worker(token, process.box, process.child_fds, container)
         for fd in process.child_fds:
             os.close(fd)
         return process
@@ -279,6 +280,6 @@ def _key(assignment: Assignment) -> object:
     serial = [use.limit.name for use in spec.limits if use.limit.concurrency == 1 and not use.limit.key]
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
-        (spec.env, assignment.variables, spec.secrets, assignment.secrets),
+        (assignment.container, spec.env, assignment.variables, spec.secrets, assignment.secrets),
         (spec.threads, spec.ulimits, spec.resources.get("gpu"), bool(assignment.worker), serial),
     )

@@ -8,6 +8,7 @@ applies the policy to itself after the fork, before it runs any code of a task. 
     entry        applies the policy in a child, and caches what was built for a box
     landlock     rules for files, signals and access to other processes
     namespaces   private mounts, pids, IPC and network
+    container    makes an image the root file system of a task
     seccomp      refuses dangerous system calls
 
 Each master and executor of a user lists its files in `private_paths`, which hides them even from running tasks.

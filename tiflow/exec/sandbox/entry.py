@@ -13,9 +13,11 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from tiflow.exec.agent.actions import Container
 from tiflow.exec.data import layout
 from tiflow.exec.linux import syscalls
 from tiflow.exec.linux.task_user import TaskUser
+from tiflow.exec.sandbox import container as containers
 from tiflow.exec.sandbox import landlock, namespaces, private_paths, seccomp
 from tiflow.exec.sandbox.policy import Policy
 
@@ -46,6 +48,7 @@ class Sandbox:
         if policy.landlock and (policy.mounts or not policy.hidden):
             self._rules = landlock.ruleset(policy.landlock)
         capabilities = syscalls.capabilities()
+        self._is_privileged = bool(capabilities >> syscalls.CAP_SYS_ADMIN & 1)
         self._drops_capabilities = policy.level != "off" and (policy.in_user_namespace or bool(capabilities))
         self._capabilities = capabilities & ~syscalls.ESCAPING if os.geteuid() == 0 else 0
         if policy.level != "off":
@@ -74,21 +77,23 @@ class Sandbox:
             if len(self._built) > BUILT_MAX or time.monotonic() - since_s > BUILT_S_MAX:
                 self._forget(path)
 
-    def enter(self, box: BoxSpec) -> None:
+    def enter(self, box: BoxSpec, container: Container | None = None) -> None:
         """Restrict a child for good. Its stdout and stderr must be its own already. Raises OSError."""
         policy, rules = self._policy, self._rules
-        if policy.mounts:
+        if container is not None:
+            rules = self._enter_container(box, container)
+        elif policy.mounts:
             self._enter_mounts(box)
         elif self._is_per_box:
             built = self._built.get(box.path)
             (rules,) = built[1] if built else self._build(box)
-        if policy.pids:
+        if policy.pids and container is None:
             namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network)
         if self._user is not None:
             self._user.become(box.uid, box.gid)
             if policy.seccomp and box.uid != self._user.uid:  # tasks with their own uids may be hostile
                 seccomp.refuse(seccomp.BLOCKING)
-        elif self._drops_capabilities:
+        elif self._drops_capabilities or (container is not None and not self._is_privileged):
             syscalls.keep_capabilities(self._capabilities)
         if policy.landlock:
             landlock.restrict(rules)
@@ -106,14 +111,41 @@ class Sandbox:
         if self._rules >= 0:
             os.close(self._rules)
 
+    def _enter_container(self, box: BoxSpec, container: Container) -> int:
+        """Enter namespaces, whichever means the policy uses for other tasks. Return the rules for Landlock."""
+        policy, guardian = self._policy, containers.watch_parent()
+        listing = self._open_listing()
+        namespaces.create(with_user=not self._is_privileged)
+        containers.mount_image(container, box.path, in_user_namespace=not self._is_privileged)
+        self._hide(box)
+        self._hide_listed(box, listing)
+        namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network, owner=guardian)
+        os.close(guardian)
+        containers.switch_root(container, box.path)
+        return landlock.ruleset(policy.landlock) if policy.landlock else -1  # for the new root
+
     def _enter_mounts(self, box: BoxSpec) -> None:
-        policy, listing = self._policy, None
-        with suppress(OSError):  # the executor has warned if there is no list
-            listing = os.open(policy.listing, os.O_RDONLY | os.O_DIRECTORY)  # now, because the box hides it
+        listing = self._open_listing()
         if built := self._built.get(box.path):
             namespaces.join(built[1])
         else:
             self._build(box)
+        self._hide_listed(box, listing)
+
+    def _open_listing(self) -> int | None:
+        """Open the list of private paths, before the box hides it."""
+        with suppress(OSError):  # the executor has warned if there is no list
+            return os.open(self._policy.listing, os.O_RDONLY | os.O_DIRECTORY)
+        return None
+
+    def _hide(self, box: BoxSpec) -> None:
+        policy, path = self._policy, box.path
+        tmp = layout.tmp_dir(path) if policy.has_tmp else ""
+        namespaces.hide(policy.hidden, [path], layout.public_dir(layout.data_dir_of(path)), tmp, policy.in_tmp)
+        os.chdir("/")  # the old directory may be below a cover
+
+    def _hide_listed(self, box: BoxSpec, listing: int | None) -> None:
+        policy = self._policy
         if listing is None:
             return
         private_paths.cover([os.path.dirname(policy.listing)])  # the mark comes before the list is read
@@ -125,14 +157,12 @@ class Sandbox:
 
     def _build(self, box: BoxSpec) -> list[int]:
         policy, path = self._policy, box.path
-        public = layout.public_dir(layout.data_dir_of(path))
         if policy.mounts:
             namespaces.create(with_user=policy.in_user_namespace)
-            tmp = layout.tmp_dir(path) if policy.has_tmp else ""
-            namespaces.hide(policy.hidden, [path], public, tmp, policy.in_tmp)
-            os.chdir("/")  # the old directory may be below a cover
+            self._hide(box)
             fds = namespaces.descriptors(with_user=policy.in_user_namespace)
         else:
+            public = layout.public_dir(layout.data_dir_of(path))
             fds = [landlock.ruleset(policy.landlock, policy.hidden, path, public)]
         self._built[path] = 0.0, fds
         if box.is_reused:

@@ -5,6 +5,7 @@ import errno
 import fcntl
 import os
 import resource
+import select
 import signal
 import socket
 import stat
@@ -18,10 +19,11 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.syscalls import checked, libc, setns, unshare
 
 _NEW_MOUNTS, _NEW_IPC, _NEW_USER, _NEW_PIDS, _NEW_NETWORK = 0x20000, 0x8000000, 0x10000000, 0x20000000, 0x40000000
-_READ_ONLY, _NO_SUID, _NO_DEV, _NO_EXEC, _REMOUNT, _BIND, _RECURSIVE, _SLAVE = 1, 2, 4, 8, 32, 4096, 1 << 14, 1 << 19
+READ_ONLY, NO_SUID, NO_DEV, _NO_EXEC, _REMOUNT, BIND, RECURSIVE, _SLAVE = 1, 2, 4, 8, 32, 4096, 1 << 14, 1 << 19
 _SET_INTERFACE_FLAGS, _UP = 0x8914, 1
 _COVER_MODE = 0o1711  #: of the empty directory that covers a hidden one; the sticky bit makes it recognizable
 _PID_STRIDE = 4_099
+_GROUP_CHECK_MS = 10
 _SSH_SETTINGS = "/etc/ssh/ssh_config.d"
 
 
@@ -33,7 +35,7 @@ def create(*, with_user: bool) -> None:
     if with_user:
         for name, text in (("setgroups", "deny"), ("uid_map", f"{uid} {uid} 1"), ("gid_map", f"{gid} {gid} 1")):
             _write(f"/proc/self/{name}", text)
-    _mount("", "/", "", _SLAVE | _RECURSIVE)
+    mount("", "/", "", _SLAVE | RECURSIVE)
     if with_user:
         _copy_ssh_settings()
 
@@ -66,13 +68,13 @@ def hide(
     if covers:
         _pin({str(parent) for path in hidden for parent in Path(path).parents[:-1]}, covers[0])
     for path in covers:
-        _mount("tmpfs", path, "tmpfs", _NO_SUID | _NO_DEV, f"mode={_COVER_MODE:o},size=64k")
+        mount("tmpfs", path, "tmpfs", NO_SUID | NO_DEV, f"mode={_COVER_MODE:o},size=64k")
     for path in filter(os.path.isfile, hidden):
-        _mount(os.devnull, path, "", _BIND)
-        _restrict(path, _NO_DEV | _READ_ONLY)  # even root cannot open it
+        mount(os.devnull, path, "", BIND)
+        restrict(path, NO_DEV | READ_ONLY)  # even root cannot open it
     _show(sources, umask=0o066)
     for path in (*covers, public) if public in sources else covers:
-        _restrict(path, _READ_ONLY)
+        restrict(path, READ_ONLY)
 
 
 def is_cover(path: str) -> bool:
@@ -89,11 +91,12 @@ def is_visible(path: str) -> bool:
     return stat.S_ISREG(mode) or (stat.S_ISDIR(mode) and mode != stat.S_IFDIR | _COVER_MODE)
 
 
-def isolate(*, ipc: bool, network: bool) -> None:
+def isolate(*, ipc: bool, network: bool, owner: int = -1) -> None:
     """Continue in a child that sees only its own processes; with `ipc` and `network`, also only its own shared memory
     and a loopback interface. The calling process stays outside, and ends like that child.
 
-    Another child is process 1 of the namespace, because that one ignores SIGTERM."""
+    Another child is process 1 of the namespace, because that one ignores SIGTERM. `owner` is the pidfd of a process.
+    When that process dies, the kernel kills everything in the namespace, even if nobody is left to send a signal."""
     checked(unshare(_NEW_MOUNTS | _NEW_PIDS | _NEW_IPC * ipc | _NEW_NETWORK * network), "unshare")
     outer = os.getpid()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
@@ -101,7 +104,7 @@ def isolate(*, ipc: bool, network: bool) -> None:
     is_ready, ready = os.pipe()
     fds = set(map(int, os.listdir("/proc/self/fd")))  # now: the new /proc does not know this process
     if procs.fork_for_exec() == 0:
-        _be_first(outer, ended, fds - {ended})
+        _be_first(outer, ended, owner, fds - {ended, owner})
     os.close(ready)
     os.read(is_ready, 1)
     child = os.fork()
@@ -111,16 +114,16 @@ def isolate(*, ipc: bool, network: bool) -> None:
         os.close(fd)
     procs.die_with_parent(0)  # a parent outside of the namespace
     procs.become_subreaper()
-    _mount("proc", "/proc", "proc", _NO_SUID | _NO_DEV | _NO_EXEC)
+    mount("proc", "/proc", "proc", NO_SUID | NO_DEV | _NO_EXEC)
     if ipc and os.path.isdir("/dev/shm"):
-        _mount("tmpfs", "/dev/shm", "tmpfs", _NO_SUID | _NO_DEV, "mode=1777")
+        mount("tmpfs", "/dev/shm", "tmpfs", NO_SUID | NO_DEV, "mode=1777")
     if network:
         with socket.socket() as any_socket:
             fcntl.ioctl(any_socket, _SET_INTERFACE_FLAGS, struct.pack("16sH22x", b"lo", _UP))
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _be_first(outer: int, ended: int, needless: Collection[int]) -> Never:
+def _be_first(outer: int, ended: int, owner: int, needless: Collection[int]) -> Never:
     """Reap orphans until the task and the rest of its process group have ended. The kernel then kills all others."""
     try:
         with suppress(OSError):  # else all tasks would have the same pids, and share files such as /tmp/out.$$
@@ -128,10 +131,25 @@ def _be_first(outer: int, ended: int, needless: Collection[int]) -> Never:
             _write("/proc/sys/kernel/ns_last_pid", str(1_000 + outer * _PID_STRIDE % (most - 2_000)))
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
         _close(needless)
-        os.read(ended, 1)
-        os.waitpid(0, 0)
+        if owner < 0:
+            os.read(ended, 1)
+            os.waitpid(0, 0)
+        else:
+            _wait_while_owned(ended, owner)
     finally:
         os._exit(0)
+
+
+def _wait_while_owned(ended: int, owner: int) -> None:
+    events = select.poll()
+    for fd in (ended, owner):
+        events.register(fd, select.POLLIN)
+    events.poll()
+    events.unregister(ended)
+    with suppress(ChildProcessError):  # the process group has ended
+        os.waitpid(0, os.WNOHANG)
+        while not events.poll(_GROUP_CHECK_MS):
+            os.waitpid(0, os.WNOHANG)
 
 
 def _stand_in(child: int, needless: Collection[int]) -> Never:
@@ -162,11 +180,11 @@ def _copy_ssh_settings() -> None:
     with suppress(OSError):
         files = {path: path.read_bytes() for path in Path(_SSH_SETTINGS).glob("*.conf")}
         if files:
-            _mount("tmpfs", _SSH_SETTINGS, "tmpfs", _NO_SUID | _NO_DEV, "mode=0755")
+            mount("tmpfs", _SSH_SETTINGS, "tmpfs", NO_SUID | NO_DEV, "mode=0755")
             for path, data in files.items():
                 path.write_bytes(data)
                 path.chmod(0o444)
-            _restrict(_SSH_SETTINGS, _READ_ONLY)
+            restrict(_SSH_SETTINGS, READ_ONLY)
 
 
 def _pin(directories: Collection[str], stage: str) -> None:
@@ -177,10 +195,10 @@ def _pin(directories: Collection[str], stage: str) -> None:
     for parent, name in map(os.path.split, directories):
         if os.access(parent, os.W_OK) and os.path.isdir(f"{parent}/{name}"):
             try:
-                _mount(parent, stage, "", _BIND)
+                mount(parent, stage, "", BIND)
             except OSError:  # a user namespace must not see what the mounts below it cover
-                _mount(parent, stage, "", _BIND | _RECURSIVE)
-            _mount("tmpfs", f"{stage}/{name}", "tmpfs", _READ_ONLY)
+                mount(parent, stage, "", BIND | RECURSIVE)
+            mount("tmpfs", f"{stage}/{name}", "tmpfs", READ_ONLY)
 
 
 def _open_directories(paths: Collection[str]) -> dict[str, int]:
@@ -202,16 +220,16 @@ def _show(fds: dict[str, int], *, umask: int) -> None:
 
 
 def _bind(fd: int, target: str) -> None:
-    _mount(f"/proc/self/fd/{fd}", target, "", _BIND | _RECURSIVE)
+    mount(f"/proc/self/fd/{fd}", target, "", BIND | RECURSIVE)
     os.close(fd)
 
 
-def _restrict(path: str, flags: int) -> None:
-    locked = os.statvfs(path).f_flag & (_READ_ONLY | _NO_SUID | _NO_DEV | _NO_EXEC)  # in a user namespace
-    _mount("", path, "", _REMOUNT | _BIND | locked | flags)
+def restrict(path: str, flags: int) -> None:
+    locked = os.statvfs(path).f_flag & (READ_ONLY | NO_SUID | NO_DEV | _NO_EXEC)  # in a user namespace
+    mount("", path, "", _REMOUNT | BIND | locked | flags)
 
 
-def _mount(source: str, target: str, kind: str, flags: int, options: str = "") -> None:
+def mount(source: str, target: str, kind: str, flags: int, options: str = "") -> None:
     arguments = (os.fsencode(source), os.fsencode(target), kind.encode() or None, flags, options.encode() or None)
     checked(libc.mount(*arguments), f"mount {target}")
 

@@ -145,16 +145,17 @@ def measure(*, changes_user: bool) -> Kernel:
 
     # in a user namespace there are no other uids, and root would lose its access to their files
     may_try = is_privileged or not (changes_user or os.geteuid() == 0)
-    network = may_try and _works(lambda: with_pids(network=True))
-    pids = network or (may_try and _works(lambda: with_pids(network=False)))
-    mounts = pids or (may_try and _works(with_mounts))
+    network = may_try and works(lambda: with_pids(network=True))
+    pids = network or (may_try and works(lambda: with_pids(network=False)))
+    mounts = pids or (may_try and works(with_mounts))
     version = landlock.abi()
-    if version >= landlock.ABI_MIN and not _works(lambda: landlock.restrict(landlock.ruleset(version))):
+    if version >= landlock.ABI_MIN and not works(lambda: landlock.restrict(landlock.ruleset(version))):
         version = 0
-    return Kernel(version, _works(lambda: seccomp.refuse(seccomp.DANGEROUS)), mounts, pids, network, is_privileged)
+    return Kernel(version, works(lambda: seccomp.refuse(seccomp.DANGEROUS)), mounts, pids, network, is_privileged)
 
 
-def _works(attempt: Callable[[], object]) -> bool:
+def works(attempt: Callable[[], object]) -> bool:
+    """Return whether `attempt` raises no OSError in a child. This process must have a single thread."""
     child = os.fork()
     if child == 0:
         try:

@@ -104,7 +104,8 @@ class Functions:
         """Prepare the import path, and call `setup`. If that fails, the process may be half set up, so it ends."""
         self.is_reusable = False
         python_path = batch.spec.env.get("PYTHONPATH", "")
-        self._modules = Modules(work.path, work.program, python_path, has_packages=batch.spec.packages is not None)
+        has_packages = batch.spec.packages is not None or bool(batch.spec.image)
+        self._modules = Modules(work.path, work.program, python_path, has_packages=has_packages)
         self._modules.use(_code_of(batch)[1])
         self._group = batch.job_uid, batch.spec.name
         if batch.spec.setup:

@@ -93,6 +93,7 @@ def _parts(app: str, version: AppVersion) -> Iterator[tuple[tuple[str, str], _Pa
         "files": _Part(terminal.size(_size_bytes(version)), files),
         "env": _Part(", ".join(env), env),
         "secrets": _Part(", ".join(code.secrets), code.secrets),
+        "image": _Part(code.image, code.image),
         "setup": _Part(code.setup, code.setup),
         "selectors": _Part(", ".join(selector.key for selector in code.selectors), code.selectors),
     }

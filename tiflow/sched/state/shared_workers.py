@@ -38,7 +38,7 @@ def sharing_key(job: Job, spec: GroupSpec) -> str:
     files = [one.blob for one in spec.attachments if one.role in ("pack", "packages")]
     code = job.spec.project, owner, work.program, work.path, spec.directory, spec.files, files, spec.packages
     settings = spec.setup, spec.env, spec.secrets, spec.ulimits, spec.resources, spec.calls_per_worker, spec.selectors
-    return blake2b(_encode((code, settings)), digest_size=12).hexdigest()
+    return blake2b(_encode((code, spec.image, settings)), digest_size=12).hexdigest()
 
 
 def key_of_worker(name: str) -> str:

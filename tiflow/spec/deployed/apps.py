@@ -16,6 +16,7 @@ from tiflow.spec import model
 from tiflow.spec.deployed.signatures import Parameter
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups, changed
+from tiflow.spec.images import with_inherited_image
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import GroupSpec, JobSpec, Program, Python
 from tiflow.spec.record import Record
@@ -94,20 +95,21 @@ def job_of(version: AppVersion, function: AppFunction) -> JobSpec:
 
 def with_code(group: GroupSpec, version: AppVersion) -> GroupSpec:
     """Add the code and the settings of a version to a group that calls a deployed function. The group's own packages,
-    variables, secrets and setup win. Other groups, such as webhooks, are returned unchanged."""
+    image, variables, secrets and setup win. Other groups, such as webhooks, are returned unchanged."""
     work, code = group.work, version.code
     if not isinstance(work, Python) or not work.deployed:
         return group
     assert isinstance(code.work, Python)
     shared = code.attachments
-    if group.packages is not None:
+    group = with_inherited_image(group, code)
+    if group.packages is not None or group.image:
         shared = tuple(attachment for attachment in shared if attachment.role != "packages")
     return replace(
         group,
         work=replace(work, path=code.work.path, program=version.program),
         files=code.files,
         attachments=(*group.attachments, *shared),
-        packages=group.packages or code.packages,
+        packages=None if group.image else group.packages or code.packages,
         env=code.env | group.env,
         secrets=code.secrets | group.secrets,
         setup=group.setup or code.setup,

@@ -20,7 +20,7 @@ from tiflow.spec.options import (
     with_call_options,
 )
 
-_OF_THE_APP = ("packages", "working_dir", "inputs", "setup")  #: these belong to the code
+_OF_THE_APP = ("packages", "image", "working_dir", "inputs", "setup")  #: these belong to the code
 ONLY_DEPLOYED = (*_OF_THE_APP, "concurrency")  #: the options that a caller cannot set
 _MERGED = ("env", "secrets", "resources")  #: the caller's entries are added to those of the version
 _PATHS = GROUP_FIELDS | {

@@ -14,6 +14,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, deployed_work, with_code
 from tiflow.spec.deployed.signatures import match_arguments, signature_text, suggest
 from tiflow.spec.gangs import check_gang
+from tiflow.spec.images import with_selector
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, Call, GroupSpec, JobSpec, Program, Python
 from tiflow.spec.names import key_of
@@ -196,9 +197,11 @@ def follow_parent(child: JobSpec, old: GroupSpec, new: GroupSpec, version: AppVe
         group = child.groups[0]
         group = replace(group, env=new.env | group.env, secrets=new.secrets | group.secrets)
         return replace(child, groups=(group,))
-    inherited = {
-        name: getattr(new, name) for name in ("packages", "setup") if getattr(group, name) == getattr(old, name)
-    }
+    inherited: dict[str, Any] = {}
+    if (group.packages, group.image) == (old.packages, old.image):
+        inherited |= {"packages": new.packages, "image": new.image}
+    if group.setup == old.setup:
+        inherited["setup"] = new.setup
     assert isinstance(old.work, Python)
     own_selectors = [one for one in group.selectors if one not in old.work.program.selectors]
     group = replace(
@@ -214,4 +217,4 @@ def follow_parent(child: JobSpec, old: GroupSpec, new: GroupSpec, version: AppVe
         secrets=new.secrets | dict(sorted(group.secrets.items() - old.secrets.items())),
         **inherited,
     )
-    return replace(child, groups=(group,))
+    return replace(child, groups=(with_selector(group),))

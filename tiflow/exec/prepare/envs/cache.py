@@ -33,7 +33,7 @@ from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
 from tiflow.exec.prepare.envs.index import Index
-from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks, doing
+from tiflow.exec.prepare.step import SharedWork, doing
 from tiflow.exec.worker import env_entry
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command, Packages
@@ -63,13 +63,11 @@ class Environments:
         self._variables = context.settings.env
         self._guardian = context.guardian
         self._boxes = context.boxes
-        self._tasks = context.tasks
         self._data_dir = context.data_dir
         self._directory = f"{layout.public_dir(context.data_dir)}/envs"
         self._index = Index(context.config.packages, os.environ)
         self._built: dict[str, _Built] = {}  #: by key, least recently used first
-        self._builds: dict[str, asyncio.Task[None]] = {}  #: by key
-        self._waiters: Counter[asyncio.Task[None]] = Counter()
+        self._builds = SharedWork(context.tasks)
         self._building: Counter[str] = Counter()  #: by project
         self._turn_ended = asyncio.Event()
         self._outcomes: dict[tuple[str, int, int], Exception | None] = {}  #: by key, job uid and attempt
@@ -131,11 +129,9 @@ class Environments:
             failed = self._outcomes.get(attempt)
             if failed is not None:
                 raise type(failed)(str(failed))
-            if key not in self._builds:
-                self._builds[key] = self._tasks.spawn(self._build(key, packages, assignment), expected=STEP_ERRORS)
             try:
                 with doing(BUILDING):
-                    await self._wait_for(key, self._builds[key])
+                    await self._builds.run(key, lambda: self._build(key, packages, assignment))
             except (CannotRun, NoSpace, OSError) as error:
                 self._remember(attempt, error)
                 raise
@@ -152,17 +148,6 @@ class Environments:
         self._built[key] = built
         return built.path
 
-    async def _wait_for(self, key: str, build: asyncio.Task[None]) -> None:
-        """The last waiter ends the build."""
-        self._waiters[build] += 1
-        try:
-            await asyncio.shield(build)
-        finally:
-            self._waiters[build] -= 1
-            if not self._waiters[build]:
-                del self._waiters[build], self._builds[key]
-                build.cancel()
-
     @asynccontextmanager
     async def _turn(self, project: str) -> AsyncIterator[None]:
         """Builds can hang until their time limit. Those of one project must not delay other projects."""
@@ -177,10 +162,6 @@ class Environments:
             self._turn_ended.set()
 
     async def _build(self, key: str, packages: Packages, assignment: Assignment) -> None:
-        with bugs_fail_tasks(assignment.job_id):
-            await self._build_in_box(key, packages, assignment)
-
-    async def _build_in_box(self, key: str, packages: Packages, assignment: Assignment) -> None:
         name, files = f"packages = {describe(packages)}", files_of(assignment.spec)
         async with self._turn(assignment.project):
             started_s, box = time.monotonic(), self._boxes.take("build")

@@ -1,4 +1,4 @@
-"""Replaces tiflow in the Python programs that a task with `packages` starts. This directory is their PYTHONPATH."""
+"""Replaces tiflow in the Python programs that a task with `packages` or `image` starts, by PYTHONPATH."""
 
 import os
 import sys
@@ -8,9 +8,10 @@ _stub = os.path.dirname(os.path.abspath(__file__))
 _python, *_own_path = os.environ.get("TIFLOW_OWN_PATH", "").split(":")
 _fits = _python == "{}.{}".format(*sys.version_info)
 _path, _modules = sys.path[:], dict(sys.modules)
+_standard = [one for one in _path if one == os.path.dirname(os.__file__) or one.endswith("/lib-dynload")]
 
 del sys.modules["tiflow"]
-sys.path[:] = _own_path if _fits else [one for one in _path if os.path.abspath(one) != _stub]
+sys.path[:] = _standard + _own_path if _fits else [one for one in _path if os.path.abspath(one) != _stub]
 try:
     import_module("tiflow")
     if _fits:

@@ -1,0 +1,47 @@
+"""The settings `[images]` of executors."""
+
+from fnmatch import fnmatchcase
+from typing import Annotated
+
+from msgspec import Struct
+
+from tiflow.base.toml import Where
+from tiflow.base.values import show
+from tiflow.config.units import Between, Duration, Size
+from tiflow.errors import InvalidArgument
+from tiflow.spec import rules
+
+
+class ImagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """The containers of jobs with `image`."""
+
+    #: the program that pulls images; "": podman if it is installed, else Docker if the executor can reach it
+    engine: Annotated[str, rules.OneOf(("", "podman", "docker"))] = ""
+    #: glob patterns of the full names of the images that tasks may use; (): this executor runs no containers
+    allowed: tuple[str, ...] = ("*",)
+    #: maximum size of all unpacked images; those that are in use are kept beyond it
+    cache_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("50GiB")
+    pull_timeout: Annotated[Duration, Between("1s", "366d")] = Duration("30m")
+
+    def allows(self, name: str) -> bool:
+        """Return whether tasks may use the image with this full name."""
+        # separately, because "*.example.com/*" must not match "other.org/a.example.com/b"
+        registry, _, path = name.partition("/")
+        for pattern in self.allowed:
+            registries, _, paths = pattern.partition("/")
+            if fnmatchcase(registry, registries) and fnmatchcase(path, paths or "*"):
+                return True
+        return False
+
+
+def check_images(images: ImagesConfig, where: Where) -> None:
+    """Raise InvalidArgument unless the settings are valid."""
+    for pattern in images.allowed:
+        registry, _, path = pattern.partition("/")
+        has_registry = path and ("." in registry or registry.startswith("localhost"))
+        has_version = "*" in path or ":" in path
+        if pattern != "*" and not (has_registry and has_version):
+            raise InvalidArgument(
+                f"{where('images.allowed')} = {show(pattern)}: must match full names, which have a registry and a "
+                'tag; for example "docker.io/library/python:*" or "registry.example.com/team/*"'
+            )

@@ -1,0 +1,74 @@
+"""The rules for the option `image`, which runs tasks in a container."""
+
+import re
+
+from msgspec.structs import replace
+
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.model import CONTAINERS_LABEL, Command, Framework, GroupSpec, Selector
+
+NAME_CHARS_MAX = 512
+
+_NEEDS_CONTAINERS = Selector(CONTAINERS_LABEL, "exists")
+#: A registry has a dot or is localhost. So it cannot be taken for a transport such as `dir:` or `oci-archive:`, with
+#: which podman would read the files of the executor.
+_REGISTRY = r"(?:localhost|[a-z0-9][a-z0-9-]*(?:\.[a-z0-9-]+)+)(?::[0-9]{1,5})?"
+_PART = r"[a-z0-9]+(?:(?:\.|__?|-+)[a-z0-9]+)*"
+_NAME = (
+    rf"(?:(?P<registry>{_REGISTRY})/)?(?P<path>{_PART}(?:/{_PART})*)"
+    r"(?P<tag>:\w[\w.-]{0,127})?(?P<digest>@sha256:[0-9a-f]{64})?"
+)
+_RUNS_CONTAINER = r"(?:^|[\s/;&|(])(docker|podman|nerdctl)(?:\s+-\S+(?:\s+[^\s-]\S*)?){0,8}(?:\s+container)?\s+run\s"
+_SEARCHED_CHARS_MAX = 10_000
+
+
+def full_name(image: str, key: str = "image") -> str:
+    """Return the name of an image with its registry, and with a tag or a digest. Like Docker, this completes
+    `python` to `docker.io/library/python:latest`, so a name means the same on all executors.
+
+    Raises:
+        InvalidField: The name is not valid.
+    """
+    found = re.fullmatch(_NAME, image, re.ASCII) if len(image) <= NAME_CHARS_MAX else None
+    if found is None:
+        reason = (
+            f"must be the name of an image, with at most {NAME_CHARS_MAX} characters, such as "
+            '"python:3.12" or "registry.example.com/team/app:1.2"'
+        )
+        raise InvalidField(key, reason, image)
+    registry, path = found["registry"] or "docker.io", found["path"]
+    if registry == "docker.io" and "/" not in path:
+        path = f"library/{path}"
+    version = found["digest"] or found["tag"] or ":latest"
+    return f"{registry}/{path}{version}"
+
+
+def check_image(group: GroupSpec, at: str = "") -> None:
+    """Raise InvalidField unless the tasks of a group can run in its image."""
+    key = f"{at}image"
+    full_name(group.image, key)
+    if isinstance(group.work, Framework):
+        raise InvalidField(key, "does not apply to the members of a long-running job; remove it", group.image)
+    if group.packages is not None:
+        reason = "conflicts with packages; install the packages in the image, or remove one of the options"
+        raise InvalidField(key, reason, group.image)
+
+
+def with_selector(group: GroupSpec) -> GroupSpec:
+    """If a group has an image, let it select the executors that can run containers."""
+    if not group.image or _NEEDS_CONTAINERS in group.selectors:
+        return group
+    return replace(group, selectors=(*group.selectors, _NEEDS_CONTAINERS))
+
+
+def with_inherited_image(group: GroupSpec, outer: GroupSpec) -> GroupSpec:
+    """Give a group the image of its workflow or app, unless the group has its own image or packages."""
+    if outer.image and not group.image and group.packages is None:
+        group = replace(group, image=outer.image)
+    return with_selector(group)
+
+
+def engine_in(command: Command) -> str:
+    """Return the program with which a command starts a container itself, such as "docker"; "" if there is none."""
+    found = re.search(_RUNS_CONTAINER, " ".join(command.argv)[:_SEARCHED_CHARS_MAX])
+    return found[1] if found else ""
