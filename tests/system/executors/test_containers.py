@@ -128,6 +128,7 @@ def test_a_container_gets_its_assigned_gpus_whatever_its_image_says(cluster: Clu
     holder.cancel()
 
 
+@pytest.mark.tier(3)
 def test_job_stack_reaches_a_function_in_a_container(cluster: Cluster):
     def wait_here() -> None:
         time.sleep(600)
@@ -200,6 +201,7 @@ def test_docker_can_provide_the_images(docker: Engine, new_cluster):
     assert docker("ps", "--all", "--quiet") + docker("volume", "ls", "--quiet") == ""
 
 
+@pytest.mark.tier(3)
 def test_a_job_waits_for_an_executor_that_runs_containers(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, executor_config={"images": {"allowed": []}})
 
@@ -209,6 +211,7 @@ def test_a_job_waits_for_an_executor_that_runs_containers(new_cluster: Callable[
     assert job.info().state == "waiting"
 
 
+@pytest.mark.tier(3)
 def test_a_container_is_held_to_its_limits(new_cluster, podman: Engine):
     config = {"limits": {"disk": "8MiB"}, "sandbox": {"level": "user"}}
     cluster = new_cluster(masters=1, executors=0, env=podman.env, executor_config=config)
@@ -269,7 +272,7 @@ def kill_everything(cluster: Cluster, name: str) -> None:
     own = [pid for pid in descendants(agent) if b"guardian" in Path(f"/proc/{pid}/cmdline").read_bytes()]
     own.sort(key=lambda pid: -len(descendants(pid)))
     for signum in (signal.SIGSTOP, signal.SIGKILL):
-        for pid in (agent, *own[:2]):
+        for pid in (own[1], own[0], agent):  # children first: the kernel continues a stopped orphan
             os.kill(pid, signum)
     cluster.wait(name)
 
@@ -292,9 +295,15 @@ def test_a_container_is_dead_before_its_task_starts_again(new_cluster, podman: E
         master_config={"keepalive-ttl": "3s"},
         executor_config={"limits": {"cgroup": "off"}, "drain-timeout": "0s"},
     )
-    marker, options = uuid4().hex, {"timeout": "1s", "retries": -1, "backoff": 0} if fault == "timeout" else {}
+    marker, options = uuid4().hex, {"grace": 0.1}
     script = "trap '' TERM; (setsid sleep 600 &); sleep 600 & exec sleep 600"
-    job = shell(cluster, script, env={"MARKER": marker}, grace=0.1, **options)
+    if fault == "timeout":
+        options |= {"timeout": "1s", "retries": -1, "backoff": 0}
+    elif fault == "everything killed":
+        # the program exits, so no signal for the death of a parent reaches the processes that it leaves
+        script = f"[ $TIFLOW_ATTEMPT = 1 ] || exec sleep 600; {script} &"
+        options = {"grace": 600}
+    job = shell(cluster, script, env={"MARKER": marker}, **options)
     try:
         eventually(lambda: len(processes_of(marker)) == 3, within_s=60)
         first = processes_of(marker)
