@@ -12,6 +12,7 @@ BENCHMARKS = {
     "framework": "recovery of long-running jobs after faults",
     "scale": "masters with up to a million jobs and 1,000 executors",
     "sched": "commands applied and tasks planned per second, without a cluster",
+    "mixed": "utilization and waiting times of small, large and gang jobs, in simulated time",
     "raft": "consensus compared with etcd: commits, failover, large snapshots",
     "checkpoints": "checkpoint writes per second, to the masters and to MariaDB",
     "access": "the cost of authentication and authorization per call",

@@ -58,7 +58,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
         "running.get(executor.uid, state.running(executor.uid))",
     ),
     ("apply/tasks.py", "placement.blocked & ~bits)", "placement.blocked)"),
-    ("apply/tasks.py", "    bits &= placement.left\n", ""),
+    ("apply/tasks.py", "    return bits & placement.left\n", "    return bits\n"),
     ("state/commit.py", "resources, change - blocked)", "resources, change)"),
     ("apply/tasks.py", "place.attempt == 1 and place.start >= cursor:", "place.attempt == 1 and not group.steps:"),
     ("apply/tasks.py", "        if place.stop > group.count:", "        if False:"),
@@ -72,7 +72,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/tasks.py", "or not group.waiting or not _takes", "or not _takes"),
     ("apply/tasks.py", "or group.held or", "or"),
     # projects
-    ("plan/planner.py", "            self._reserve(priority)\n", ""),
+    ("plan/planner.py", "            self._stop_backlogs(priority)\n", ""),
     (
         "plan/planner.py",
         "weights = [self._state.project(name).weight for name in names]",
@@ -321,7 +321,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state/schema.py", "row is None or self.newest_last", "row is None"),
     ("state/schema.py", "if has_revision else row", "if False else row"),
     ("state/snapshot.py", "    state.rebuild_indexes()\n", ""),
-    ("state/snapshot.py", '= ("left", "started", "revoked", "blocked")', '= ("left", "started")'),
+    ("state/snapshot.py", '= ("left", "started", "revoked", "blocked", "preempted")', '= ("left", "started")'),
     # the plan
     (
         "plan/candidates.py",
@@ -366,9 +366,9 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     # explanations
     ("plan/explain.py", "if not passes(executor)}", "if passes(executor)}"),
     ("plan/explain.py", "executor.name not in state.drains", "True"),
-    ("plan/planner.py", "if due_at_ms > now_ms:", "if False:"),
+    ("plan/runs.py", "if due_at_ms > now_ms:", "if False:"),
     ("state/room.py", "min(target, room_max(state, executor)) - running", "min(target, room_max(state, executor))"),
-    ("plan/planner.py", "stop == retry.index and has_same_history(pending, retry)", "stop == retry.index"),
+    ("plan/runs.py", "stop == retry.index and has_same_history(pending, retry)", "stop == retry.index"),
     ("plan/planner.py", "for priority in sorted(queues, reverse=True)", "for priority in sorted(queues)"),
     (
         "plan/candidates.py",
@@ -376,8 +376,12 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
         "min(max(1, -top[1]), share_max, left)",
     ),
     ("plan/planner.py", "share = max(1, left // self._count)", "share = left"),
-    ("plan/planner.py", "    if ends[-1] <= min(budget, PLACES_MAX):\n", "    if True:\n"),
-    ("plan/planner.py", "min(count, state.bounds.placement_tasks_max)", "count"),
+    (
+        "plan/planner.py",
+        "    if ends[-1] <= min(budget, PLACES_MAX) and not _any_in_progress(state, lists):\n",
+        "    if True:\n",
+    ),
+    ("plan/runs.py", "min(count, state.bounds.placement_tasks_max)", "count"),
     # views
     ("query/tasks.py", "waits = placement.left & ~placement.started", "waits = placement.left"),
     ("query/tasks.py", "job.result_rows), limit))", "job.result_rows), None))"),

@@ -34,6 +34,7 @@ EXECUTOR_FAULT = 1_001  #: exit code of a task whose executor has failed otherwi
 #: exit code of a released call whose shared process has died or hung without a known culprit; it runs again alone
 RUN_ALONE = 1_002
 STOPPED_WITH_GANG = 1_003  #: exit code of a task that was canceled only because another member of its gang had ended
+PREEMPTED = "preempted"  #: why the leader stops a task for a more urgent one, and the outcome of that attempt
 CALLS_PER_WORKER_MAX = 4_000
 RESOURCES_MAX = 32  #: resources that a group needs or an executor has
 AMOUNT_MAX = 1 << 53  #: amount of a resource, and of reported usage
@@ -425,6 +426,7 @@ class GroupSpec(Record, frozen=True):
     scheduled: ScheduledTime | None = None  #: set by the schedule that starts the job
     gang: bool = False  #: whether all tasks start together or not at all, and restart together
     image: str = ""  #: name of the container image in which the tasks run; "": they run on the machine
+    preemptible: bool = False  #: whether a more urgent task may stop an attempt, which then runs again
 
     @property
     def threads(self) -> int:
@@ -480,6 +482,7 @@ GROUP_FIELDS = {
     "keep_warm": "keep_warm_ms",
     "isolated": "isolated",
     "gang": "gang",
+    "preemptible": "preemptible",
 }
 
 

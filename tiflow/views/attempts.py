@@ -19,7 +19,7 @@ class Attempt(Struct, frozen=True, gc=False):
     index: int  #: index of the first task
     tasks: int  #: number of tasks
     attempt: int  #: number of the attempt; 0 in a merged bar of a timeline
-    outcome: str  #: placed, running, succeeded, failed, canceled, lost, released or result-lost
+    outcome: str  #: placed, running, succeeded, failed, canceled, lost, released, preempted or result-lost
     placed_at_ms: Millis | None = None  #: when the executor got the tasks
     started_at_ms: Millis | None = None  #: start of the first task
     ended_at_ms: Millis | None = None  #: end of the last task

@@ -143,6 +143,7 @@ class Explanation(Struct, frozen=True):
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
     signal: str = ""  #: name of the signal for which a workflow waits; "" if it waits for something else
     has_timer: bool = False  #: whether a sleep or a timeout of the workflow is running, which will wake it
+    reserved: tuple[str, ...] = ()  #: names of the executors that keep room free for these tasks
 
     @property
     def awaits_step(self) -> bool:
@@ -437,7 +438,7 @@ class TaskStep(Struct, frozen=True):
 
     revision: int  #: revision of the change
     at_ms: Millis  #: time of the step
-    kind: str  #: placed, started, succeeded, failed, lost, released, canceled or result-lost
+    kind: str  #: placed, started, succeeded, failed, lost, released, preempted, canceled or result-lost
     group: str  #: name of the group
     start: int  #: index of the first task
     stop: int  #: index after the last task

@@ -63,6 +63,8 @@ from tiflow.sched.state.commands import (
     PauseSchedule,
     Place,
     PlaceTasks,
+    Preemption,
+    PreemptTasks,
     PruneJobs,
     PutSchedule,
     PutSecret,
@@ -414,6 +416,7 @@ class Recorder:
                 setup="m:g",
                 keep_warm_ms=1,
                 isolated=True,
+                preemptible=True,
             ),
             GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d"),
         )
@@ -436,6 +439,7 @@ class Recorder:
         )
         self.propose(
             BlockTasks(placement.id, (3,), stalled=True),
+            PreemptTasks((Preemption(placement.id, (3,), "to make room"),)),
             TaskEvents(executor.uid, executor.incarnation, events),
             RerunLost(job.uid, 0, 1, missing=True, is_retry=True, by="ann"),
             RerunLost(job.uid, 0, 0, files_stop=2),

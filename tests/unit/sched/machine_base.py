@@ -87,6 +87,7 @@ groups = st.builds(
         spread_over=st.sampled_from(["", "zone"]),
         max_per_executor=st.sampled_from([0, 0, 2, 3]),
     ),
+    preemptible=st.booleans(),
 )
 capacities = st.sampled_from([{}, {"gpu": 2}, {"gpu": 3, "cpu": 1_500}, {"cpu": 3_000}])
 zones = st.sampled_from([{}, {"zone": "a"}, {"zone": "b"}])

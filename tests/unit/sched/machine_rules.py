@@ -49,6 +49,8 @@ from tiflow.sched.state.commands import (
     PauseJob,
     PauseSchedule,
     PlaceTasks,
+    Preemption,
+    PreemptTasks,
     PruneJobs,
     PutSchedule,
     RegisterExecutor,
@@ -435,6 +437,12 @@ class Rules(Base):
         start = data.draw(st.integers(0, group.count - 1))
         stop = data.draw(st.integers(start + 1, group.count)) + off
         self.apply(CancelTasks(group.uid + off, group.name, start, stop, force))
+
+    @rule(data=st.data(), tasks=st.sets(st.integers(0, 12)))
+    @precondition(lambda self: self.placements)
+    def preempt(self, data: st.DataObject, tasks: set[int]) -> None:
+        """Preempt some tasks of a placement, even if they do not allow it or are not in that placement."""
+        self.apply(PreemptTasks((Preemption(pick(data, self.placements).id, tuple(tasks), "to make room"),)))
 
     # Tasks that wait for other jobs.
 

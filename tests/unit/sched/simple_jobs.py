@@ -22,6 +22,7 @@ class Task:
     placed_ms: int = 0  #: wall clock time of the last placement
     revoked: bool = False  #: it is being canceled, while its job continues
     blocked: bool = False  #: it waits for another job, and holds no slot
+    preempted: bool = False  #: it is being stopped for another task
     ended_on: str = ""  #: the executor of a member of a gang that has ended before its peers
 
     def move(self, state: TaskState) -> None:
@@ -29,7 +30,7 @@ class Task:
         self.state = state
         if state not in (PLACED, RUNNING):
             self.placement = 0
-            self.blocked = False
+            self.blocked = self.preempted = False
             self.ended_on = ""
 
     def wait(self, since_ms: int, until_ms: int) -> None:

@@ -35,6 +35,7 @@ from tiflow.sched.state.commands import (
     PauseJob,
     PauseSchedule,
     PlaceTasks,
+    PreemptTasks,
     PutSchedule,
     RegisterExecutor,
     RerunLost,
@@ -217,6 +218,8 @@ class ReferenceModel:
                 assert reply.value == ignored
             case BlockTasks():
                 self._block(command)
+            case PreemptTasks():
+                self._preempt(command)
             case RerunLost():
                 self._rerun(command, now_ms)
             case DrainExecutor():
@@ -675,6 +678,15 @@ class ReferenceModel:
             for index, task in self._running(placement, placement.start, placement.stop).items():
                 task.blocked = index in command.tasks
 
+    def _preempt(self, command: PreemptTasks) -> None:
+        for preemption in command.preemptions:
+            placement = self.placements.get(preemption.placement)
+            if placement is not None and placement.uid in self.jobs:
+                for index, task in self._running(placement, placement.start, placement.stop).items():
+                    task.preempted |= (
+                        index in preemption.tasks and self._spec(placement.uid, placement.group).preemptible
+                    )
+
     def _event(self, command: TaskEvents, event: TaskEvent, now_ms: int) -> bool:
         """Apply an event. Returns: whether it changed anything."""
         placement = self.placements.get(event.placement)
@@ -695,10 +707,13 @@ class ReferenceModel:
             return bool(tasks)
         if not tasks or (event.results and len(tasks) < event.stop - event.start):
             return False
-        if job.specs[placement.group].gang:
-            hold(self.rounds.setdefault((placement.uid, placement.group), []), placement, tasks, event)
-        else:
-            self._record(job, placement, tasks, event, now_ms)
+        stopped = {i: task for i, task in tasks.items() if task.preempted and event.kind != "succeeded"}
+        others = {i: task for i, task in tasks.items() if i not in stopped}
+        for part, end in ((stopped, TaskEvent(placement.id, event.start, event.stop, "canceled")), (others, event)):
+            if part and job.specs[placement.group].gang:
+                hold(self.rounds.setdefault((placement.uid, placement.group), []), placement, part, end)
+            elif part:
+                self._record(job, placement, part, end, now_ms)
         return True
 
     def _end_rounds(self, now_ms: int) -> None:

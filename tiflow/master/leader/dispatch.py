@@ -31,7 +31,7 @@ from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.data.items import items_slice
 from tiflow.spec.deployed.calls import OUTDATED, app_key, version_of
 from tiflow.spec.gangs import GANG_BROKEN
-from tiflow.spec.model import GRACE_MS, MASTER_GROUP, Attachment, GroupSpec, Python
+from tiflow.spec.model import GRACE_MS, MASTER_GROUP, PREEMPTED, Attachment, GroupSpec, Python
 
 DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message
 CHANGED_RECORDS_MAX = 1_000  #: maximum number of changed jobs per message
@@ -241,7 +241,14 @@ class Dispatcher:
         """Tell executors which tasks of a group were revoked. Later sessions receive this when they open."""
         for placement in self._machine.state.placements_of(uid):
             if placement.group == group and placement.revoked:
-                self._send_revoke(placement.executor, tasks=[revoked_tasks(placement)])
+                self._send_revoke(placement.executor, tasks=[revoked_tasks(placement, placement.revoked)])
+
+    def revoke_preempted(self, placements: Iterable[Placement]) -> None:
+        """Tell executors which tasks of these placements were preempted."""
+        for placement in placements:
+            if placement.preempted:
+                tasks = revoked_tasks(placement, placement.preempted)
+                self._send_revoke(placement.executor, tasks=[tasks], reason=PREEMPTED)
 
     def send_blocked(self, session: Session) -> None:
         """Send an executor the list of its blocked tasks, so that it runs as many additional ones."""

@@ -7,6 +7,7 @@ from itertools import chain
 from math import ceil
 from time import monotonic
 
+import structlog
 from msgspec.structs import replace
 
 from tiflow.daemon.histogram import Histogram
@@ -32,7 +33,8 @@ from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.limited_tasks import Avoided
 from tiflow.sched.plan.locality import Holders
-from tiflow.sched.plan.planner import first_places, plan
+from tiflow.sched.plan.planner import backfill, first_places, plan
+from tiflow.sched.plan.reserver import Reserver
 from tiflow.sched.state.commands import Place, PlaceTasks, RebindJobs, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.quota import free_slots
@@ -48,6 +50,8 @@ PLACES_PER_ENTRY_MAX = 32  #: in a large cluster, where each place needs a messa
 #: in a large cluster, a plan over all executors is followed by a pause of this many times its duration
 PAUSE_FACTOR, PAUSE_S_MAX = 9, 0.25
 PLAN_SECONDS = Histogram()  #: of all terms of this process
+
+log = structlog.get_logger()
 
 
 class Placer:
@@ -69,6 +73,7 @@ class Placer:
         self._faults = faults
         self._is_paused = is_paused
         self._scans = ScanBudget()
+        self._reserver = Reserver()
         self._sampler = Sampler(term.sessions)
         self._paused_until_s = 0.0  #: see PAUSE_FACTOR
         self._first_id = 0  #: the lowest id of a placement in this term; 0: not chosen yet
@@ -118,11 +123,14 @@ class Placer:
         state, now_ms, keys = self._machine.state, self._proposer.now_ms(), self._dispatcher.keys
         job = state.job_of(uid)
         full = self._full_executors().get(job.spec.project, ()) if job else ()
-        return explain(state, uid, now_ms, self.targets(), self._backlog, keys, full, self._proposer.wall_ms())
+        wall_ms, reservations = self._proposer.wall_ms(), self._reserver.reservations
+        return explain(state, uid, now_ms, self.targets(), self._backlog, keys, full, wall_ms, reservations)
 
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
-        tasks = tasks_for_sample(state) if self._is_large and not self._scans.limits.open else 0
+        reservations, tasks = self._reserver.reservations, 0
+        if self._is_large and not (self._scans.limits.open or reservations.held):
+            tasks = tasks_for_sample(state)
         keys, holders, avoided = self._dispatcher.keys, self.holders, self._avoided()
         if tasks and (
             sample := self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
@@ -151,7 +159,11 @@ class Placer:
             keys=keys,
             holders=holders,
             avoided=avoided,
+            reservations=reservations,
         )
+        if reservations.fillers and not (places or self._scans.cut):
+            places = backfill(state, now_ms, self.targets(), reservations, keys, avoided)
+            self._reserver.lend(places)
         if self._is_large:
             self._paused_until_s = monotonic() + min(PAUSE_FACTOR * (monotonic() - began_s), PAUSE_S_MAX)
         return PlaceTasks(tuple(places))
@@ -167,13 +179,34 @@ class Placer:
                 return False
             state, limits = self._machine.state, self._scans.limits
             limits.update(state, now_ms)
+            if self._reserver.is_due(state, now_ms) and await self._review(now_ms):
+                return True
             if not (state.waiting or limits.open):
                 return limits.is_behind
             return await self._propose(await self._plan_or_fail_jobs(now_ms)) or self._scans.cut
 
+    async def _review(self, now_ms: int) -> bool:
+        """Renew the reservations, and preempt tasks. Return whether the state has changed meanwhile."""
+        state, keys = self._machine.state, self._dispatcher.keys
+        try:
+            command = self._reserver.review(state, now_ms, self.targets(), self._scans.limits, keys, self._avoided())
+        except Exception:  # tasks are still placed, and the next plan finds a job that causes the error
+            log.exception("review_failed", throttle="review")
+            self._reserver = Reserver()
+            return False
+        if command is None:
+            return False
+        await self._proposer.propose_internal(command)
+        placements = (self._machine.state.placements.get(one.placement) for one in command.preemptions)
+        self._dispatcher.revoke_preempted(filter(None, placements))
+        return True
+
     def next_start_ms(self) -> int | None:
-        """Return the log time at which a rate next allows a waiting task to start; None: there is no such time."""
-        return None if self._is_paused() else self._scans.limits.next_ms()
+        """Return the log time at which a rate or a review may next let a task start; None: there is no such time."""
+        if self._is_paused():
+            return None
+        times_ms = (self._scans.limits.next_ms(), self._reserver.next_ms)
+        return min((at_ms for at_ms in times_ms if at_ms is not None), default=None)
 
     async def rebind(self) -> bool:
         """Move a slice of outdated calls to the current versions of their apps. Return whether there were any."""
@@ -263,7 +296,7 @@ class Placer:
         Args:
             job: The job that is being submitted (uid 0), or to which the groups are added; None: do nothing.
         """
-        if job is None or self._machine.state.waiting:
+        if job is None or self._machine.state.waiting or self._reserver.reservations.held:
             return
 
         def first() -> PlaceTasks:
@@ -323,6 +356,8 @@ class Placer:
             )
             return PlaceTasks(tuple(places))
 
+        if self._reserver.reservations.held:
+            return
         if self._machine.state.waiting and not self._is_large:  # there, one plan serves many reports
             self._place_with(following)
 

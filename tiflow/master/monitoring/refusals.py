@@ -14,7 +14,7 @@ INTERVAL_S: Final = 10.0
 GROUPS_MAX: Final = 20  #: groups of a job that are examined
 FILTERS: Final = (
     *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
-    *("quota", "limit", "secret", "backoff", "none"),
+    *("reserved", "gang-size", "gang", "quota", "limit", "secret", "backoff", "none"),
 )
 
 

@@ -34,7 +34,7 @@ class WorkMetrics:
         self.activity = Activity()
         self._ready_at_ms: dict[GroupKey, int] = {}  #: of waiting groups that became ready after their submission
         self._placed = 0
-        self._attempts = dict.fromkeys(("succeeded", "failed", "canceled", "released", "lost"), 0)
+        self._attempts = dict.fromkeys(("succeeded", "failed", "canceled", "released", "preempted", "lost"), 0)
         self._lost = dict.fromkeys(("expired", "restarted", "shutdown"), 0)
         self._runs = dict.fromkeys(("started", "skipped", "missed", "failed", "rejected"), 0)
         self._expired = 0

@@ -165,7 +165,7 @@ def preparations(sessions: Iterable[Session], job_uid: int) -> list[str]:
     return lines
 
 
-def revoked_tasks(placement: Placement) -> pb.RevokedTasks:
-    """Return the message that lists the revoked tasks of a placement."""
-    ranges = [pb.TaskRange(start=start, stop=stop) for start, stop in runs(placement.revoked, placement.start)]
+def revoked_tasks(placement: Placement, bits: int) -> pb.RevokedTasks:
+    """Return the message that lists some tasks of a placement, which are given as a bit set."""
+    ranges = [pb.TaskRange(start=start, stop=stop) for start, stop in runs(bits, placement.start)]
     return pb.RevokedTasks(placement=placement.id, ranges=ranges)

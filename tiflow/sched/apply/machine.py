@@ -69,7 +69,7 @@ from tiflow.sched.apply.schedules import (
 )
 from tiflow.sched.apply.settle import settle
 from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job, wake_jobs
-from tiflow.sched.apply.tasks import block_tasks, task_events
+from tiflow.sched.apply.tasks import block_tasks, preempt_tasks, task_events
 from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
@@ -103,6 +103,7 @@ from tiflow.sched.state.commands import (
     PauseJob,
     PauseSchedule,
     PlaceTasks,
+    PreemptTasks,
     PruneJobs,
     PutSchedule,
     PutSecret,
@@ -296,6 +297,7 @@ HANDLERS: dict[type, Handler] = {
     JoinGang: join_gang,
     TaskEvents: task_events,
     BlockTasks: block_tasks,
+    PreemptTasks: preempt_tasks,
     RerunLost: rerun_lost,
     PauseJob: pause_job,
     ResumeJob: resume_job,

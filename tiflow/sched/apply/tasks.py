@@ -14,7 +14,7 @@ from tiflow.sched.apply.executor_exclusion import record_failed_start, record_su
 from tiflow.sched.apply.limits import record_starts
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
-from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent, TaskEvents
+from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, PreemptTasks, TaskEvent, TaskEvents
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.grants import Grants
@@ -41,6 +41,7 @@ from tiflow.spec.model import (
     EXECUTOR_FAULT,
     MASTER_GROUP,
     NOT_STARTED,
+    PREEMPTED,
     RUN_ALONE,
     Command,
     GroupSpec,
@@ -192,19 +193,57 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
         named = bitsets.mask(event.start, event.stop, placement.start)
         bits = named & placement.left
         whole = bits == named
-        end = END_HANDLERS.get(event.kind)
         if event.kind == "started" and bits & ~placement.started:
             _log_attempts(draft, placement, bits & ~placement.started, "started")
             record_starts(draft, placement.buckets, (bits & ~placement.started).bit_count())
             draft.placements[placement.id] = replace(placement, started=placement.started | bits)
-        elif end is None or not bits or (event.results and not whole):
+        elif event.kind not in END_HANDLERS or not bits or (event.results and not whole):
             ignored += 1
         else:
-            if (placement.uid, placement.group) in draft.state.rounds:
-                end = hold_end
-            end(draft, placement, bits, event)
+            if bits & placement.preempted and event.kind != "succeeded":
+                _end_preempted(draft, placement, bits, event)
+            else:
+                _end(draft, placement, bits, event)
             _count_used(draft, placement, event)
     return ignored
+
+
+def _end(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
+    if (placement.uid, placement.group) in draft.state.rounds:
+        hold_end(draft, placement, bits, event)
+    else:
+        END_HANDLERS[event.kind](draft, placement, bits, event)
+
+
+def _end_preempted(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
+    """End tasks of which some were preempted. A signal can make a task fail in any way, so its error is ignored."""
+    preempted = TaskEvent(placement.id, event.start, event.stop, PREEMPTED, error=placement.preempted_for)
+    _end(draft, placement, bits & placement.preempted, preempted)
+    if others := bits & ~placement.preempted:
+        rest = draft.placement(placement.id)
+        assert rest is not None, "it has other tasks"
+        _end(draft, rest, others, event)
+
+
+def preempt_tasks(draft: Draft, command: PreemptTasks) -> None:
+    for preemption in command.preemptions:
+        placement = draft.placement(preemption.placement)
+        if placement is None or not draft.state.placed_spec(placement).preemptible:
+            continue
+        if bits := _bits_of(placement, preemption.tasks) & ~placement.preempted:
+            reason = preemption.reason[: draft.state.bounds.reason_chars_max]
+            draft.placements[placement.id] = replace(
+                placement, preempted=placement.preempted | bits, preempted_for=reason
+            )
+
+
+def _bits_of(placement: Placement, indexes: tuple[int, ...]) -> int:
+    """Return the bit set of the tasks with these indexes that have not ended."""
+    bits = 0
+    for index in indexes:
+        if placement.start <= index < placement.stop:
+            bits |= 1 << (index - placement.start)
+    return bits & placement.left
 
 
 def reusable_slots(state: Tables, command: TaskEvents) -> int:
@@ -237,11 +276,7 @@ def block_tasks(draft: Draft, command: BlockTasks) -> None:
     placement = draft.placement(command.placement)
     if placement is None:
         return
-    bits = 0
-    for index in command.tasks:
-        if placement.start <= index < placement.stop:
-            bits |= 1 << (index - placement.start)
-    bits &= placement.left
+    bits = _bits_of(placement, command.tasks)
     more = bits.bit_count() - placement.blocked.bit_count()
     most = blocked_max(draft.state, draft.state.executors[placement.executor])
     if (
@@ -496,6 +531,8 @@ def _remove_tasks(draft: Draft, placement: Placement, bits: int, *, succeeded: b
     left = placement.left & ~bits
     if left:
         rest = replace(placement, left=left, started=placement.started & left, revoked=placement.revoked & left)
+        if placement.preempted:
+            rest = replace(rest, preempted=placement.preempted & left)
         draft.placements[placement.id] = rest
     else:
         draft.placements[placement.id] = None
@@ -612,7 +649,13 @@ def _failures_after(draft: Draft, placement: Placement, retry: RetryPolicy) -> i
     return 0 if healthy else placement.failures
 
 
-END_HANDLERS = {"succeeded": _succeeded, "failed": _failed, "released": return_tasks, "canceled": return_tasks}
+END_HANDLERS = {
+    "succeeded": _succeeded,
+    "failed": _failed,
+    "released": return_tasks,
+    "canceled": return_tasks,
+    PREEMPTED: return_tasks,
+}
 
 
 def _add_retries(

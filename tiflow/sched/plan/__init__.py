@@ -10,7 +10,12 @@ weight (`shares`), and uses these modules:
 - `lost_tasks` keeps tasks away from the executors on which they were lost.
 - `limit_queues` orders the tasks that wait for limits, and `limited_tasks` places those that may start.
 - `shared_workers` chooses the processes that async calls share.
+- `runs` lists the waiting tasks of a group.
 - `parking` remembers why a job cannot get a slot, and `budget` limits the time that one plan spends on such jobs.
+
+`reserver` decides which room is kept free for large tasks and gangs, and which tasks are preempted. It reads the
+waiting tasks by size from `shapes`, and the future of each executor from `outlook`. Its result, `reservations`, is an
+argument of the plan.
 
 The other modules answer related questions:
 

@@ -147,14 +147,17 @@ def rooms(state: State, targets: Mapping[str, int], ending: Mapping[str, int]) -
 
 
 def allowed_depth(state: State, depth: Depth) -> Depth:
-    """Return `depth` with 0 for framework jobs, because their members run for a long time, for groups with limits,
-    which must start at once, and for calls that share a process, because they take the room in that process."""
+    """Return `depth` with 0 for framework jobs, because their members run for a long time, for gangs and groups
+    with limits, which must start at once, and for calls that share a process, because they take the room in that
+    process."""
     limited, joiners = state.limit_index.groups, state.joiner_keys
-    if not (state.framework or limited or joiners):
+    if not (state.framework or limited or joiners or state.constrained):
         return depth
 
     def allowed(uid: int, group: str) -> int:
         if uid in state.framework or (uid, group) in limited or (uid, group) in joiners:
+            return 0
+        if (uid, group) in state.constrained and state.spec_of(state.groups[uid, group]).gang:
             return 0
         return depth(uid, group)
 
@@ -210,6 +213,16 @@ class Candidates:
             return any(zone.heap for zone in zones.values())
         return bool(self._heap_for(demand.constraint).heap)
 
+    def free_for(self, demand: Demand, most: int) -> int:
+        """Return how many tasks would get a free slot now, at most `most`."""
+        count = 0
+        for *_, i in self._heap_for(demand.constraint).heap:
+            self.tested += 1
+            count += free_for(self._rooms[i], demand)
+            if count >= most:
+                return most
+        return count
+
     def has_room(self, depth: int) -> bool:
         """Like `fits`, for a task that has this maximum backlog and no other requirements."""
         return bool(self._heap_for(Constraint((), (), depth, pack=False)).heap)
@@ -233,7 +246,7 @@ class Candidates:
         _RoomHeap.among(self._rooms, positions, constraint).allocate(demand, count, shares)
         return [(self._rooms[i].executor, share) for i, share in shares.items()]
 
-    def reserve(self, demand: Demand, count: int, preferred: set[str]) -> None:
+    def stop_backlogs(self, demand: Demand, count: int, preferred: set[str]) -> None:
         """Exclude suitable executors with `count` slots from the backlog, so that their slots become free. Executors
         with a `preferred` uid come first, and then executors with the least work. Slots that long tasks hold do not
         count."""
@@ -329,6 +342,11 @@ class Candidates:
             for i, room in enumerate(self._rooms):
                 found.setdefault(room.executor.labels.get(key), []).append(i)
         return found
+
+
+def free_for(room: Room, demand: Demand) -> int:
+    """Return how many tasks would get a free slot in a room whose executor has the right labels."""
+    return max(0, min(room.slots, room.addable(demand.constraint.needs), demand.allowed_on(room.executor)))
 
 
 def _is_suitable(room: Room, demand: Demand) -> bool:

@@ -9,6 +9,8 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
+from msgspec.structs import replace
+
 from tiflow.base.terminal import span
 from tiflow.base.values import show_duration
 from tiflow.sched.apply.access import missing_secret
@@ -22,24 +24,28 @@ from tiflow.sched.plan.candidates import (
     Demand,
     Depth,
     allowed_depth,
+    free_for,
     hold_slots,
     workers_by_kind,
 )
 from tiflow.sched.plan.candidates import rooms as usable_rooms
 from tiflow.sched.plan.limit_queues import startable
 from tiflow.sched.plan.lost_tasks import LostTasks
+from tiflow.sched.plan.reservations import NO_RESERVATIONS, Reservation, Reservations, shape_of
 from tiflow.sched.state.commands import SubmitJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.grants import Grants
 from tiflow.sched.state.limit_index import buckets_of, ids_of
 from tiflow.sched.state.model import APART_MS, Bucket, Executor, Group, Job
-from tiflow.sched.state.quota import Level, shortage, why_held_back, why_stopped
-from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, show_amount
+from tiflow.sched.state.quota import Level, free_slots, shortage, why_held_back, why_stopped
+from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, room_when_idle, show_amount
 from tiflow.spec.model import Millis, Selector
 from tiflow.spec.selectors import selects, show
 from tiflow.spec.steps import ANY, SIGNAL
 from tiflow.views.records import Explanation, Filter
+
+NAMES_MAX = 5  #: reserved executors that a sentence names
 
 
 def explain(
@@ -51,6 +57,7 @@ def explain(
     keys: Container[str] | None = None,
     full: Collection[str] = (),
     wall_ms: Millis = 0,
+    reservations: Reservations = NO_RESERVATIONS,
 ) -> Iterator[Explanation]:
     """Yield an explanation for each group of a job that has waiting tasks; none if the job is unknown. Each costs
     O(executors), the first one also O(placements), so the caller may do other work between two of them.
@@ -58,7 +65,7 @@ def explain(
     Args:
         state: Read-only.
         uid: Uid of the job.
-        now_ms, targets, depth, keys: See `plan`.
+        now_ms, targets, depth, keys, reservations: See `plan`.
         full: Uids of the executors on which the files of the job's project take too much of the disk.
         wall_ms: The wall clock; by default its time at the newest log entry.
     """
@@ -73,7 +80,7 @@ def explain(
     for_steps = {group.name: group for group in groups if not job.paused and _awaits_step(state, group)}
     others = [group for group in groups if group.name not in for_steps]
     if others:  # first, because these may be stuck
-        yield from _explain_placing(state, others, now_ms, targets, depth, keys, full)
+        yield from _explain_placing(state, others, now_ms, targets, depth, keys, full, reservations)
     for group in for_steps.values():
         if group.need and (reason := shortage(state, job.spec.project, group.need, Level.ADDED)):
             yield explain_no_room(group, reason)
@@ -132,6 +139,7 @@ def _explain_placing(
     depth: Depth,
     keys: Container[str] | None,
     full: Collection[str],
+    reservations: Reservations,
 ) -> Iterator[Explanation]:
     uid = groups[0].uid
     job = state.jobs[state.job_ids[uid]]
@@ -143,11 +151,39 @@ def _explain_placing(
     workers = workers_by_kind(state, job)
     for group in groups:
         demand = Demand(state, job, group, depth(uid, group.name), workers)
-        filters = _filters(state, group, demand, now_ms, targets, rooms)
+        shape = shape_of(job, state.spec_of(group))
+        own = [one for one in reservations.held if one.shape == shape]
+        filters = chain(
+            _filters(state, group, demand, now_ms, targets, rooms),
+            _reserved_filters(state, group, demand, targets, reservations.ahead_of(shape)),
+        )
         if full:
             wants = f"room for more results, output files and logs of project {job.spec.project}"
             filters = chain([("disk", wants, lambda executor: executor.uid not in full)], filters)
-        yield _explain(group, _obstacle(state, job, group, now_ms, keys), alive, filters)
+        explanation = _explain(group, obstacle_of(state, job, group, now_ms, keys), alive, filters)
+        yield _with_reservation(state, explanation, [one for one in own if (uid, group.name) in one.groups], now_ms)
+
+
+def _with_reservation(state: State, explanation: Explanation, own: list[Reservation], now_ms: Millis) -> Explanation:
+    """Add the executors that are reserved for the group."""
+    shares = {uid: share for one in own for uid, share in one.shares.items() if uid in state.executors}
+    if explanation.cause != "executors" or not shares:
+        return explanation
+    names = sorted(state.executors[uid].name for uid in shares)
+    text = f"room is reserved on {', '.join(names[:NAMES_MAX])}"
+    if len(names) > NAMES_MAX:
+        text += f" and {len(names) - NAMES_MAX} other executors"
+    start_ms = min(share.start_ms for share in shares.values())
+    if not start_ms:
+        text += ", where other tasks are stopping"
+    elif start_ms < UNLIMITED:
+        text += f", and is free in at most {span(max(0, start_ms - now_ms) / 1_000)}"
+    return replace(
+        explanation,
+        summary=f"{explanation.summary}; {text}",
+        reason=f"{explanation.reason}; {text}",
+        reserved=tuple(names),
+    )
 
 
 def with_job(state: State, command: SubmitJob) -> State:
@@ -248,11 +284,45 @@ def _filters(
         yield "lost", "no task was lost on it", lambda executor: any(one.allowed_on(executor) > 0 for one in demands)
 
 
+def _reserved_filters(
+    state: State, group: Group, demand: Demand, targets: Mapping[str, int], binding: list[Reservation]
+) -> Iterator[_ExecutorFilter]:
+    """Yield the filters for the reservations of others, and for gangs."""
+    is_gang = state.spec_of(group).gang
+    if not (binding or is_gang):
+        return
+    constraint = demand.constraint
+    rooms = {room.executor.uid: room for room in usable_rooms(state, targets, {})}
+    before = {uid for uid, room in rooms.items() if room.free_for(constraint.depth) and room.takes(constraint.needs)}
+    reserved = set()
+    for reservation in binding:
+        for uid in reservation.shares.keys() & rooms.keys():
+            rooms[uid].reserve(reservation.shares[uid].tasks, reservation.shape.needs)
+            if uid in before and not (rooms[uid].slots and rooms[uid].takes(constraint.needs)):
+                reserved.add(uid)
+    if reserved:
+        yield "reserved", "room that is not reserved", lambda executor: executor.uid not in reserved
+    if not is_gang:
+        return
+    alive = (state.executors[uid] for uid in state.names.values())
+    matching = [one for one in alive if all(_selected(selector, one) for selector in constraint.selectors)]
+    most = demand.policy.max_per_executor or UNLIMITED
+    at_best = sum(min(most, room_when_idle(executor, constraint.needs)) for executor in matching)
+    now = sum(free_for(rooms[executor.uid], demand) for executor in matching if executor.uid in rooms)
+    wants = f"room for {group.count} tasks at once"
+    if 0 < at_best < group.count:
+        yield "gang-size", f"{wants} (at most {at_best} fit, even when idle)", lambda executor: False
+    elif at_best:
+        yield "gang", f"{wants} ({min(now, group.count)} fit now)", lambda executor: now >= group.count
+
+
 def _demands_of_lost_tasks(
     state: State, group: Group, demand: Demand, now_ms: Millis, targets: Mapping[str, int]
 ) -> list[Demand]:
     """Return the demands of the tasks that could be placed now, if all of them are `LostTasks`; otherwise none."""
     key = (group.uid, group.name)
+    if state.spec_of(group).gang:  # it needs all the room that it can get
+        return []
     if key not in state.lost or (group.fresh and any(fresh_runs(state, group))):
         return []
     if any(row.due_at_ms <= now_ms and not row.apart(now_ms) for row in state.retries[key].values()):
@@ -274,7 +344,9 @@ def _has_free(rooms: Mapping[str, Room], resource: str, need: int, executor: Exe
     return not _has(resource, need, executor) or rooms[executor.uid].takes(((resource, need),))
 
 
-def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Container[str] | None) -> _Obstacle | None:
+def obstacle_of(
+    state: State, job: Job, group: Group, now_ms: Millis, keys: Container[str] | None
+) -> _Obstacle | None:
     """Return why none of the waiting tasks can be placed yet, whatever the executors; None: some can."""
     if job.paused:
         return _Obstacle("paused", "the job is paused")
@@ -288,6 +360,9 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
     if 0 < project.slots_max <= state.usage_of(project.name).slots:
         text = f"project {project.name} has reached its quota of {project.slots_max} slots"
         return _Obstacle("quota", text, f"project quota ({project.slots_max} slots)")
+    if state.spec_of(group).gang and project.slots_max and free_slots(state, project.name) < group.count:
+        text = f"the gang needs {group.count} slots at once, and project {project.name} has a quota of "
+        return _Obstacle("quota", f"{text}{project.slots_max} slots", f"project quota ({project.slots_max} slots)")
     if (group.uid, group.name) in state.limit_index.queued:
         count, full = startable(state, group, Grants(state, now_ms), now_ms)
         if full is not None and not count:
@@ -367,7 +442,7 @@ def _explain_step(state: State, group: Group) -> Explanation:
 
 def _unmet_need(filters: list[Filter], alive: int) -> Filter | None:
     """Return a requirement that no executor meets. It makes all other reasons irrelevant."""
-    needs = (one for one in filters if one.name in ("selector", "capacity"))
+    needs = (one for one in filters if one.name in ("selector", "capacity", "gang-size"))
     return next((one for one in needs if one.removes == alive > 0), None)
 
 
@@ -376,9 +451,13 @@ def _missing(filters: list[Filter], alive: int) -> str:
     if not alive:
         return "an executor"
     if unmet := _unmet_need(filters, alive):
+        if unmet.name == "gang-size":
+            return "more executors for its gang"
         return f"an executor with {unmet.wants}"
+    if any(one.removes and one.name == "gang" for one in filters):
+        return "room for its gang"
     for one in filters:
-        if one.removes and one.name in ("slots", "resource"):
+        if one.removes and one.name in ("slots", "resource", "reserved"):
             return one.wants
     return ""
 
@@ -406,6 +485,10 @@ def _sentence(one: Filter, alive: int) -> str:
             return f"{alive - one.removes} of {alive} have {one.wants}"
         case "lost":
             return f"{one.removes} of {alive} are avoided for {APART_MS // 1_000} s, because tasks were lost there"
+        case "reserved":
+            return f"{one.removes} of {alive} keep their room for larger or more urgent tasks"
+        case "gang" | "gang-size":
+            return f"the gang needs {one.wants}"
         case "resource":
             return f"{one.removes} of {alive} have no {one.wants}"
         case _:

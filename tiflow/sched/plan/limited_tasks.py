@@ -90,6 +90,14 @@ class LimitedTasks:
         self.place(queue, 0, places_max, is_joining=True)
         del self._heads[queue]  # the other lines were dropped from it
 
+    def place_only(self, queue: QueueKey, groups: Container[GroupKey], quota: int, places_max: int) -> int:
+        """Like `place`, for the lines whose oldest tasks belong to these groups."""
+        heads = self._heads_of(queue)
+        heads[:] = sorted(head for head in heads if (head[0].uid, head[0].group) in groups)
+        placed = self.place(queue, quota, places_max)
+        del self._heads[queue]
+        return placed
+
     def first_tasks(self, queue: QueueKey) -> Iterator[tuple[Job, Group, Demand, int]]:
         """Yield the groups whose tasks lack only a slot, each with about the number of these tasks."""
         for line in self._lines_of(queue):

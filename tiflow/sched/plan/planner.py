@@ -19,13 +19,15 @@ Tasks with limits are not in the queues of jobs; see `limited_tasks`. Those that
 slots of their priority and project evenly with all other tasks.
 
 Before all of this, async calls join the shared processes that have room, which needs no slot; see `shared_workers`.
+
+Small tasks would take all room as it becomes free, so large tasks and gangs have `reservations`. Before a priority is
+planned, the room that is reserved against it is deducted. What remains unused in the end is lent by `backfill`.
 """
 
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from functools import cache, partial
-from heapq import heappop, heappush
-from itertools import accumulate, islice
+from functools import cache, cached_property, partial
+from itertools import accumulate, chain, islice
 from math import ceil
 from typing import TypeAlias
 
@@ -34,7 +36,6 @@ from msgspec.structs import replace
 
 from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.dependencies import recomputed_input
-from tiflow.sched.apply.tasks import fresh_runs, has_same_history
 from tiflow.sched.plan.budget import EVALUATIONS_MAX, PARKED_PER_EVALUATION, STEPS_MAX, Scan, ScanBudget
 from tiflow.sched.plan.candidates import (
     Candidates,
@@ -50,18 +51,19 @@ from tiflow.sched.plan.limited_tasks import Avoided, LimitedTasks
 from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, no_holders, preferences
 from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.plan.parking import PlanParking, rotated
+from tiflow.sched.plan.reservations import NO_RESERVATIONS, Reservation, Reservations
+from tiflow.sched.plan.runs import PLACES_MAX, Run, Runs, gang_runs, merged, places_of, waiting_runs
 from tiflow.sched.plan.shared_workers import PlannedWorkers, Rival, WorkerShare
 from tiflow.sched.plan.shares import fair_shares
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Executor, Group, Job, Retry, group_spec
+from tiflow.sched.state.model import Executor, Group, Job, group_spec
 from tiflow.sched.state.quota import free_slots, why_held_back
-from tiflow.sched.state.room import UNLIMITED
+from tiflow.sched.state.room import UNLIMITED, Room
 from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey, QueueKey
 from tiflow.spec.model import GroupSpec, Millis
 
-PLACES_MAX = 100  #: approximate number of places per plan; planning and applying them takes up to 4 ms each
 SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers for backlogs
 SOME_JOBS_IN_ALL = 500  #: the same for all projects together
 RIVALS_SCAN_MAX = 2_000  #: jobs of a queue among which a plan looks for those that shared processes keep waiting
@@ -81,6 +83,7 @@ def plan(
     avoided: Avoided | None = None,
     *,
     with_limits: bool = True,
+    reservations: Reservations = NO_RESERVATIONS,
 ) -> list[Place]:
     """Return the places of all tasks that can be placed now.
 
@@ -104,15 +107,49 @@ def plan(
         holders: Where the data of tasks is.
         avoided: By group or by project: uids of executors that get none of its tasks.
         with_limits: False leaves out the tasks with limits, which are expensive to order without `scans`.
+        reservations: The room that is kept free for large tasks and gangs.
     """
     depth = cache(allowed_depth(state, depth))
     planner = _Planner(state, now_ms, targets, budget, depth, scans, ending, keys, holders, avoided or {})
+    planner.respect(reservations)
     if with_limits:
         planner.add_limited_tasks()
     planner.fill_workers()
     planner.fill_slots()
     planner.fill_backlogs()
     planner.end()
+    return planner.places()
+
+
+def backfill(
+    state: State,
+    now_ms: Millis,
+    targets: Mapping[str, int],
+    reservations: Reservations,
+    keys: Container[str] | None = None,
+    avoided: Avoided | None = None,
+) -> list[Place]:
+    """Return places in reserved room for tasks that do not delay its owners. Call this only if `plan` has placed
+    nothing, so that the owners come first. See `plan` for the arguments."""
+    deadlines = reservations.lendable()
+    targets = {uid: target for uid, target in targets.items() if uid in deadlines}
+    fillers = [key for key in reservations.fillers if key[1] in state.waiting.get(key[0], ())]
+    if not (targets and fillers):
+        return []
+    avoided = dict(avoided or {})
+    for key in fillers:
+        spec = state.spec_of(state.groups[key])
+        if not spec.preemptible:
+            end_ms = now_ms + spec.timeout_ms + spec.grace_ms
+            too_late = tuple(uid for uid in targets if not end_ms <= deadlines[uid] < UNLIMITED)
+            avoided[key] = avoided.get(key, ()) + too_late
+    planner = _Planner(
+        state, now_ms, targets, PLACES_MAX, lambda uid, group: 0, None, NOTHING_ENDS, keys, no_holders, avoided
+    )
+    for reservation in reservations.held:
+        planner.hold_quota(reservation)
+    for key in fillers:
+        planner.place_group(key, PLACES_MAX)
     return planner.places()
 
 
@@ -147,7 +184,9 @@ def first_places(
             continue
         if group_spec(job, group).calls_per_worker > 1:
             continue  # a plan chooses their processes
-        runs = _Runs(iter([(group.cursor, group.count, 1)]))
+        if group_spec(job, group).gang:
+            continue
+        runs = Runs(iter([(group.cursor, group.count, 1)]))
         count, found = runs.available(group.count), list[Preference]()
         if attachments := group_spec(job, group).attachments:
             starting = min(count, sum(room.slots for room in free))  # tasks that must wait get no preference
@@ -158,7 +197,7 @@ def first_places(
             demand.constraint = replace(demand.constraint, depth=0)
         shares = allocate_near(candidates, demand, count, found) if found else candidates.allocate(demand, count)
         for executor, share in shares:
-            places += _places(state, group, executor, runs, share)
+            places += places_of(state, group, executor, runs, share)
     return tuple(places)
 
 
@@ -198,6 +237,60 @@ class _Planner:
         self._size = _Size()
         self._by_job: dict[int, _JobTasks] = {}  #: by job uid
         self._taken: dict[str, int] = {}  #: by project: number of tasks in this plan
+        self._reserved: list[Reservation] = []  #: the reservations that were not deducted yet, the most urgent last
+
+    def respect(self, reservations: Reservations) -> None:
+        self._reserved = list(reversed(reservations.held))
+        if reservations.closed_workers:
+            self._workers.close(reservations.closed_workers)
+
+    def _deduct_reservations(self, priority: int) -> None:
+        """Deduct the room that is reserved against jobs of this priority. Its owners take it first if they can."""
+        while self._reserved and self._reserved[-1].binds(priority):
+            reservation = self._reserved.pop()
+            if reservation.shape.priority == priority:
+                self._serve(reservation)
+            self.hold_quota(reservation)
+            for uid, share in reservation.shares.items():
+                if room := self._room_of.get(uid):
+                    room.reserve(share.tasks, reservation.shape.needs)
+
+    def _serve(self, reservation: Reservation) -> None:
+        shape = reservation.shape
+        left = sum(share.tasks for share in reservation.shares.values())
+        for key in reservation.groups:
+            if left > 0:
+                left -= self.place_group(key, left)
+        if (shape.priority, shape.project) in self._scans.limits.open:
+            quota = min(left, self._quota(shape.project))
+            placed = self._limited.place_only((shape.priority, shape.project), reservation.groups, quota, PLACES_MAX)
+            self._count(shape.project, placed)
+
+    def hold_quota(self, reservation: Reservation) -> None:
+        """Keep the slots that a gang needs free in the quota of its project, too."""
+        shape = reservation.shape
+        if shape.gang:
+            self._taken[shape.project] = self._taken.get(shape.project, 0) + shape.gang
+
+    def place_group(self, key: GroupKey, most: int) -> int:
+        """Place up to `most` tasks of a group in free slots, ahead of its turn. Return the number of these slots."""
+        uid, name = key
+        if name not in self._state.waiting.get(uid, ()) or self._size.full:
+            return 0
+        job_tasks = self._tasks_of(uid)
+        project = job_tasks.job.spec.project
+        quota = min(most, self._left, self._quota(project))
+        placed = job_tasks.place(self._candidates, quota, backlog=False, only=name)
+        self._count(project, placed)
+        return placed
+
+    def _count(self, project: str, placed: int) -> None:
+        self._taken[project] = self._taken.get(project, 0) + placed
+        self._left -= placed
+
+    @cached_property
+    def _room_of(self) -> dict[str, Room]:
+        return {room.executor.uid: room for room in self._rooms}
 
     def places(self) -> list[Place]:
         others = [place for job_tasks in self._by_job.values() for place in job_tasks.places()]
@@ -319,6 +412,9 @@ class _Planner:
         for priority in priorities:
             if slots <= 0:
                 break
+            if self._reserved:
+                self._deduct_reservations(priority)
+                slots = sum(room.slots for room in self._rooms)
             by_project: dict[str, _Source] = {}
             for name, queue in queues.get(priority, {}).items():
                 scan, count = self._begin_scan((priority, name), queue, slots, cost_max)
@@ -351,7 +447,8 @@ class _Planner:
         if queues:
             hold_slots(self._state, self._rooms, self._depth)
         for priority in sorted(queues, reverse=True):
-            self._reserve(priority)
+            self._deduct_reservations(priority)
+            self._stop_backlogs(priority)
             room = sum(room.free for room in self._rooms)
             by_project: dict[str, _Source] = {
                 name: _ProjectJobs(self._tasks_of, filter(self._has_backlog_room, queue), len(queue))
@@ -406,9 +503,8 @@ class _Planner:
             for name, share in zip(names, shares, strict=True):
                 quota = min(share, self._quota(name))
                 got = by_project[name].place(self._candidates, quota, self._size, backlog=backlog) if quota else 0
-                self._taken[name] = self._taken.get(name, 0) + got
+                self._count(name, got)
                 used[name] = used.get(name, 0) + got
-                self._left -= got
                 placed += got
                 if got < share:
                     del by_project[name]
@@ -448,6 +544,7 @@ class _Planner:
                 self._holders,
                 self._avoided,
                 self._workers,
+                self._quota,
             )
         return job_tasks
 
@@ -464,7 +561,7 @@ class _Planner:
                     used[job.spec.project] -= active - active / (1 + self._depth(uid, group.name))
         return used
 
-    def _reserve(self, priority: int) -> None:
+    def _stop_backlogs(self, priority: int) -> None:
         """Exclude executors from the backlog, for jobs of at least this priority that have too few slots."""
         demands: dict[Constraint, tuple[Demand, int]] = {}
         levels = [projects for at, projects in self._state.queues.items() if at >= priority]
@@ -488,7 +585,7 @@ class _Planner:
                     known = demands.get(demand.constraint, (demand, 0))[1]
                     demands[demand.constraint] = (demand, known + count)
         for demand, count in demands.values():
-            self._candidates.reserve(demand, count, warm)
+            self._candidates.stop_backlogs(demand, count, warm)
 
 
 # ---- waiting tasks
@@ -512,7 +609,7 @@ class _GroupTasks:
         spec: GroupSpec,
         group: Group,
         demand: Demand,
-        runs: "Iterator[_Run]",
+        runs: Iterator[Run],
         depth: int,
         size: _Size,
         preferences_of: Callable[[Iterable[range]], list[Preference]] | None,
@@ -523,7 +620,7 @@ class _GroupTasks:
         self.spec = spec
         self._size = size
         self.depth = depth
-        self.runs = _Runs(runs)
+        self.runs = Runs(runs)
         self.shares: dict[str, tuple[Executor, int]] = {}  #: by executor uid: number of tasks
         self.allocated = 0
         self.demand = demand
@@ -537,7 +634,7 @@ class _GroupTasks:
 
     def places(self, state: State) -> Iterator[Place]:
         for executor, share in (*self.near, *self.shares.values()):
-            yield from _places(state, self.group, executor, self.runs, share)
+            yield from places_of(state, self.group, executor, self.runs, share)
 
     def place(self, candidates: Candidates, quota: int, *, backlog: bool) -> int:
         """Allocate room for up to `quota` more tasks. Return their number."""
@@ -577,7 +674,7 @@ class _SharedCalls(_GroupTasks):
         spec: GroupSpec,
         group: Group,
         demand: Demand,
-        runs: "Iterator[_Run]",
+        runs: Iterator[Run],
         size: _Size,
         workers: PlannedWorkers,
         key: str,
@@ -619,8 +716,33 @@ class _SharedCalls(_GroupTasks):
 
     def places(self, state: State) -> Iterator[Place]:
         for executor, calls, worker in self._joined:
-            for place in _places(state, self.group, executor, self.runs, calls):
+            for place in places_of(state, self.group, executor, self.runs, calls):
                 yield replace(place, worker=worker)
+
+
+class _Gang(_GroupTasks):
+    """The tasks of a gang, which get free slots all at once or not at all. So they may exceed the share of their job,
+    but not the quota of their project."""
+
+    def __init__(
+        self,
+        spec: GroupSpec,
+        group: Group,
+        demand: Demand,
+        runs: Iterator[Run],
+        size: _Size,
+        free_slots: Callable[[], int],
+    ) -> None:
+        super().__init__(spec, group, demand, runs, 0, size, None)
+        self._free_slots = free_slots
+
+    def place(self, candidates: Candidates, quota: int, *, backlog: bool) -> int:
+        count = self.group.count
+        if backlog or self.placeable(count) < count or self._free_slots() < count:
+            return 0
+        if candidates.free_for(self.demand, count) < count:
+            return 0
+        return super().place(candidates, count, backlog=False)
 
 
 class _JobTasks:
@@ -638,6 +760,7 @@ class _JobTasks:
         holders: Holders,
         avoided: Avoided,
         shared_workers: PlannedWorkers,
+        quota_of: Callable[[str], int],
     ) -> None:
         self.job = job
         self._state = state
@@ -652,9 +775,13 @@ class _JobTasks:
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
             if avoided and (uids := avoided.get((job.uid, group.name), ()) + avoided.get(job.spec.project, ())):
                 demand.tracks_tasks, demand.avoided = True, uids
+            if spec.gang:
+                members = iter(gang_runs(state, group, now_ms))
+                self._groups.append(_Gang(spec, group, demand, members, size, partial(quota_of, job.spec.project)))
+                continue
             near = partial(preferences, holders, job.spec.project, spec.attachments) if spec.attachments else None
-            parts = [(own, _merged(retries)) for own, retries in lost.of(group, demand)]
-            parts.append((demand, _waiting_runs(state, group, now_ms)))
+            parts = [(own, merged(retries)) for own, retries in lost.of(group, demand)]
+            parts.append((demand, waiting_runs(state, group, now_ms)))
             for own, runs in parts:
                 if spec.calls_per_worker > 1 and not own.is_alone:
                     _, key = state.joiner_keys[job.uid, group.name]
@@ -672,12 +799,15 @@ class _JobTasks:
     def allocated(self) -> int:
         return sum(tasks.allocated for tasks in self._groups)
 
-    def place(self, candidates: Candidates, quota: int, *, backlog: bool) -> int:
-        """Allocate room for up to `quota` tasks. Return their number; if it is lower, no more can be placed."""
+    def place(self, candidates: Candidates, quota: int, *, backlog: bool, only: str = "") -> int:
+        """Allocate room for up to `quota` tasks, or for a whole gang. Return their number; if it is lower than
+        `quota`, no more can be placed. `only`: the name of the only group to place."""
         placed = 0
         for tasks in self._groups:
-            if placed == quota:
+            if placed >= quota:
                 break
+            if only and tasks.group.name != only:
+                continue
             placed += tasks.place(candidates, quota - placed, backlog=backlog)
         return placed
 
@@ -710,99 +840,6 @@ def _slots_of(job: Job, group: Group) -> int:
     return ceil((group.running - group.blocked) / group_spec(job, group).calls_per_worker)
 
 
-def _places(state: State, group: Group, executor: Executor, runs: "_Runs", count: int) -> Iterator[Place]:
-    while count:
-        start, stop, attempt = runs.take(min(count, state.bounds.placement_tasks_max))
-        yield Place(group.uid, group.name, start, stop, attempt, executor.uid, executor.incarnation)
-        count -= stop - start
-
-
-class _Runs:
-    """Ranges of waiting tasks, which are read when they are needed."""
-
-    def __init__(self, source: "Iterator[_Run]") -> None:
-        self._source = source
-        self._read: list[_Run] = []  #: in reverse order
-        self._count = 0
-        self.read = 0  #: number of ranges that were read
-
-    def available(self, wanted: int) -> int:
-        """Return the number of available tasks, at most `wanted`. Reads at most PLACES_MAX more ranges."""
-        if self._count < wanted:
-            more = []
-            for run in islice(self._source, PLACES_MAX):
-                more.append(run)
-                self._count += run[1] - run[0]
-                if self._count >= wanted:
-                    break
-            self._read = more[::-1] + self._read
-            self.read += len(more)
-        return min(self._count, wanted)
-
-    def peek(self, skip: int, count: int) -> Iterator[range]:
-        """Yield the ranges of `count` available tasks after the first `skip`."""
-        for start, stop, _ in reversed(self._read):
-            tasks = range(start, stop)[skip : skip + count]
-            skip, count = max(0, skip - (stop - start)), count - len(tasks)
-            yield tasks
-
-    def take(self, count: int) -> "_Run":
-        """Remove and return the next range, or its first `count` tasks."""
-        start, stop, attempt = self._read.pop()
-        if stop - start > count:
-            self._read.append((start + count, stop, attempt))
-            stop = start + count
-        self._count -= stop - start
-        return start, stop, attempt
-
-
-_Run: TypeAlias = tuple[int, int, int]  #: start, stop, attempt
-
-
-def _waiting_runs(state: State, group: Group, now_ms: Millis) -> Iterator[_Run]:
-    """Yield the due retries, except those in `LostTasks`, and then the tasks that were never placed."""
-    due = _due(state, (group.uid, group.name), now_ms)
-    yield from _merged(retry for retry in due if not (retry.is_alone or retry.apart(now_ms)))
-    if group.fresh:
-        for start, stop in fresh_runs(state, group):
-            yield start, stop, 1
-
-
-def _merged(retries: Iterable[Retry]) -> Iterator[_Run]:
-    """Yield the ranges of retries, and merge adjacent ones with the same history."""
-    pending: Retry | None = None
-    stop = 0
-    for retry in retries:
-        if pending is not None:
-            if stop == retry.index and has_same_history(pending, retry):
-                stop = retry.stop
-                continue
-            yield pending.index, stop, pending.attempt
-        pending, stop = retry, retry.stop
-    if pending is not None:
-        yield pending.index, stop, pending.attempt
-
-
-def _due(state: State, key: GroupKey, now_ms: Millis) -> Iterator[Retry]:
-    """Yield the due retries of a group in order of their time, without changing its heap."""
-    heap, rows = state.due.get(key), state.retries.get(key)
-    if not heap or not rows:
-        return
-    frontier = [(heap[0], 0)]
-    seen: set[int] = set()  # never iterated
-    while frontier:
-        (due_at_ms, index), i = heappop(frontier)
-        if due_at_ms > now_ms:
-            return
-        for child in (2 * i + 1, 2 * i + 2):
-            if child < len(heap):
-                heappush(frontier, (heap[child], child))
-        row = rows.get(index)
-        if row is not None and row.due_at_ms == due_at_ms and index not in seen:
-            seen.add(index)
-            yield row
-
-
 def _position(group: Group) -> int:
     return group.position
 
@@ -816,13 +853,27 @@ def _first_job(state: State, lists: list[list[int]], budget: int) -> int:
     It is 0, unless there are too many jobs for this plan. Then each plan starts at another job, because otherwise the
     first jobs would take every slot that becomes free. Multiples of the golden ratio are distributed evenly, whatever
     the difference between the numbers of two plans.
+
+    If tasks need resources, fewer of them may fit than there are free slots. So jobs also take turns once one of them
+    has been served before.
     """
     ends = list(accumulate(map(len, lists)))
-    if ends[-1] <= min(budget, PLACES_MAX):
+    if ends[-1] <= min(budget, PLACES_MAX) and not _any_in_progress(state, lists):
         return 0
     position = _varying_number(state, ends[-1])
     at = bisect_right(ends, position)
     return lists[at][position - ends[at]]
+
+
+def _any_in_progress(state: State, lists: list[list[int]]) -> bool:
+    """Whether any of these jobs has started, and has waiting tasks that need more than a slot."""
+    if not state.constrained:
+        return False
+    for uid in chain.from_iterable(lists):
+        is_constrained = any((uid, name) in state.constrained for name in state.waiting[uid])
+        if is_constrained and state.jobs[state.job_ids[uid]].started_at_ms:
+            return True
+    return False
 
 
 def _varying_number(state: State, count: int) -> int:
@@ -862,7 +913,7 @@ class _ProjectJobs:
         job_tasks: "_JobTasks", candidates: Candidates, quota: int, active: "list[_JobTasks]", *, backlog: bool
     ) -> int:
         placed = job_tasks.place(candidates, quota, backlog=backlog)
-        if placed == quota:
+        if placed >= quota:
             active.append(job_tasks)
         return placed
 
@@ -883,7 +934,7 @@ class _WithLimited:
         if self._others is not None:
             placed += self._place_limited((quota + self._turn) // 2, size)
             placed += self._others.place(candidates, quota - placed, size, backlog=backlog)
-        return placed + self._place_limited(quota - placed, size)
+        return placed + self._place_limited(max(0, quota - placed), size)
 
     def _place_limited(self, quota: int, size: _Size) -> int:
         before = len(self._limited.places)

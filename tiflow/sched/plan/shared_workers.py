@@ -61,6 +61,11 @@ class PlannedWorkers:
         for workers in self._by_key.values():
             workers.sort(key=_fullest_first)  # so that spare processes become empty
 
+    def close(self, names: Container[str]) -> None:
+        """Give no calls to these processes, so that their slots become free."""
+        for workers in self._by_key.values():
+            workers[:] = [worker for worker in workers if worker.name not in names]
+
     def slots(self, key: str) -> int:
         return len(self._by_key.get(key, ()))
 

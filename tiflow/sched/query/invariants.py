@@ -199,6 +199,7 @@ def _check_placement(state: State, placement: Placement) -> None:
     policy = group_spec(job, state.groups[placement.uid, placement.group]).retry
     assert placement.left, placement
     assert not (placement.started | placement.revoked | placement.blocked) & ~placement.left, placement
+    assert not placement.preempted & ~placement.left, placement
     assert placement.left.bit_length() <= placement.stop - placement.start <= state.bounds.placement_tasks_max, (
         placement
     )

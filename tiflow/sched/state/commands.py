@@ -631,6 +631,21 @@ class JoinGang(Record, frozen=True, tag=140):
     port: int = 0  #: a free port of the executor; it counts only if the placement has rank 0
 
 
+class Preemption(Record, frozen=True):
+    """Tasks of a placement that must make room for a more urgent task."""
+
+    placement: int
+    tasks: tuple[int, ...]  #: their indexes
+    reason: str
+
+
+class PreemptTasks(Record, frozen=True, tag=135):
+    """Mark preemptible tasks as being stopped, so that their end does not count as a failure. Idempotent: tasks that
+    have ended are ignored."""
+
+    preemptions: tuple[Preemption, ...]
+
+
 class AskOnce(Record, frozen=True, tag=29):
     """Apply a command of a job master once, and ignore late repeats of it. Without this, a repeat could start workers
     again that were stopped and forgotten, or stop newer workers with the same name. Idempotent by `number`."""
@@ -818,6 +833,7 @@ AnyCommand: TypeAlias = (
     | StopWorkers
     | AskOnce
     | BlockTasks
+    | PreemptTasks
     | JoinGang
     | RetryTasks
     | UpgradeJob

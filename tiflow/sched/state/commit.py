@@ -876,7 +876,7 @@ def _deadlines(job: Job | Row) -> set[Millis]:
 
 
 def _constrained(spec: GroupSpec) -> bool:
-    return bool(spec.resources or spec.placement.max_per_executor)
+    return bool(spec.resources or spec.placement.max_per_executor or spec.gang or spec.preemptible)
 
 
 def _valid(rows: dict[int, Retry], entry: tuple[Millis, int]) -> bool:

@@ -308,6 +308,8 @@ class Placement(Record, frozen=True):
     #: name of the process that the tasks share with other calls, see `shared_workers`; "": each task has a slot
     worker: str = ""
     is_alone: bool = False  #: see Retry
+    preempted: int = 0  #: bit set, a subset of `left`: tasks that are being stopped for others (PreemptTasks)
+    preempted_for: str = ""  #: the reason for the history of these tasks
 
     def has(self, index: int) -> bool:
         """Whether this is one of its tasks, and has not ended."""
@@ -793,7 +795,7 @@ class TaskStep(Record, frozen=True):
 
     revision: int
     at_ms: Millis  #: wall clock of the leader
-    kind: str  #: placed, started, succeeded, failed, lost, released, canceled, result-lost
+    kind: str  #: placed, started, succeeded, failed, lost, released, preempted, canceled, result-lost
     group: str
     start: int
     stop: int

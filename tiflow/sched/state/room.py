@@ -50,6 +50,11 @@ def capacity_of(executor: Executor | ExecutorGroup, resource: str) -> int:
     return executor.capacity.get(resource, unless_given)
 
 
+def room_when_idle(executor: Executor, needs: Needs) -> int:
+    """Return how many tasks with these needs an executor can run at the same time."""
+    return min([executor.slots, *(capacity_of(executor, resource) // need for resource, need in needs)])
+
+
 def needed_at_once(load: Load, slots: int) -> int:
     """Return the sum of the `slots` largest needs."""
     needed = 0
@@ -150,6 +155,11 @@ class Room(Struct):
     def hold(self, count: int) -> None:
         """Place no backlog behind `count` slots, because long tasks occupy them: a backlog might wait for hours."""
         self.backlog_slots = self.backlog_slots - count if self.backlog_slots > count else 0
+
+    def reserve(self, count: int, needs: Needs) -> None:
+        """Keep room for `count` tasks with these needs. A backlog would take this room as soon as it is free."""
+        self.take(count, needs)
+        self.free = min(self.free, self.slots)
 
     def take(self, count: int, needs: Needs) -> None:
         """Add `count` tasks with these needs."""

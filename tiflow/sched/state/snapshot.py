@@ -156,7 +156,7 @@ _encode = msgpack.Encoder().encode
 
 
 def _pack_placement(value: Placement) -> _Row:
-    return (replace(value, left=0, started=0, revoked=0, blocked=0), _bit_sets(value, _PLACEMENT_SETS))
+    return (replace(value, left=0, started=0, revoked=0, blocked=0, preempted=0), _bit_sets(value, _PLACEMENT_SETS))
 
 
 def _pack_ended(key: tuple[int, str, int], value: Ended) -> _Row:
@@ -199,7 +199,7 @@ def _signal_size(row: tuple[int, Signal]) -> int:
     return len(row[1].data)
 
 
-_PLACEMENT_SETS = ("left", "started", "revoked", "blocked")
+_PLACEMENT_SETS = ("left", "started", "revoked", "blocked", "preempted")
 
 
 # ---- decoding

@@ -275,7 +275,7 @@ class Tables(StateSchema):
         self.memory_bytes = 0  #: the sum of `Usage.memory_bytes`
         self.in_need: dict[str, dict[int, None]] = {}  #: by project: uids of the workflows that wait for room
         self.attempt_log_chars = 0  #: size of the older steps of all jobs
-        self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
+        self.constrained: dict[GroupKey, None] = {}  #: groups that are preemptible, or need more than a free slot
         #: by job uid, in order of creation
         self.group_names: dict[int, dict[str, None]] = WithDeferred(self.deferred.group_names)
         self.unique: dict[str, dict[str, int]] = {}  #: by project and `JobSpec.unique`: uid of the unfinished job

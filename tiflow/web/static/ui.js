@@ -29,7 +29,7 @@ const STATES = {
   warn: "unhealthy failing stuck degraded unknown retry candidate",
   run: "running placed",
   pause: "paused pausing draining drained",
-  off: "canceled canceling skipped released",
+  off: "canceled canceling skipped released preempted",
 };
 
 /** Return the name of the shape and of the color of a state. */

@@ -24,6 +24,7 @@ from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.signed import KEY_BYTES
 from tiflow.spec.deployed.calls import OUTDATED
+from tiflow.spec.model import PREEMPTED
 
 SILENT_S = 3.0  #: an executor without a heartbeat for this time may be dead, although its lease has not expired
 
@@ -183,8 +184,10 @@ class Registration:
         for reason, ids in ending.items():
             revoke = pb.Revoke(term=self._term.number, placements=sorted(ids), reason=reason)
             session.send(pb.LeaderMessage(revoke=revoke))
-        if tasks := [revoked_tasks(p) for p in placements if p.revoked]:
+        if tasks := [revoked_tasks(p, p.revoked) for p in placements if p.revoked]:
             session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks)))
+        if tasks := [revoked_tasks(p, p.preempted) for p in placements if p.preempted]:
+            session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks, reason=PREEMPTED)))
 
 
 def _wrong_cluster(own: str, other: str) -> str:

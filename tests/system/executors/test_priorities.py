@@ -1,0 +1,77 @@
+"""Reservations and preemption on a cluster of real processes."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import tiflow
+from tests.support.calls import start_map
+from tests.support.cluster import Cluster, eventually
+from tests.support.work import marks
+
+WORK = [str(Path(marks.__file__).parent)]
+
+NewCluster = Callable[..., Cluster]
+
+
+def started(path: Path) -> list[tuple[int, int]]:
+    """Return the index and the attempt of each start."""
+    return sorted((one["index"], one["attempt"]) for one in marks.read(path) if one["event"] == "start")
+
+
+def submit(cluster: Cluster, path: Path, text: str) -> tiflow.Job:
+    path.write_text(f'id = "{path.stem}"\n{text}')
+    cluster.cli("job", "run", "-d", str(path), check=True)
+    return cluster.client().job(path.stem)
+
+
+def test_an_urgent_large_task_starts_before_the_small_tasks_that_wait(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, slots=4, executor_config={"resources": {"cpu": 4}})
+    log, gates = tmp_path / "marks", [tmp_path / f"gate-{number}" for number in range(400)]
+    items = [[str(log), str(gate)] for gate in gates]
+    small = start_map(cluster.client(), "marks:hold_until", items, path=WORK, cpu=1, priority=10, id="small")
+    eventually(lambda: len(started(log)) == 4)
+
+    large = submit(cluster, tmp_path / "large.toml", 'argv = ["true"]\npriority = 100\nresources = {cpu = 4}')
+    eventually(lambda: large.info().explanations[0].reserved == ("e1",))
+    assert "room is reserved on e1" in " ".join(cluster.cli("job", "get", "large", check=True).stdout.split())
+    for ended, gate in enumerate(gates[:3], start=1):
+        gate.touch()
+        eventually(lambda ended=ended: small.info().groups[0].succeeded == ended)
+        assert "keep their room for larger or more urgent tasks" in small.info().explanations[0].summary
+    assert len(started(log)) == 4
+
+    gates[3].touch()
+    assert large.wait(timeout=60).state == "succeeded"
+    eventually(lambda: len(started(log)) == 8)
+    small.cancel()
+
+
+def test_a_preempted_task_gets_its_grace_period_and_runs_again_even_if_the_leader_dies(
+    new_cluster: NewCluster, tmp_path: Path
+):
+    cluster = new_cluster(masters=3, executors=1, slots=2)
+    script = f"""
+        cd {tmp_path}
+        trap 'touch stopping-$TIFLOW_INDEX; until [ -e saved ]; do sleep 0.05; done; exit 1' TERM
+        touch started-$TIFLOW_INDEX-$TIFLOW_ATTEMPT
+        until [ -e done ]; do sleep 0.05; done
+    """
+    options = 'count = 2\npriority = 10\npreemptible = true\ngrace = "10m"\nretries = 0'
+    batch = submit(cluster, tmp_path / "batch.toml", f"argv = ['sh', '-c', '''{script}''']\n{options}")
+    eventually(lambda: len(list(tmp_path.glob("started-*"))) == 2)
+
+    urgent = submit(cluster, tmp_path / "urgent.toml", 'argv = ["true"]')
+    (stopping,) = eventually(lambda: list(tmp_path.glob("stopping-*")))
+    cluster.kill(cluster.wait_leader())
+    cluster.wait_leader()
+    eventually(lambda: "where other tasks are stopping" in urgent.info().explanations[0].summary)
+    (tmp_path / "saved").touch()
+    assert urgent.wait(timeout=60).state == "succeeded"
+
+    index = int(stopping.name.removeprefix("stopping-"))
+    eventually((tmp_path / f"started-{index}-2").exists)
+    (tmp_path / "done").touch()
+    assert batch.wait(timeout=60).state == "succeeded"
+    assert list(tmp_path.glob("stopping-*")) == [stopping]
+    (step,) = [one for one in batch.history().tasks if one.kind == "preempted"]
+    assert (step.start, step.reason) == (index, "to make room for job urgent (priority 50)")

@@ -1,0 +1,239 @@
+"""What occupies an executor, when it will leave, and which of it may be preempted.
+
+The slots of an executor count as one more resource here, of which each task needs 1.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property
+from typing import NamedTuple, TypeAlias
+
+from msgspec import Struct
+
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Executor, Placement
+from tiflow.sched.state.room import UNLIMITED, Needs, capacity_of
+from tiflow.spec.model import GroupSpec, Millis
+
+SLOT = ""  #: the name of the slots among the resources
+
+Amounts: TypeAlias = Mapping[str, int]  #: by resource, including SLOT
+
+
+class Occupant(Struct, frozen=True, eq=False):
+    """Tasks that free their room together: one task, a shared process, or the tasks of a placement."""
+
+    tasks: tuple[tuple[Placement, int], ...]  #: each placement with a bit set of its tasks
+    spec: GroupSpec
+    uses: Counter[str]  #: see `Amounts`
+    priority: int
+    is_preemptible: bool
+    is_permanent: bool  #: whether it is a member of a long-running job, which never ends by itself
+    has_timeout: bool
+
+    @property
+    def placement(self) -> Placement:
+        """The newest placement."""
+        return self.tasks[-1][0]
+
+    @property
+    def cost(self) -> int:
+        """Number of tasks that its preemption stops."""
+        if self.spec.gang:
+            return self.spec.count
+        return sum(bits.bit_count() for _, bits in self.tasks)
+
+
+Test: TypeAlias = Callable[[Occupant], bool]
+#: by executor uid and placement id: a placement and its occupants, which stay valid while the placement is the same
+Cache: TypeAlias = dict[str, dict[int, tuple[Placement, list[Occupant]]]]
+
+
+class Wait(NamedTuple):
+    """How long it takes until enough occupants have ended."""
+
+    expected_ms: Millis
+    longest_ms: Millis  #: UNLIMITED: unknown
+    leavers: list[Occupant]
+
+
+class Outlook:
+    """The future of one executor. `victims` has the tasks that were chosen for preemption, as bit sets by placement
+    id; it is shared by all outlooks, because a gang is preempted on all of its executors."""
+
+    def __init__(
+        self, state: State, executor: Executor, wall_ms: Millis, victims: Mapping[int, int], cache: Cache
+    ) -> None:
+        self._cache = cache
+        self.executor = executor
+        self.steps = 0  #: number of occupants that were examined, which is a measure of the time spent
+        self._state = state
+        self._wall_ms = wall_ms
+        self._victims = victims
+        self._promised = Counter[str]()
+
+    def promise(self, needs: Amounts, count: int) -> None:
+        """Set room aside for `count` waiting tasks. Later questions are about the rest."""
+        for resource, need in needs.items():
+            self._promised[resource] += need * count
+
+    def is_stopping(self, occupant: Occupant) -> bool:
+        """Whether the tasks were told to stop, or will be."""
+        return all(
+            placement.uid in self._state.closing
+            or not bits & ~(placement.preempted | placement.revoked | self._victims.get(placement.id, 0))
+            for placement, bits in occupant.tasks
+        )
+
+    def fitting(self, needs: Amounts, is_gone: Test | None = None) -> int:
+        """Return how many more tasks fit now, or once the occupants that pass the test have left."""
+        free = self._free(needs, is_gone)
+        return max(0, min(free[resource] // need for resource, need in needs.items()))
+
+    def has_smaller(self, needs: Needs) -> bool:
+        """Whether any occupant needs less of a resource than this. It does not cost more with more occupants."""
+        uid = self.executor.uid
+        for resource, need in needs:
+            load = self._state.loads.get(uid, {}).get(resource, {})
+            if sum(count for other, count in load.items() if other >= need) < self._state.active(uid):
+                return True
+        return False
+
+    def age_ms(self, occupant: Occupant) -> Millis:
+        return max(0, self._wall_ms - occupant.placement.placed_at_ms)
+
+    def victims_for(self, needs: Amounts, may_stop: Test) -> list[Occupant] | None:
+        """Return the occupants to preempt for one more task; None: no preemption makes enough room.
+
+        The fewest victims are a covering problem, which is NP-hard with several resources. This is the usual greedy
+        approximation, after which no victim can be spared."""
+        missing = self._missing(needs)
+        others = [one for one in self._occupants if may_stop(one) and not self.is_stopping(one)]
+        chosen: list[Occupant] = []
+        while lacking := _still_missing(missing, chosen):
+            self.steps += len(others)
+            best = max(others, key=lambda one: _merit(one, lacking), default=None)
+            if best is None or not _helps(best, lacking):
+                return None
+            others.remove(best)
+            chosen.append(best)
+        for victim in sorted(chosen, key=lambda one: -one.cost):
+            rest = [one for one in chosen if one is not victim]
+            if not _still_missing(missing, rest):
+                chosen = rest
+        return chosen
+
+    def wait_for(self, needs: Amounts, may_stop: Test) -> Wait | None:
+        """Return how long one more task must wait if nothing else is placed here; None: forever.
+
+        Nothing is known about a task without a timeout, except that old tasks tend to run for longer. So it is
+        expected to run for as long again as it has run so far (Harchol-Balter and Downey, 1997)."""
+
+        def left_ms(occupant: Occupant) -> Millis:
+            if may_stop(occupant):
+                return occupant.spec.grace_ms
+            if occupant.has_timeout:
+                return max(0, occupant.spec.timeout_ms - self.age_ms(occupant)) + occupant.spec.grace_ms
+            return UNLIMITED
+
+        self.steps += 3 * len(self._occupants)
+        lacking, leavers = _still_missing(self._missing(needs), ()), []
+        others = [one for one in self._occupants if not (one.is_permanent or self.is_stopping(one))]
+        for occupant in sorted(others, key=lambda one: (left_ms(one), self.age_ms(one))):
+            if _helps(occupant, lacking):
+                leavers.append(occupant)
+                lacking = _still_missing(lacking, [occupant])
+        if lacking:
+            return None
+        expected_ms = max((min(left_ms(one), self.age_ms(one)) for one in leavers), default=0)
+        return Wait(expected_ms, max(map(left_ms, leavers), default=0), leavers)
+
+    def _missing(self, needs: Amounts) -> dict[str, int]:
+        free = self._free(needs, self.is_stopping)
+        return {resource: need - free[resource] for resource, need in needs.items()}
+
+    def _free(self, resources: Iterable[str], is_gone: Test | None) -> dict[str, int]:
+        gone = []
+        self.steps += 1
+        if is_gone is not None:
+            self.steps += len(self._occupants)
+            gone = [one for one in self._occupants if is_gone(one)]
+        return {
+            resource: self._unused(resource) - self._promised[resource] + sum(one.uses[resource] for one in gone)
+            for resource in resources
+        }
+
+    def _unused(self, resource: str) -> int:
+        executor = self.executor
+        if resource == SLOT:
+            return executor.slots - self._state.active(executor.uid)
+        load = self._state.loads.get(executor.uid, {}).get(resource, {})
+        return capacity_of(executor, resource) - sum(need * count for need, count in load.items())
+
+    @cached_property
+    def _occupants(self) -> list[Occupant]:
+        uid, found = self.executor.uid, []
+        known, self._cache[uid] = self._cache.get(uid, {}), {}
+        workers: dict[str, list[tuple[Placement, int]]] = {}
+        for placement in self._state.placements_on(self.executor.uid):
+            if placement.worker:
+                workers.setdefault(placement.worker, []).append((placement, placement.left))
+                continue
+            old, occupants = known.get(placement.id, (None, []))
+            if old is not placement:
+                occupants = [
+                    self._occupant([(placement, bits)], bits.bit_count()) for bits in self._pieces(placement)
+                ]
+                self.steps += 4 * len(occupants)
+            self._cache[uid][placement.id] = (placement, occupants)
+            found += occupants
+        for name, calls in workers.items():
+            if self._state.workers[self.executor.uid][name].slots:
+                found.append(self._occupant(calls, 1))
+        return found
+
+    def _pieces(self, placement: Placement) -> Iterator[int]:
+        """Split the tasks of a placement that have a slot, or wait for one, into the bit sets of occupants."""
+        active = placement.left & ~placement.blocked
+        spec = self._state.placed_spec(placement)
+        single = active & placement.revoked
+        if spec.preemptible and not spec.gang:
+            single = active
+        if active.bit_count() > self.executor.slots:
+            single &= placement.started  # a backlog can have thousands of tasks
+        if active & ~single:
+            yield active & ~single
+        while single:
+            yield single & -single
+            single &= single - 1
+
+    def _occupant(self, tasks: list[tuple[Placement, int]], slots: int) -> Occupant:
+        state, newest = self._state, tasks[-1][0]
+        specs = [state.placed_spec(placement) for placement, _ in tasks]
+        uses = Counter({resource: slots * need for resource, need in specs[-1].resources.items()})
+        uses[SLOT] = slots
+        return Occupant(
+            tuple(tasks),
+            specs[-1],
+            uses,
+            priority=max(state.jobs[placement.job_id].spec.priority for placement, _ in tasks),
+            is_preemptible=all(one.preemptible for one in specs),
+            is_permanent=newest.uid in state.framework,
+            has_timeout=all(one.timeout_ms for one in specs),
+        )
+
+
+def _still_missing(missing: Amounts, gone: Iterable[Occupant]) -> dict[str, int]:
+    left = {resource: amount - sum(one.uses[resource] for one in gone) for resource, amount in missing.items()}
+    return {resource: amount for resource, amount in left.items() if amount > 0}
+
+
+def _helps(occupant: Occupant, lacking: Amounts) -> bool:
+    return any(occupant.uses[resource] for resource in lacking)
+
+
+def _merit(occupant: Occupant, lacking: Amounts) -> tuple[float, int, int, int]:
+    """Prefer the victim that frees most of what is missing per stopped task, then the lowest priority, and then the
+    victim that loses the least work."""
+    freed = sum(min(occupant.uses[resource], amount) / amount for resource, amount in lacking.items())
+    return freed / occupant.cost, -occupant.priority, occupant.placement.id, occupant.tasks[0][1]

@@ -1,0 +1,95 @@
+"""Reservations: room on executors that smaller tasks must leave free, so that a large task or a gang can start.
+
+These records are the result of a `reserver.Reserver`, and an argument of `planner.plan`. They are not replicated: a
+new leader makes its own.
+"""
+
+from itertools import takewhile
+
+from msgspec import Struct
+
+from tiflow.sched.state.model import Job
+from tiflow.sched.state.room import Needs
+from tiflow.sched.state.tables import GroupKey
+from tiflow.spec.model import GroupSpec, Millis, Selector
+
+
+class Shape(Struct, frozen=True, cache_hash=True):
+    """What waiting tasks ask for. Groups of the same shape share their reservations."""
+
+    priority: int
+    project: str
+    selectors: tuple[Selector, ...]
+    needs: Needs
+    gang: int  #: number of tasks that must start together; 0: each starts by itself
+    can_backfill: bool  #: whether the tasks have a timeout or are preemptible
+    group: GroupKey | None  #: the only group of this shape, if its tasks per executor are limited
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the end of another task may not be enough for these tasks to start."""
+        return bool(self.needs or self.gang)
+
+
+def shape_of(job: Job, spec: GroupSpec) -> Shape:
+    """Return the shape of a group of this job."""
+    gang, group = 0, None
+    if spec.gang:
+        gang = spec.count
+    if spec.placement.max_per_executor:
+        group = (job.uid, spec.name)
+    can_backfill = bool(spec.timeout_ms or spec.preemptible) and not spec.gang and spec.calls_per_worker == 1
+    needs = tuple(spec.resources.items())
+    return Shape(job.spec.priority, job.spec.project, spec.selectors, needs, gang, can_backfill, group)
+
+
+class Share(Struct):
+    """The part of a reservation that is on one executor."""
+
+    tasks: int = 0
+    #: log time by which the tasks start at the latest, according to the timeouts of the tasks in their way. UNLIMITED
+    #: if these have no timeout. 0: the room is free, or will be as soon as tasks have stopped
+    start_ms: Millis = 0
+
+
+class Reservation(Struct, frozen=True):
+    """The room that is kept for the tasks of one shape."""
+
+    shape: Shape
+    groups: tuple[GroupKey, ...]  #: the groups that get the room, in this order
+    shares: dict[str, Share]  #: by executor uid
+    #: whether jobs of the same priority must leave the room free. Otherwise only jobs of a lower priority must
+    binds_equals: bool
+    #: log time until which the reservation stays on its executors, even if others promise an earlier start
+    stays_until_ms: Millis = 0
+
+    def binds(self, priority: int) -> bool:
+        """Whether jobs of this priority must leave the room free."""
+        return priority < self.shape.priority or (self.binds_equals and priority == self.shape.priority)
+
+
+class Reservations(Struct, frozen=True):
+    """All reservations of the cluster."""
+
+    #: the highest priority first, and within a priority those that bind equals first
+    held: tuple[Reservation, ...] = ()
+    fillers: tuple[
+        GroupKey, ...
+    ] = ()  #: waiting groups that may use reserved room for a while, the most urgent first
+    closed_workers: frozenset[str] = frozenset()  #: names of shared processes that are in the way, and get no calls
+
+    def ahead_of(self, shape: Shape) -> list[Reservation]:
+        """Return the reservations whose room the tasks of this shape must leave free."""
+        ahead = takewhile(lambda one: one.shape != shape, self.held)
+        return [one for one in ahead if one.binds(shape.priority)]
+
+    def lendable(self) -> dict[str, Millis]:
+        """Return `Share.start_ms` by the uid of each executor whose reserved room is not needed at once."""
+        deadlines: dict[str, Millis] = {}
+        for reservation in self.held:
+            for uid, share in reservation.shares.items():
+                deadlines[uid] = min(share.start_ms, deadlines.get(uid, share.start_ms))
+        return {uid: start_ms for uid, start_ms in deadlines.items() if start_ms}
+
+
+NO_RESERVATIONS = Reservations()
