@@ -68,11 +68,11 @@ def arrivals(seed: int, load: float) -> Iterator[Arrival]:
             )
 
 
-def utilization(runs: list[Run]) -> float:
-    """Return the part of the cores that did useful work while jobs arrived. Preempted attempts do not count."""
+def utilization(runs: list[Run], *, preempted: bool = False) -> float:
+    """Return the part of the cores that did useful work while jobs arrived, or else work that was preempted."""
     core_ms = 0
     for run in runs:
-        if not run.was_preempted:
+        if run.was_preempted == preempted:
             core_ms += run.job.cores * max(0, min(run.end_ms, PERIOD_S * 1_000) - run.start_ms)
     return core_ms / (EXECUTORS * CORES * PERIOD_S * 1_000)
 
@@ -99,7 +99,7 @@ def compare(seed: int, load: float) -> Table:
         title=f"{len(jobs)} jobs in one hour on {EXECUTORS} executors with {CORES} cores, load {load:.0%}",
         caption=(
             f"utilization {utilization(before):.1%} before, {utilization(after):.1%} after; "
-            f"{sum(run.was_preempted for run in after)} of {len(after)} attempts were preempted"
+            f"preempted attempts took another {utilization(after, preempted=True):.1%}"
         ),
     )
     for kind in KINDS:
@@ -113,7 +113,7 @@ def main() -> None:
     parser.add_argument("--load", type=float, nargs="+", default=[0.8, 1.0, 1.3], help="work divided by capacity")
     args = parser.parse_args()
     for load in args.load:
-        Console().print(compare(args.seed, load))
+        Console(width=120).print(compare(args.seed, load))
 
 
 if __name__ == "__main__":

@@ -156,6 +156,12 @@ def test_only_the_room_that_is_needed_is_kept_free() -> None:
     assert "1 of 2 keep their room for larger or more urgent tasks" in why(replay, 2).summary
 
 
+def test_small_tasks_that_were_placed_together_do_not_count_as_one_large_task() -> None:
+    replay = Replay([4])
+    replay.run([one(0, HOUR_MS, 4), one(1_000, cores=4, priority=90)], 2_000)
+    assert why(replay, 1).reserved == ("e0",)
+
+
 def test_room_that_large_tasks_cannot_use_is_not_reserved() -> None:
     large, small = flood(90, cores=2), flood(10)
     runs = Replay([5]).run([large, small], 20_000)

@@ -591,7 +591,7 @@ class _Claim:
             return False
         if occupant.spec.gang:  # the next gang would reserve its room
             return True
-        return any(occupant.uses[resource] < need for resource, need in self._shape.needs)
+        return any(occupant.spec.resources.get(resource, 0) < need for resource, need in self._shape.needs)
 
     def _wait_on(self, uid: str) -> None:
         review = self._review
