@@ -36,6 +36,7 @@ NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertifica
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
 NOT_SENT |= {"RefusePlacement", "JoinGang", "KeepResult"}  # only executors send them
 NOT_SENT |= {"ReadResult"}  # it needs a result from an executor
+NOT_SENT |= {"GetStack"}  # it needs a running task
 NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
 Ask = Callable[[api.Request[Any]], Any]

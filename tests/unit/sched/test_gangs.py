@@ -104,6 +104,35 @@ def test_peers_that_crash_first_do_not_turn_a_loss_into_a_failure(how: str):
     assert [one.failures for one in gang.start(attempt=2)] == [0, 0]
 
 
+def test_the_fault_of_an_executor_is_not_charged_even_if_peers_fail_first():
+    gang = Gang(attempts=1)
+    first, second = gang.start()
+    gang.event(first, "failed", exit_code=1)
+    gang.event(second, "failed", exit_code=EXECUTOR_FAULT)
+    assert gang.members() == {(TaskState.WAITING, 2)}
+
+
+def test_a_member_that_is_stopped_without_a_cause_restarts_the_gang():
+    gang = Gang()
+    first, second = gang.start()
+    gang.event(first, "succeeded")
+    gang.event(second, "canceled", exit_code=STOPPED_WITH_GANG)
+    assert gang.members() == {(TaskState.WAITING, 2)}
+
+
+def test_failures_and_losses_add_up_over_rounds():
+    gang = Gang()
+    for attempt in (1, 2, 3, 4):
+        first, second = gang.start(attempt)
+        gang.event(first, "succeeded")
+        if attempt % 2:
+            gang.b = gang.crash(gang.b)
+        else:
+            gang.event(second, "failed")
+        gang.now_ms += 60_000
+    assert {(one.failures, one.lost_on) for one in gang.start(5)} == {(2, ("uid-b", "uid-b"))}
+
+
 def test_all_members_fail_with_the_first_error_and_are_retried_together():
     gang = Gang(attempts=1)
     first, second = gang.start()
@@ -218,10 +247,19 @@ class GangMachine(test_machine.MachineTest):
             self.apply(TaskEvents(row.executor, row.incarnation, (event,)))
             self.state_is_consistent()
 
+    @rule(data=st.data())
+    @precondition(lambda self: self.members)
+    def run_several_rounds(self, data: st.DataObject) -> None:
+        """Without this rule, few gangs would have a history of failures and losses."""
+        for _ in range(3):
+            self.end_members(data, spared=0)
+            self.now_ms += 5_000
+            self.place_gangs(data)
+
 
 @pytest.mark.tier(2)
 def test_random_commands_with_gangs():
-    examples = test_machine.EXAMPLES or 60
+    examples = test_machine.EXAMPLES or 40
     run_state_machine_as_test(
         GangMachine, settings=settings(test_machine.TestMachine.settings, max_examples=examples)
     )

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from tiflow.errors import NoSpace, OutcomeUnknown, Unavailable
 from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.context import ExecutorContext
 from tiflow.exec.prepare.step import doing
 from tiflow.rpc import api
-from tiflow.rpc.to_peers import Masters
+from tiflow.spec.failures import CannotRun
 from tiflow.spec.gangs import PORTS, gang_variables
 
 PAUSE_S = 0.1  #: between two requests to the leader
@@ -21,14 +22,20 @@ PORTS_TRIED_MAX = 1_000
 class Gangs:
     """`prepare` is the last step of the preparation, because the other members start as soon as it has begun."""
 
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
+    def __init__(self, context: ExecutorContext) -> None:
+        self._context = context
         self._claims: dict[int, socket.socket] = {}  #: by placement; see `_claim_port`
 
     async def prepare(self, assignment: Assignment) -> Assignment:
-        """Return the assignment with the variables of its gang. Raises OSError if no port is free."""
+        """Return the assignment with the variables of its gang. Raises OSError if no port is free, and
+        CannotRun if the members could not reach each other."""
         if not assignment.spec.gang:
             return assignment
+        if self._context.config.sandbox.network == "none":
+            raise CannotRun(
+                'gang: the members need a network, but this executor has sandbox.network = "none"; '
+                "use selectors to choose other executors"
+            )
         port = 0
         if assignment.start == 0:
             port = self._claim_port(assignment.placement)
@@ -48,7 +55,7 @@ class Gangs:
         """Ask until the round starts. If it breaks first, the leader revokes the placement, which cancels this."""
         while True:
             with suppress(Unavailable, OutcomeUnknown, NoSpace):
-                if address := await self._masters.call(request):
+                if address := await self._context.masters.call(request):
                     return address
             await asyncio.sleep(PAUSE_S)
 

@@ -44,7 +44,7 @@ class Preparer:
         self._environments = Environments(context, in_use)
         self._images = Images(context, in_use)
         self._project_groups = ProjectGroups(context.data_dir, context.boxes.uids)
-        self._gangs = Gangs(context.masters)
+        self._gangs = Gangs(context)
         self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
         self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}  #: job uid, and see `doing`
 
