@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from statistics import median
 from typing import NamedTuple
 
+from msgspec.structs import replace
 from rich.console import Console
 from rich.table import Table
 
@@ -35,7 +36,7 @@ class Kind(NamedTuple):
 
 
 KINDS = (
-    Kind("1 core, priority 10, preemptible", 0.20, 10, 1, (50, 300), (10, 120), preemptible=True),
+    Kind("1 core, priority 10", 0.20, 10, 1, (50, 300), (10, 120), preemptible=True),
     Kind("1 core, priority 50", 0.25, 50, 1, (20, 200), (5, 60)),
     Kind("1 core, priority 50, timeout", 0.15, 50, 1, (20, 200), (5, 30), has_timeout=True),
     Kind("4 cores, priority 50", 0.15, 50, 4, (1, 20), (30, 180), has_timeout=True),
@@ -68,42 +69,39 @@ def arrivals(seed: int, load: float) -> Iterator[Arrival]:
             )
 
 
-def utilization(runs: list[Run], *, preempted: bool = False) -> float:
-    """Return the part of the cores that did useful work while jobs arrived, or else work that was preempted."""
-    core_ms = 0
-    for run in runs:
-        if run.was_preempted == preempted:
-            core_ms += run.job.cores * max(0, min(run.end_ms, PERIOD_S * 1_000) - run.start_ms)
+def utilization(runs: list[Run]) -> float:
+    """Return the part of the cores that these attempts used while jobs arrived."""
+    core_ms = sum(run.job.cores * max(0, min(run.end_ms, PERIOD_S * 1_000) - run.start_ms) for run in runs)
     return core_ms / (EXECUTORS * CORES * PERIOD_S * 1_000)
 
 
-def waits(runs: list[Run], kind: Kind) -> tuple[str, str]:
+def waits(runs: list[Run], kind: Kind) -> str:
     """Return the median and the longest time from the submission of a job to the start of its first task."""
     first_ms: dict[Arrival, int] = {}
     for run in runs:
         if run.job.label == kind.name:
             first_ms[run.job] = min(run.start_ms, first_ms.get(run.job, run.start_ms))
     waits_s = [(start_ms - job.at_ms) / 1_000 for job, start_ms in first_ms.items()]
-    return span(median(waits_s)), span(max(waits_s))
+    return f"{span(median(waits_s))} / {span(max(waits_s))}"
 
 
 def compare(seed: int, load: float) -> Table:
     jobs = list(arrivals(seed, load))
-    before, after = (Replay([CORES] * EXECUTORS, reserves=reserves).run(jobs) for reserves in (False, True))
-    table = Table(
-        "wait of a job",
-        "median before",
-        "longest before",
-        "median after",
-        "longest after",
-        title=f"{len(jobs)} jobs in one hour on {EXECUTORS} executors with {CORES} cores, load {load:.0%}",
-        caption=(
-            f"utilization {utilization(before):.1%} before, {utilization(after):.1%} after; "
-            f"preempted attempts took another {utilization(after, preempted=True):.1%}"
-        ),
-    )
+    steady = [replace(job, preemptible=False) for job in jobs]
+    cores = [CORES] * EXECUTORS
+    results = {
+        "without reservations": Replay(cores, reserves=False).run(steady),
+        "with reservations": Replay(cores).run(steady),
+        "and preemption": Replay(cores).run(jobs),
+    }
+    title = f"{len(jobs)} jobs in one hour on {EXECUTORS} executors with {CORES} cores, load {load:.0%}"
+    table = Table("", *results, title=title, caption="waits of jobs: median / longest")
     for kind in KINDS:
-        table.add_row(kind.name, *waits(before, kind), *waits(after, kind))
+        table.add_row(kind.name, *(waits(runs, kind) for runs in results.values()))
+    table.add_section()
+    table.add_row("utilization", *(f"{utilization(runs):.1%}" for runs in results.values()))
+    lost = ([run for run in runs if run.was_preempted] for runs in results.values())
+    table.add_row("of which preempted", *(f"{utilization(runs):.1%}" for runs in lost))
     return table
 
 

@@ -7,6 +7,7 @@ from hypothesis import HealthCheck, assume, example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from tests.unit.sched.test_machine import EXAMPLES
 from tests.unit.sched.workload import EPOCH_MS, GRACE_MS, Arrival, Replay, Run
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.reserver import PATIENCE_MS, REVIEW_EVERY_MS
@@ -16,6 +17,9 @@ from tiflow.views.records import Explanation
 
 LONGEST_MS = 10_000  #: of the tasks in the property tests
 HOUR_MS = 3_600_000
+PROPERTY = settings(
+    max_examples=EXAMPLES or 60, derandomize=not EXAMPLES, deadline=None, suppress_health_check=list(HealthCheck)
+)
 
 
 def flood(priority: int = 10, at_ms: int = 0, count: int = 400, **fields: object) -> Arrival:
@@ -88,7 +92,7 @@ def crowded_clusters(draw: st.DrawFn) -> tuple[list[int], Arrival, list[Arrival]
 @example(([4], one(9_000, cores=4), [flood(50, count=2_000)]))
 @example(([2, 2], one(9_000, count=4, gang=True, cores=0), [flood(50, count=2_000, cores=0)]))
 @example(([3], one(9_000, cores=2), [flood(50, count=2_000, cores=2)]))
-@settings(deadline=None, suppress_health_check=list(HealthCheck))
+@PROPERTY
 def test_a_task_that_fits_an_idle_executor_starts_in_bounded_time(
     cluster: tuple[list[int], Arrival, list[Arrival]],
 ) -> None:
@@ -103,7 +107,7 @@ def test_a_task_that_fits_an_idle_executor_starts_in_bounded_time(
 
 
 @given(st.data())
-@settings(deadline=None, suppress_health_check=list(HealthCheck))
+@PROPERTY
 def test_all_work_ends_and_only_tasks_that_allow_it_are_preempted(data: st.DataObject) -> None:
     """No reservations wait for each other, and no tasks preempt each other forever."""
     cores = data.draw(st.lists(st.integers(2, 6), min_size=1, max_size=3))
@@ -119,7 +123,7 @@ def test_all_work_ends_and_only_tasks_that_allow_it_are_preempted(data: st.DataO
 
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.booleans()), min_size=1, max_size=6), st.integers(1, 12))
-@settings(deadline=None)
+@PROPERTY
 def test_preemption_stops_as_few_tasks_as_possible(running: list[tuple[int, bool]], cores: int) -> None:
     used = sum(size for size, _ in running)
     assume(used <= 12)

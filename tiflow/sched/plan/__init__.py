@@ -14,8 +14,8 @@ weight (`shares`), and uses these modules:
 - `parking` remembers why a job cannot get a slot, and `budget` limits the time that one plan spends on such jobs.
 
 `reserver` decides which room is kept free for large tasks and gangs, and which tasks are preempted. It reads the
-waiting tasks by size from `shapes`, and the future of each executor from `outlook`. Its result, `reservations`, is an
-argument of the plan.
+waiting tasks by size from `shapes`, and lets each size find its room (`claims`) in a `survey` of the cluster, which
+has an `outlook` for each executor. Its result, `reservations`, is an argument of the plan.
 
 The other modules answer related questions:
 

@@ -4,6 +4,7 @@ These records are the result of a `reserver.Reserver`, and an argument of `plann
 new leader makes its own.
 """
 
+from collections.abc import Mapping
 from itertools import takewhile
 
 from msgspec import Struct
@@ -29,6 +30,10 @@ class Shape(Struct, frozen=True, cache_hash=True):
     def is_large(self) -> bool:
         """Whether the end of another task may not be enough for these tasks to start."""
         return bool(self.needs or self.gang)
+
+    def exceeds(self, resources: Mapping[str, int]) -> bool:
+        """Whether a task needs more of any resource than this."""
+        return any(need > resources.get(resource, 0) for resource, need in self.needs)
 
 
 def shape_of(job: Job, spec: GroupSpec) -> Shape:
