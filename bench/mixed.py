@@ -99,18 +99,20 @@ def compare(seed: int, load: float) -> Table:
     for kind in KINDS:
         table.add_row(kind.name, *(waits(runs, kind) for runs in results.values()))
     table.add_section()
-    table.add_row("utilization", *(f"{utilization(runs):.1%}" for runs in results.values()))
+    useful = ([run for run in runs if not run.was_preempted] for runs in results.values())
+    table.add_row("utilization by useful work", *(f"{utilization(runs):.1%}" for runs in useful))
     lost = ([run for run in runs if run.was_preempted] for runs in results.values())
-    table.add_row("of which preempted", *(f"{utilization(runs):.1%}" for runs in lost))
+    table.add_row("work lost by preemption", *(f"{utilization(runs):.1%}" for runs in lost))
     return table
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--load", type=float, nargs="+", default=[0.8, 1.0, 1.3], help="work divided by capacity")
+    parser.add_argument("--load", type=float, nargs="+", default=[1.0], help="work divided by capacity")
     args = parser.parse_args()
     for load in args.load:
+        print("Replaying the workload three times, which takes a minute or two …", flush=True)
         Console(width=120).print(compare(args.seed, load))
 
 

@@ -192,7 +192,8 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     _check_outputs(group, at)
     if group.calls_per_worker > 1:
         _check_shared_process(group, at)
-    if group.preemptible and (isinstance(group.work, Framework) or getattr(group.work, "durable", False)):
+    is_workflow = isinstance(group.work, Python) and group.work.durable and group.name == MASTER_GROUP
+    if group.preemptible and (is_workflow or isinstance(group.work, Framework)):
         raise InvalidField(f"{at}preemptible", "applies only to tasks and commands; remove it", True)
     if group.gang:
         check_gang(group, at)

@@ -1,5 +1,7 @@
 """Reservations and preemption on a cluster of real processes."""
 
+import signal
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -37,7 +39,7 @@ def test_an_urgent_large_task_starts_before_the_small_tasks_that_wait(new_cluste
     for ended, gate in enumerate(gates[:3], start=1):
         gate.touch()
         eventually(lambda ended=ended: small.info().groups[0].succeeded == ended)
-        assert "keep their room for larger or more urgent tasks" in small.info().explanations[0].summary
+        assert "have reserved their room for job large" in small.info().explanations[0].summary
     assert len(started(log)) == 4
 
     gates[3].touch()
@@ -75,3 +77,28 @@ def test_a_preempted_task_gets_its_grace_period_and_runs_again_even_if_the_leade
     assert list(tmp_path.glob("stopping-*")) == [stopping]
     (step,) = [one for one in batch.history().tasks if one.kind == "preempted"]
     assert (step.start, step.reason) == (index, "to make room for job urgent (priority 50)")
+
+
+@tiflow.task(preemptible=True, grace="10m")
+def returns_early_if_stopped(path: str) -> str:
+    if tiflow.current().attempt > 1:
+        return "complete"
+    stopped = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+    Path(path).touch()
+    stopped.wait()
+    return "partial"
+
+
+@tiflow.workflow
+def with_a_preemptible_step(path: str) -> str:
+    return returns_early_if_stopped.submit(path).result()
+
+
+def test_what_a_preempted_step_of_a_workflow_returns_is_discarded(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, slots=1)
+    with cluster.client():
+        job = with_a_preemptible_step.options(priority=10).start(str(tmp_path / "started"))
+        eventually((tmp_path / "started").exists)
+        assert submit(cluster, tmp_path / "urgent.toml", 'argv = ["true"]').wait(timeout=60).state == "succeeded"
+        assert job.result(timeout=60) == "complete"

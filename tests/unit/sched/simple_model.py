@@ -707,7 +707,9 @@ class ReferenceModel:
             return bool(tasks)
         if not tasks or (event.results and len(tasks) < event.stop - event.start):
             return False
-        stopped = {i: task for i, task in tasks.items() if task.preempted and event.kind != "succeeded"}
+        stopped = {i: task for i, task in tasks.items() if task.preempted}
+        if stopped and event.results:
+            stopped = tasks
         others = {i: task for i, task in tasks.items() if i not in stopped}
         for part, end in ((stopped, TaskEvent(placement.id, event.start, event.stop, "canceled")), (others, event)):
             if part and job.specs[placement.group].gang:

@@ -12,6 +12,7 @@ from tests.unit.sched.workload import EPOCH_MS, GRACE_MS, Arrival, Replay, Run
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.reserver import PATIENCE_MS, REVIEW_EVERY_MS
 from tiflow.sched.query.invariants import check
+from tiflow.sched.state.commands import BlockTasks, RegisterExecutor, SetProject
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.views.records import Explanation
 
@@ -116,6 +117,7 @@ def test_all_work_ends_and_only_tasks_that_allow_it_are_preempted(data: st.DataO
     runs = replay.run(arrivals, HOUR_MS)
     assert all(job.ended_at_ms and not job.failure for job in replay.machine.state.jobs.values())
     assert all(run.job.preemptible for run in preempted(runs))
+    assert len(preempted(runs)) <= sum(cores) * sum(len(job.durations_ms) for job in arrivals)
     assert not any(group.failed for group in replay.machine.state.groups.values())
     for gang in (job for job in arrivals if job.gang):
         starts_ms = [run.start_ms for run in runs_of(runs, gang)]
@@ -157,7 +159,7 @@ def test_only_the_room_that_is_needed_is_kept_free() -> None:
     (reserved,) = why(replay, 1).reserved
     assert {run.executor for run in runs_of(runs, small)} == {"e0", "e1"} - {reserved}
     assert f"room is reserved on {reserved}" in why(replay, 1).summary
-    assert "1 of 2 keep their room for larger or more urgent tasks" in why(replay, 2).summary
+    assert "1 of 2 executors have reserved their room for job job-1" in why(replay, 2).summary
 
 
 def test_small_tasks_that_were_placed_together_do_not_count_as_one_large_task() -> None:
@@ -257,6 +259,59 @@ def test_a_gang_is_preempted_as_a_whole_and_only_if_no_single_task_suffices() ->
     runs = Replay([2, 2]).run([gang, single, one(1_000, priority=90), one(20_000, count=2, priority=90)], 60_000)
     assert [run.job for run in runs if run.was_preempted and run.end_ms < 20_000] == [single]
     assert sum(run.job is gang for run in preempted(runs)) == 3
+
+
+def test_room_that_was_freed_by_preemption_is_not_lent_again() -> None:
+    batch, urgent = one(10, HOUR_MS, 50, priority=10, preemptible=True), one(5_000, HOUR_MS, 2, cores=4, priority=90)
+    runs = Replay([8]).run([one(0, HOUR_MS, 4), batch, urgent], 60_000)
+    assert wait_ms(runs, urgent) == GRACE_MS
+    assert len(preempted(runs)) == 4
+
+
+@pytest.mark.parametrize("scarce", ["limit", "quota"])
+def test_tasks_preempt_only_as_many_as_their_limits_and_quotas_let_start(scarce: str) -> None:
+    replay, fields = with_quota([8], 1), dict[str, object](project="small")
+    if scarce == "limit":
+        fields = {"limits": (LimitUse(LimitSpec("db", concurrency=1)),)}
+    urgent = [one(5_000, 60_000, priority=50 + number, **fields) for number in range(6)]
+    assert len(preempted(replay.run([one(0, HOUR_MS, 8, priority=10, preemptible=True), *urgent], 30_000))) == 1
+
+
+def test_a_lost_task_does_not_preempt_where_it_must_not_run() -> None:
+    replay = Replay([1, 2])
+    replay.run([one(0, HOUR_MS, cores=2), one(0, HOUR_MS), one(10, HOUR_MS, priority=10, preemptible=True)], 1_000)
+    replay.apply(RegisterExecutor("e0", "restarted", "e0", "h:1", 1, capacity={"cpu": 1_000}))
+    assert not preempted(replay.run([one(at_ms, cores=9) for at_ms in (1_000, 2_000, 5_000)], 9_000))
+
+
+# ---- gangs
+
+
+def with_quota(cores: list[int], slots: int) -> Replay:
+    replay = Replay(cores)
+    replay.apply(SetProject("small", slots_max=slots))
+    return replay
+
+
+def test_a_gang_that_waits_for_its_quota_keeps_the_quota_free_but_no_executor() -> None:
+    own, gang = one(0, 60_000, project="small"), one(1_000, count=4, gang=True, priority=90, project="small")
+    later = flood(at_ms=2_000, priority=50, project="small")
+    others = one(3_000, HOUR_MS, 50, priority=10, preemptible=True)
+    replay = with_quota([4, 4], 4)
+    runs = replay.run([own, gang, later, others], 50_000)
+    assert (len(runs_of(runs, others)), runs_of(runs, later), preempted(runs)) == (7, [], [])
+    assert "keeps the rest of its quota of slots for job job-1" in why(replay, 2).summary
+    assert wait_ms(replay.run([], 70_000), gang) == 59_000 + GRACE_MS
+
+
+def test_no_room_is_reserved_against_the_job_that_a_running_gang_waits_for() -> None:
+    """Rank 1 cannot end before rank 0, which cannot end before its child."""
+    replay = Replay([4])
+    replay.run([one(0, HOUR_MS, 2, gang=True), one(1_000, count=4, gang=True)], 10_000)
+    (placement,) = replay.machine.state.placements
+    replay.apply(BlockTasks(placement, (0,)))
+    child = one(11_000)
+    assert wait_ms(replay.run([child], 20_000), child) <= REVIEW_EVERY_MS
 
 
 def test_two_gangs_take_turns() -> None:

@@ -41,6 +41,7 @@ class Arrival(Struct, frozen=True, eq=False):
     preemptible: bool = False
     timeout_ms: int = 0
     limits: tuple[LimitUse, ...] = ()
+    project: str = "default"
     label: str = ""
 
 
@@ -71,7 +72,7 @@ class Replay:
         self._ends: list[tuple[int, int, int]] = []  #: a heap of times, placement ids and indexes
         for number, count in enumerate(cores):
             name = f"e{number}"
-            self._apply(RegisterExecutor(name, "b", name, "h:1", count, capacity={"cpu": 1_000 * count}))
+            self.apply(RegisterExecutor(name, "b", name, "h:1", count, capacity={"cpu": 1_000 * count}))
         state = self.machine.state
         self.targets = {uid: room_max(state, executor) for uid, executor in state.executors.items()}
 
@@ -98,7 +99,7 @@ class Replay:
             if any(map(until, self.runs[known:])):
                 return self.runs
 
-    def _apply(self, command: AnyCommand) -> Any:
+    def apply(self, command: AnyCommand) -> Any:
         at_ms = EPOCH_MS + self.now_ms
         (reply,) = self.machine.apply(encode_entry(Entry(at_ms, at_ms, (admit(self.machine.state, command),))))
         assert reply.error is None, reply.error
@@ -118,7 +119,11 @@ class Replay:
             preemptible=job.preemptible,
         )
         id = f"job-{len(self._jobs)}"
-        self._jobs[self._apply(SubmitJob(JobSpec(id, (group,), job.priority), id, EPOCH_MS + self.now_ms)).uid] = job
+        self._jobs[
+            self.apply(
+                SubmitJob(JobSpec(id, (group,), job.priority, project=job.project), id, EPOCH_MS + self.now_ms)
+            ).uid
+        ] = job
 
     def _end(self, id: int, index: int) -> None:
         run = self._running.pop((id, index), None)
@@ -126,7 +131,7 @@ class Replay:
             return
         placement = self.machine.state.placements[id]
         event = TaskEvent(id, index, index + 1, "canceled" if run.was_preempted else "succeeded")
-        self._apply(TaskEvents(placement.executor, placement.incarnation, (event,)))
+        self.apply(TaskEvents(placement.executor, placement.incarnation, (event,)))
 
     def _place(self) -> bool:
         """Review and plan once. Return whether to do so again."""
@@ -143,7 +148,7 @@ class Replay:
             self.reserver.lend(places)
         if not places:
             return self._scans.cut
-        placed = self._apply(PlaceTasks(tuple(places)))
+        placed = self.apply(PlaceTasks(tuple(places)))
         assert len(placed) == len(places), "the state machine accepts all that is planned"
         for placement in placed:
             job = self._jobs[placement.uid]
@@ -155,7 +160,7 @@ class Replay:
         return True
 
     def _preempt(self, command: PreemptTasks) -> None:
-        self._apply(command)
+        self.apply(command)
         for preemption in command.preemptions:
             for index in preemption.tasks:
                 run = self._running[preemption.placement, index]

@@ -200,7 +200,7 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
         elif event.kind not in END_HANDLERS or not bits or (event.results and not whole):
             ignored += 1
         else:
-            if bits & placement.preempted and event.kind != "succeeded":
+            if bits & placement.preempted:
                 _end_preempted(draft, placement, bits, event)
             else:
                 _end(draft, placement, bits, event)
@@ -216,10 +216,14 @@ def _end(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> Non
 
 
 def _end_preempted(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
-    """End tasks of which some were preempted. A signal can make a task fail in any way, so its error is ignored."""
+    """End tasks of which some were preempted. Their outcome is ignored: the signal can make a task fail in any way,
+    or return a partial result."""
+    stopped = bits & placement.preempted
+    if event.results:  # the results of a batch cannot be split
+        stopped = bits
     preempted = TaskEvent(placement.id, event.start, event.stop, PREEMPTED, error=placement.preempted_for)
-    _end(draft, placement, bits & placement.preempted, preempted)
-    if others := bits & ~placement.preempted:
+    _end(draft, placement, stopped, preempted)
+    if others := bits & ~stopped:
         rest = draft.placement(placement.id)
         assert rest is not None, "it has other tasks"
         _end(draft, rest, others, event)

@@ -10,7 +10,6 @@ from tiflow.sched.plan.candidates import Demand, workers_by_kind
 from tiflow.sched.plan.outlook import SLOT, Amounts, Occupant, Outlook, Wait
 from tiflow.sched.plan.reservations import Reservation, Share
 from tiflow.sched.plan.survey import REVIEW_STEPS_MAX, Borrower, Queue, Survey
-from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.spec.model import Millis
 
@@ -25,7 +24,8 @@ class Claim:
     """Finds room for the tasks of a queue. `previous` is their reservation of the last review."""
 
     def __init__(self, survey: Survey, queue: Queue, previous: Reservation | None, *, binds_equals: bool) -> None:
-        self.shares: dict[str, Share] = {}
+        self.tasks = 0  #: number of tasks that the claim has provided for
+        self._shares: dict[str, Share] = {}
         self._survey = survey
         self._queue = queue
         self._shape = queue.shape
@@ -41,18 +41,29 @@ class Claim:
 
     def take(self, count: int) -> Iterator[Reservation]:
         """Claim room for up to `count` tasks, and yield the reservation if one is needed."""
-        if count <= 0:
+        survey, shape = self._survey, self._shape
+        if not shape.gang:
+            count = min(count, survey.free_slots(shape.project))
+        if count <= 0 or (shape.gang and self._gang_fits(is_idle=True) < count):
+            return
+        if survey.free_slots(shape.project) < count:  # the gang collects its quota first, and then its room
+            self._take_quota(count)
+            yield Reservation(shape, self._queue.groups, {}, self._binds_equals)
             return
         self._left = count
-        if self._shape.gang and self._gang_fits(is_idle=True) < count:
-            return
-        may_preempt = not self._shape.gang or self._can_start_gang()
+        # unless the whole gang can start once tasks have stopped, preemption would only waste work
+        may_preempt = not shape.gang or self._gang_fits(is_idle=False) >= count
         self._take_free_room()
         if may_preempt:
             self._take_by_preemption()
         if self._shape.is_large:
             self._take_later()
+        self._take_quota(sum(share.tasks for share in self._shares.values()))
         yield from self._reservation(is_gang_waiting=not may_preempt)
+
+    def _take_quota(self, count: int) -> None:
+        self.tasks = count
+        self._survey.claimed[self._shape.project] += count
 
     @cached_property
     def _executors(self) -> list[str]:
@@ -74,12 +85,12 @@ class Claim:
         return self._demand.allowed_on(self._survey.state.executors[uid]) - self._taken(uid)
 
     def _taken(self, uid: str) -> int:
-        return self.shares.get(uid, Share()).tasks
+        return self._shares.get(uid, Share()).tasks
 
     def _add(self, uid: str, count: int) -> Share:
         self._survey.outlook(uid).promise(self._needs, count)
         self._left -= count
-        share = self.shares.setdefault(uid, Share())
+        share = self._shares.setdefault(uid, Share())
         share.tasks += count
         return share
 
@@ -92,11 +103,6 @@ class Claim:
         return placement.executor in self._before and Borrower.of(placement) in self._survey.borrowers
 
     # ---- gangs
-
-    def _can_start_gang(self) -> bool:
-        """Whether the whole gang can start once tasks have stopped. Otherwise preemption would only waste work."""
-        size = self._shape.gang
-        return free_slots(self._survey.state, self._shape.project) >= size and self._gang_fits(is_idle=False) >= size
 
     def _gang_fits(self, *, is_idle: bool) -> int:
         """Count the members that fit on idle executors, or else after preemption; stop once the whole gang fits."""
@@ -221,15 +227,17 @@ class Claim:
 
     def _accept(self, offer: "_Offer") -> None:
         survey, wait = self._survey, offer.wait
+        is_first = offer.executor not in self._shares
         share = self._add(offer.executor, min(offer.tasks, self._left))
-        share.start_ms = min(UNLIMITED, survey.now_ms + wait.longest_ms)
+        if is_first or self._shape.gang:  # otherwise an earlier task needs its room at once, so nothing may be lent
+            share.start_ms = min(UNLIMITED, survey.now_ms + wait.longest_ms)
         self._must_wait.add(offer.executor)
         for occupant in wait.leavers:
             if occupant.placement.worker and occupant.priority < self._shape.priority + self._binds_equals:
                 survey.closed_workers.add(occupant.placement.worker)
 
     def _reservation(self, *, is_gang_waiting: bool) -> Iterator[Reservation]:
-        shares, now_ms = self.shares, self._survey.now_ms
+        shares, now_ms = self._shares, self._survey.now_ms
         if is_gang_waiting:  # each member waits for the last one
             start_ms = max(share.start_ms for share in shares.values()) or UNLIMITED
             shares = {uid: Share(share.tasks, start_ms) for uid, share in shares.items()}

@@ -46,6 +46,7 @@ from tiflow.spec.steps import ANY, SIGNAL
 from tiflow.views.records import Explanation, Filter
 
 NAMES_MAX = 5  #: reserved executors that a sentence names
+_NOT_RESERVED = "room that is not reserved for "
 
 
 def explain(
@@ -153,15 +154,34 @@ def _explain_placing(
         demand = Demand(state, job, group, depth(uid, group.name), workers)
         shape = shape_of(job, state.spec_of(group))
         own = [one for one in reservations.held if one.shape == shape]
+        ahead = reservations.ahead_of(shape)
         filters = chain(
             _filters(state, group, demand, now_ms, targets, rooms),
-            _reserved_filters(state, group, demand, targets, reservations.ahead_of(shape)),
+            _reserved_filters(state, group, demand, targets, ahead),
         )
         if full:
             wants = f"room for more results, output files and logs of project {job.spec.project}"
             filters = chain([("disk", wants, lambda executor: executor.uid not in full)], filters)
-        explanation = _explain(group, obstacle_of(state, job, group, now_ms, keys), alive, filters)
+        obstacle = obstacle_of(state, job, group, now_ms, keys) or _held_quota(state, job, ahead)
+        explanation = _explain(group, obstacle, alive, filters)
         yield _with_reservation(state, explanation, [one for one in own if (uid, group.name) in one.groups], now_ms)
+
+
+def _held_quota(state: State, job: Job, ahead: list[Reservation]) -> _Obstacle | None:
+    name = job.spec.project
+    gangs = [one for one in ahead if one.shape.gang and one.shape.project == name]
+    if not gangs or free_slots(state, name) > sum(one.shape.gang for one in gangs):
+        return None
+    text = f"project {name} keeps the rest of its quota of slots for {_owner(state, job, gangs[0])}, which is a gang"
+    return _Obstacle("quota", text, f"project quota ({state.project(name).slots_max} slots)")
+
+
+def _owner(state: State, job: Job, reservation: Reservation) -> str:
+    """Name the job of a reservation, unless the users of `job` may not see it."""
+    owner = state.job_of(reservation.groups[0][0])
+    if owner is None or owner.spec.project != job.spec.project:
+        return "a job of another project"
+    return f"job {owner.id}"
 
 
 def _with_reservation(state: State, explanation: Explanation, own: list[Reservation], now_ms: Millis) -> Explanation:
@@ -233,7 +253,8 @@ def _explain(
         text = f"{len(candidates)} of {len(alive)} executors have room; they are about to be placed"
     else:
         cause, waits_for = "executors", _missing(filters, len(alive))
-        text = _refusals(filters, len(alive))
+        lasting = [one for one in filters if one.name == "gang-size"]
+        text = _refusals(lasting or filters, len(alive))
     unmet = None if obstacle else _unmet_need(filters, len(alive))
     return Explanation(
         group.name,
@@ -294,14 +315,15 @@ def _reserved_filters(
     constraint = demand.constraint
     rooms = {room.executor.uid: room for room in usable_rooms(state, targets, {})}
     before = {uid for uid, room in rooms.items() if room.free_for(constraint.depth) and room.takes(constraint.needs)}
-    reserved = set()
+    reserved: dict[str, Reservation] = {}
     for reservation in binding:
         for uid in reservation.shares.keys() & rooms.keys():
             rooms[uid].reserve(reservation.shares[uid].tasks, reservation.shape.needs)
             if uid in before and not (rooms[uid].slots and rooms[uid].takes(constraint.needs)):
-                reserved.add(uid)
+                reserved.setdefault(uid, reservation)
     if reserved:
-        yield "reserved", "room that is not reserved", lambda executor: executor.uid not in reserved
+        owner = _owner(state, state.jobs[state.job_ids[group.uid]], next(iter(reserved.values())))
+        yield "reserved", f"{_NOT_RESERVED}{owner}", lambda executor: executor.uid not in reserved
     if not is_gang:
         return
     alive = (state.executors[uid] for uid in state.names.values())
@@ -486,7 +508,8 @@ def _sentence(one: Filter, alive: int) -> str:
         case "lost":
             return f"{one.removes} of {alive} are avoided for {APART_MS // 1_000} s, because tasks were lost there"
         case "reserved":
-            return f"{one.removes} of {alive} keep their room for larger or more urgent tasks"
+            owner = one.wants.removeprefix(_NOT_RESERVED)
+            return f"{one.removes} of {alive} executors have reserved their room for {owner}"
         case "gang" | "gang-size":
             return f"the gang needs {one.wants}"
         case "resource":

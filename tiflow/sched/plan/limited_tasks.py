@@ -16,7 +16,7 @@ from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.plan.shared_workers import PlannedWorkers, WorkerShare
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Bucket, Group, Job
+from tiflow.sched.state.model import Bucket, Group, Job, group_spec
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey, QueueKey
@@ -27,6 +27,13 @@ PASSED_MAX = 32  #: ranges of tasks per line that a plan passes over, because of
 
 #: by group or by project: uids of executors that get none of its tasks
 Avoided: TypeAlias = Mapping[GroupKey | str, tuple[str, ...]]
+
+
+def is_held_up(state: State, job: Job, group: Group, keys: Container[str] | None) -> bool:
+    """Whether the waiting tasks of a group lack a secret, an input, or room for their values."""
+    if missing_secret(state, job, group, keys) or why_held_back(state, job):
+        return True
+    return group_spec(job, group).files is not None and bool(recomputed_input(job, group, state.groups))
 
 
 class LimitedTasks:
@@ -135,9 +142,7 @@ class LimitedTasks:
         """Place the first tasks of a head in up to `quota` slots. Return the numbers of tasks and of slots."""
         state, grants, tasks = self._state, self._queues.grants, head.tasks
         job, group = self._job_and_group(head)
-        if missing_secret(state, job, group, self._keys) or why_held_back(state, job):
-            return 0, 0
-        if recomputed_input(job, group, state.groups):
+        if is_held_up(state, job, group, self._keys):
             return 0, 0
         buckets = head.line.buckets(head.lane)
         count = min(tasks.stop - tasks.start, grants.room_in_all(buckets), state.bounds.placement_tasks_max)

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias
 from msgspec import Struct
 
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Executor, Placement
+from tiflow.sched.state.model import Executor, Group, Placement
 from tiflow.sched.state.room import UNLIMITED, Needs, capacity_of
 from tiflow.spec.model import GroupSpec, Millis
 
@@ -28,7 +28,7 @@ class Occupant(Struct, frozen=True, eq=False):
     uses: Counter[str]  #: see `Amounts`
     priority: int
     is_preemptible: bool
-    is_permanent: bool  #: whether it is a member of a long-running job, which never ends by itself
+    is_permanent: bool  #: see `stays`
     has_timeout: bool
 
     @property
@@ -55,6 +55,18 @@ class Wait(NamedTuple):
     expected_ms: Millis
     longest_ms: Millis  #: UNLIMITED: unknown
     leavers: list[Occupant]
+
+
+def stays(state: State, group: Group) -> bool:
+    """Whether it is unsafe to wait for the running tasks of a group. The members of long-running jobs never end. If a
+    member of a gang or a call in a shared process waits for another job, the others may wait for it, and that job may
+    need the very room that would be reserved."""
+    if group.uid in state.framework:
+        return True
+    if not group.blocked:
+        return False
+    spec = state.spec_of(group)
+    return spec.gang or spec.calls_per_worker > 1
 
 
 class Outlook:
@@ -180,7 +192,7 @@ class Outlook:
                 workers.setdefault(placement.worker, []).append((placement, placement.left))
                 continue
             old, occupants = known.get(placement.id, (None, []))
-            if old is not placement:
+            if old is not placement or (placement.uid, placement.group) in self._state.rounds:  # see `stays`
                 occupants = [
                     self._occupant([(placement, bits)], bits.bit_count()) for bits in self._pieces(placement)
                 ]
@@ -208,7 +220,7 @@ class Outlook:
             single &= single - 1
 
     def _occupant(self, tasks: list[tuple[Placement, int]], slots: int) -> Occupant:
-        state, newest = self._state, tasks[-1][0]
+        state = self._state
         specs = [state.placed_spec(placement) for placement, _ in tasks]
         uses = Counter({resource: slots * need for resource, need in specs[-1].resources.items()})
         uses[SLOT] = slots
@@ -218,7 +230,7 @@ class Outlook:
             uses,
             priority=max(state.jobs[placement.job_id].spec.priority for placement, _ in tasks),
             is_preemptible=all(one.preemptible for one in specs),
-            is_permanent=newest.uid in state.framework,
+            is_permanent=any(stays(state, state.groups[row.uid, row.group]) for row, _ in tasks),
             has_timeout=all(one.timeout_ms for one in specs),
         )
 

@@ -34,8 +34,6 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.sched.apply.access import missing_secret
-from tiflow.sched.apply.dependencies import recomputed_input
 from tiflow.sched.plan.budget import EVALUATIONS_MAX, PARKED_PER_EVALUATION, STEPS_MAX, Scan, ScanBudget
 from tiflow.sched.plan.candidates import (
     Candidates,
@@ -47,7 +45,7 @@ from tiflow.sched.plan.candidates import (
     rooms,
     workers_by_kind,
 )
-from tiflow.sched.plan.limited_tasks import Avoided, LimitedTasks
+from tiflow.sched.plan.limited_tasks import Avoided, LimitedTasks, is_held_up
 from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, no_holders, preferences
 from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.plan.parking import PlanParking, rotated
@@ -58,7 +56,7 @@ from tiflow.sched.plan.shares import fair_shares
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Group, Job, group_spec
-from tiflow.sched.state.quota import free_slots, why_held_back
+from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import UNLIMITED, Room
 from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey, QueueKey
@@ -257,7 +255,7 @@ class _Planner:
 
     def _serve(self, reservation: Reservation) -> None:
         shape = reservation.shape
-        left = sum(share.tasks for share in reservation.shares.values())
+        left = shape.gang or sum(share.tasks for share in reservation.shares.values())
         for key in reservation.groups:
             if left > 0:
                 left -= self.place_group(key, left)
@@ -767,11 +765,9 @@ class _JobTasks:
         self._groups: list[_GroupTasks] = []
         workers = workers_by_kind(state, job)
         for group in sorted((state.groups[job.uid, name] for name in state.waiting[job.uid]), key=_position):
-            if missing_secret(state, job, group, keys) or why_held_back(state, job):
+            if is_held_up(state, job, group, keys):
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
-            if spec.files is not None and recomputed_input(job, group, state.groups):
-                continue
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
             if avoided and (uids := avoided.get((job.uid, group.name), ()) + avoided.get(job.spec.project, ())):
                 demand.tracks_tasks, demand.avoided = True, uids

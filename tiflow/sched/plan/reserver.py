@@ -21,17 +21,17 @@ from math import ceil
 
 from tiflow.sched.plan.claims import Claim
 from tiflow.sched.plan.explain import obstacle_of
-from tiflow.sched.plan.limit_queues import LimitQueues
-from tiflow.sched.plan.limited_tasks import LINES_MAX, Avoided
-from tiflow.sched.plan.reservations import NO_RESERVATIONS, Reservation, Reservations, Shape, Share
+from tiflow.sched.plan.limit_queues import Head, LimitQueues
+from tiflow.sched.plan.limited_tasks import LINES_MAX, Avoided, is_held_up
+from tiflow.sched.plan.reservations import NO_RESERVATIONS, Reservation, Reservations, Shape
 from tiflow.sched.plan.runs import gang_runs, ready_tasks
 from tiflow.sched.plan.shapes import WaitingShapes
 from tiflow.sched.plan.shared_workers import PlannedWorkers
 from tiflow.sched.plan.survey import REVIEW_STEPS_MAX, Borrower, Queue, Survey, SurveyCache
 from tiflow.sched.state.commands import Place, PreemptTasks
 from tiflow.sched.state.commit import State
+from tiflow.sched.state.grants import Grants
 from tiflow.sched.state.model import Group
-from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import UNLIMITED, room_when_idle
 from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey
@@ -145,7 +145,7 @@ class _Review:
 
     def _reserve_level(self, shapes: list[Shape]) -> Iterator[Reservation]:
         """Yield the reservations of the shapes of one priority."""
-        left: list[tuple[Queue, dict[str, Share]]] = []
+        left: list[tuple[Queue, int]] = []  #: each with the number of its tasks that have no room yet
         for shape in shapes:
             if len(left) == SHAPES_MAX or self._is_exhausted(REVIEW_STEPS_MAX // 2 if left else REVIEW_STEPS_MAX):
                 break
@@ -158,9 +158,8 @@ class _Review:
             claim = Claim(self._survey, queue, previous, binds_equals=True)
             if shape.is_large and self._is_overdue(queue):
                 yield from claim.take(min(queue.tasks, self._lacking(shape, shapes)))
-            left.append((queue, claim.shares))
-        for queue, taken in left:
-            wanted = queue.tasks - sum(share.tasks for share in taken.values())
+            left.append((queue, queue.tasks - claim.tasks))
+        for queue, wanted in left:
             if queue is left[0][0] or not self._is_exhausted(REVIEW_STEPS_MAX):
                 claim = Claim(self._survey, queue, self._previous.get((queue.shape, False)), binds_equals=False)
                 yield from claim.take(wanted)
@@ -212,15 +211,25 @@ class _Review:
     def _add_limited(self, limits: LimitQueues) -> None:
         """Add the tasks that their limits allow to start next. Tasks behind them in a line could not use the room."""
         before, self._memory.limited_since_ms = self._memory.limited_since_ms, {}
-        for line in [line for lines in limits.open.values() for line in islice(lines, LINES_MAX)]:
-            self._survey.own_steps += 1
-            if (head := limits.head(line)) is None:
-                continue
-            tasks = head.tasks
+        lines = [line for lines in limits.open.values() for line in islice(lines, LINES_MAX)]
+        heads = [head for head in map(limits.head, lines) if head is not None and self._can_start(head)]
+        grants = Grants(self._state, self._now_ms)
+        self._survey.own_steps += 3 * len(lines)
+        for head in sorted(heads, key=lambda head: (-head.line.queue[0], head.tasks)):  # as in a plan
+            tasks, buckets = head.tasks, head.line.buckets(head.lane)
             key = (tasks.uid, tasks.group)
             since_ms = self._memory.limited_since_ms[key, tasks.start] = before.get((key, tasks.start), self._now_ms)
-            count = min(tasks.stop - tasks.start, limits.grants.room_in_all(line.buckets(head.lane)))
-            self._limited.setdefault(self._survey.shape_of(key), {})[key] = (since_ms, count)
+            count = min(tasks.stop - tasks.start, grants.room_in_all(buckets))
+            if count and self._survey.suitable(shape := self._survey.shape_of(key)):
+                grants.take(buckets, count)
+                self._limited.setdefault(shape, {})[key] = (since_ms, count)
+
+    def _can_start(self, head: Head) -> bool:
+        if head.retry is not None and head.retry.apart(self._now_ms):
+            return False
+        state = self._state
+        job, group = state.jobs[state.job_ids[head.tasks.uid]], state.groups[head.tasks.uid, head.tasks.group]
+        return not is_held_up(state, job, group, self._keys)
 
     def _since_ms(self, shape: Shape) -> Millis:
         times_ms = [since_ms for since_ms, _ in self._limited.get(shape, {}).values()]
@@ -241,8 +250,6 @@ class _Review:
             return Queue(shape, self._now_ms, (), 0)
         found.sort(key=lambda one: one[0])
         tasks = sum(self._slots_for(key, count) for _, key, count in found)
-        if not shape.gang:
-            tasks = min(tasks, free_slots(state, shape.project))
         return Queue(shape, found[0][0], tuple(key for _, key, _ in found), tasks)
 
     def _ready(self, group: Group, shape: Shape) -> int:
@@ -253,7 +260,10 @@ class _Review:
             return 0 if obstacle else ready_tasks(state, group, self._now_ms)
         if obstacle and obstacle.cause != "quota":  # other tasks would take each slot of the quota, too
             return 0
-        if 0 < state.project(shape.project).slots_max < shape.gang or not gang_runs(state, group, self._now_ms):
+        slots_max = state.project(shape.project).slots_max
+        if slots_max and slots_max - self._survey.census.staying[shape.project] < shape.gang:
+            return 0
+        if not gang_runs(state, group, self._now_ms):
             return 0
         return shape.gang
 

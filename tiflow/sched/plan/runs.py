@@ -109,9 +109,10 @@ def due_retries(state: State, key: GroupKey, now_ms: Millis) -> Iterator[Retry]:
 
 
 def ready_tasks(state: State, group: Group, now_ms: Millis) -> int:
-    """Return how many tasks of a group wait only for an executor. Retries beyond PLACES_MAX ranges are left out."""
+    """Return how many tasks of a group wait only for an executor. Retries beyond PLACES_MAX ranges are left
+    out, and so are lost tasks while they avoid some executors."""
     due = islice(due_retries(state, (group.uid, group.name), now_ms), PLACES_MAX)
-    return min(group.waiting, group.fresh + sum(retry.stop - retry.index for retry in due))
+    return min(group.waiting, group.fresh + sum(retry.stop - retry.index for retry in due if not retry.apart(now_ms)))
 
 
 def gang_runs(state: State, group: Group, now_ms: Millis) -> list[Run]:

@@ -8,12 +8,13 @@ from typing import NamedTuple, Self
 from tiflow.sched.plan.budget import STEPS_MAX
 from tiflow.sched.plan.candidates import Candidates
 from tiflow.sched.plan.limited_tasks import Avoided
-from tiflow.sched.plan.outlook import Cache, Occupant, Outlook
+from tiflow.sched.plan.outlook import Cache, Occupant, Outlook, stays
 from tiflow.sched.plan.reservations import Shape, shape_of
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import Place, Preemption, PreemptTasks
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Placement
+from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import UNLIMITED, Needs, Room
 from tiflow.sched.state.tables import GroupKey
 from tiflow.spec.model import Millis, Selector
@@ -48,6 +49,7 @@ class Census:
 
     def __init__(self) -> None:
         self.running = Counter[Shape]()  #: tasks by shape
+        self.staying = Counter[str]()  #: by project: tasks that do not end by themselves
         self.stopping_on: set[str] = set()  #: uids of the executors with tasks that were told to stop
         self.gangs_on: set[str] = set()  #: uids of the executors with members of gangs
         self.preemptible_on: set[str] = set()  #: uids of the executors with preemptible tasks
@@ -67,6 +69,7 @@ class Survey:
     """The executors during one review. See `plan` for `targets` and `avoided`.
 
     Attributes:
+        claimed: By project: the slots of its quota that are meant for the tasks that have room so far.
         closed_workers: See `Reservations`.
         is_complete: False if the review has left something out to save time.
         own_steps: The part of `steps` that was spent outside of outlooks.
@@ -86,6 +89,7 @@ class Survey:
         self.avoided = avoided
         self.borrowers = borrowers
         self.cache = cache
+        self.claimed = Counter[str]()
         self.closed_workers: set[str] = set()
         self.is_complete = True
         self.own_steps = len(targets) // 2
@@ -102,6 +106,10 @@ class Survey:
     def steps(self) -> int:
         """A measure of the time that the review has taken: a step takes a few microseconds."""
         return self.own_steps + sum(outlook.steps for outlook in self._outlooks.values())
+
+    def free_slots(self, project: str) -> int:
+        """Return for how many more tasks of a project it is useful to find room."""
+        return max(0, free_slots(self.state, project) - self.claimed[project])
 
     def shape_of(self, key: GroupKey) -> Shape:
         state = self.state
@@ -147,6 +155,8 @@ class Survey:
             for group in groups:
                 shape, spec = self.shape_of((uid, group.name)), state.spec_of(group)
                 census.running[shape] += group.running - group.blocked
+                if stays(state, group):
+                    census.staying[shape.project] += group.running - group.blocked
                 is_special |= spec.gang or spec.preemptible
                 if spec.preemptible:
                     census.lowest_preemptible = min(census.lowest_preemptible, shape.priority)
