@@ -224,6 +224,8 @@ def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluste
 
 
 def content(path: Path) -> bytes:
+    if path.is_fifo():  # it stores nothing, and reading it would block
+        return b""
     try:
         return path.read_bytes()
     except OSError:

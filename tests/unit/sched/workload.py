@@ -119,11 +119,8 @@ class Replay:
             preemptible=job.preemptible,
         )
         id = f"job-{len(self._jobs)}"
-        self._jobs[
-            self.apply(
-                SubmitJob(JobSpec(id, (group,), job.priority, project=job.project), id, EPOCH_MS + self.now_ms)
-            ).uid
-        ] = job
+        spec = JobSpec(id, (group,), job.priority, project=job.project)
+        self._jobs[self.apply(SubmitJob(spec, id, EPOCH_MS + self.now_ms)).uid] = job
 
     def _end(self, id: int, index: int) -> None:
         run = self._running.pop((id, index), None)
