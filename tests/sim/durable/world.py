@@ -283,7 +283,7 @@ class World:
         if placement.id not in state.placements or state.jobs[placement.job_id].closed:
             return True
         is_revoked = state.placements[placement.id].revoked >> (process.index - placement.start) & 1
-        if is_revoked or interruption(state.jobs[placement.job_id], placement):
+        if is_revoked or interruption(state, state.jobs[placement.job_id], placement):
             return True
         return bool(state.drains) and placement.id in recalled(state, self.now_ms).get(placement.executor, ())
 
