@@ -83,11 +83,35 @@ def test_a_system_call_in_c_code_is_not_interrupted(library: type[ctypes.CDLL], 
     job = poll.start()
     wait_until_running(job, tmp_path / "began")
 
-    found = eventually(lambda: functions(found := job.stack()) == [["poll"]] and found, within_s=60)
+    if library is ctypes.PyDLL:  # without the GIL, frames cannot be read safely
+        with pytest.raises(FailedPrecondition, match="has not answered within 5 s; an answer needs the GIL"):
+            eventually(lambda: not job.stack(), within_s=60)
+    else:
+        eventually(lambda: functions(job.stack()) == [["poll"]], within_s=60)
 
-    assert library is ctypes.CDLL or "C code holds the GIL" in str(found)
     (tmp_path / "end").write_text(".")
     assert job.result() == 1
+
+
+def test_an_answer_that_fails_does_not_prevent_later_ones(tmp_path: Path):
+    class Nameless(threading.Thread):
+        @property
+        def name(self) -> str:  # type: ignore[override]
+            return (tmp_path / "name").read_text()
+
+    @tiflow.task(grace=0.1)
+    def wait() -> None:
+        Nameless(target=time.sleep, args=(600,), daemon=True).start()
+        (tmp_path / "began").touch()
+        time.sleep(600)
+
+    job = wait.start()
+    wait_until_running(job, tmp_path / "began")
+
+    assert job.stack().notes == ("some stacks could not be read",)
+    (tmp_path / "name").touch()
+    found = job.stack()
+    assert (functions(found), found.notes) == ([["wait"]], ())
 
 
 @pytest.mark.parametrize("calls_per_worker", [1, 2])

@@ -2,12 +2,14 @@
 
 import os
 import re
+import shutil
 import signal
+import socket
 import subprocess
 import sysconfig
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from uuid import uuid4
 
@@ -18,6 +20,7 @@ from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.images import Engine, podman_in, require
 from tests.system.deploy.engine import SCRIPT as PRIVATE_DOCKER
 from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.prepare.images.cache import PULLS_MAX
 from tiflow.exec.prepare.images.contents import NVIDIA_DEVICE
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -156,7 +159,7 @@ def test_the_steps_of_a_workflow_inherit_its_image(cluster: Cluster):
 @pytest.mark.parametrize(
     ("image", "error"),
     [
-        (SHELL, "cannot run functions: program 'python3' not found in the image"),
+        (SHELL, "cannot run functions: python3 cannot be started: .*No such file"),
         (OLD_PYTHON, "cannot run functions: it has Python 3.6; use an image whose python3 is Python 3"),
         ("localhost:1/app", "localhost:1/app:latest cannot be pulled: .*registry localhost:1 is blocked"),
         ("busybox", "does not allow docker.io/library/busybox:latest; use an image that matches images.allowed"),
@@ -165,6 +168,60 @@ def test_the_steps_of_a_workflow_inherit_its_image(cluster: Cluster):
 def test_an_unusable_image_fails_the_task_with_the_reason(cluster: Cluster, image: str, error: str):
     with cluster.client(), pytest.raises(tiflow.TaskFailed, match=error):
         tiflow.task("os:getpid", image=image).start().result(60)
+
+
+def test_the_python_of_an_image_starts_within_the_limits_of_its_task(cluster: Cluster, podman: Engine):
+    script = "#!/bin/sh\necho files $(ulimit -n), nice $(cut -d' ' -f19 /proc/$$/stat) >&2; exec sleep 600\n"
+    podman.build("localhost/hangs:1", files={"/bin/python3": script})
+
+    with cluster.client():
+        options = {"timeout": "2s", "ulimits": {"open_files": 77, "nice": 3}}
+        job = tiflow.task("os:getpid", image="localhost/hangs:1", **options).start()
+        niceness = tiflow.task("os:nice", image=PYTHON, ulimits={"nice": 3}).submit(0)
+
+        with pytest.raises(tiflow.TaskFailed, match="timed out"):
+            job.result(60)
+        assert f"files 77, nice {os.nice(0) + 3}" in logs_of(cluster, job)
+        assert niceness.result(60) == os.nice(0) + 3  # it is not applied twice
+
+
+def test_live_usage_counts_all_processes_of_a_container(cluster: Cluster):
+    """The work is done by an orphan, whose parent in the container has exited."""
+    job = shell(cluster, "(setsid dd if=/dev/zero of=/dev/null bs=100M &); sleep 600", grace=0.1)
+
+    eventually(lambda: (used := job.info().usage) and used.cpu_cores > 0.02 and used.memory_bytes > 100 << 20, 60)
+    job.cancel()
+
+
+def test_an_unpacked_image_does_not_wait_for_other_pulls(new_cluster, podman: Engine):
+    cluster = new_cluster(masters=1, executors=1, slots=PULLS_MAX + 1, env=podman.env)
+    shell(cluster, "true").result(60)
+    with ExitStack() as stack:
+        registry = stack.enter_context(socket.create_server(("127.0.0.1", 0)))  # it never answers
+        registry.settimeout(60)
+        for number in range(PULLS_MAX):
+            pulling = cluster.client().command(["true"], image=f"127.0.0.1:{registry.getsockname()[1]}/app{number}")
+            stack.callback(pulling.cancel)
+        for _ in range(PULLS_MAX):
+            stack.enter_context(registry.accept()[0])
+
+        shell(cluster, "true").result(60)
+
+        assert [job.state for job in cluster.client().jobs()].count("running") == PULLS_MAX
+
+
+def test_an_unpacked_image_needs_no_free_disk_space(cluster: Cluster, new_cluster, podman: Engine):
+    """The free space is above the reserve, but below twice the reserve, at which pulls stop."""
+    shell(cluster, "true").result(60)
+    reserve_bytes = shutil.disk_usage(cluster.directory).free * 2 // 3
+    config = {"retention": {"disk-reserve": f"{reserve_bytes >> 20}MiB"}}
+    short = new_cluster(masters=1, executors=1, env=podman.env, executor_config=config)
+    unpacked = "images/" + podman("image", "inspect", "--format={{.Id}}", SHELL).strip()
+    shutil.copytree(cluster.data_dir("e1") / unpacked, short.data_dir("e1") / unpacked, symlinks=True)
+
+    assert shell(short, "echo cached").result(60) == "cached\n"
+    with pytest.raises(tiflow.TaskFailed, match="disk of the executor is full"):
+        short.client().command(["true"], image=PYTHON).result(60)
 
 
 def test_a_digest_does_not_reach_an_image_that_is_not_allowed(cluster: Cluster, podman: Engine):
@@ -229,7 +286,7 @@ def test_a_container_is_held_to_its_limits(new_cluster, podman: Engine):
 
 @pytest.mark.parametrize("sandbox", [{"level": "basic"}, {"level": "strict", "network": "none"}], ids=str)
 def test_a_container_has_no_more_rights_than_other_tasks(new_cluster, podman: Engine, sandbox: dict[str, str]):
-    config = {"sandbox": sandbox | {"hide": ["/etc/hosts"]}}
+    config = {"sandbox": sandbox | {"hide": ["/etc/hosts", "/proc/version", "/proc/sys/vm", "/sys/kernel"]}}
     cluster = new_cluster(masters=1, executors=0, env=podman.env, executor_config=config)
     cluster.directory.chmod(0o755)
     cluster.add_executor("e1")
@@ -239,6 +296,9 @@ def test_a_container_has_no_more_rights_than_other_tasks(new_cluster, podman: En
         echo root: $(id -u | grep -c '^0$') interfaces: $(grep -c : /proc/net/dev)
         for path in {data_dir}/executor.json {data_dir}/images /proc/1/root{data_dir}/lock; do test ! -e $path; done
         grep -q localhost /etc/hosts && exit 1
+        grep -q Linux /proc/version && exit 1
+        for path in /proc/sys/vm/swappiness /sys/kernel/mm; do test ! -e $path; done
+        for path in /proc/sys/fs/lease-break-time /sys/class/net/lo/mtu; do (: >>$path) && echo can write $path; done
         touch {data_dir}/public/x && exit 1
         cd $(mktemp -d); mkdir a b; touch a/x; ln a/x b/x
         mount -t tmpfs none a || echo cannot mount

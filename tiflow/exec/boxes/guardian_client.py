@@ -16,7 +16,6 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
-from tiflow.exec.agent.actions import Container
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.guardian import helpers, protocol
 from tiflow.exec.linux import procs
@@ -106,9 +105,9 @@ class GuardianClient:
         """Send the settings of worker processes. Must be called before the first one starts."""
         self._send(protocol.SetUpWorkers(settings))
 
-    def start_worker(self, token: str, box: Box, fds: Sequence[int], container: Container | None = None) -> None:
+    def start_worker(self, worker: protocol.StartWorker, fds: Sequence[int]) -> None:
         """Start a worker process; see `Guardian._start_worker` in `tiflow.exec.guardian.server`."""
-        self._send(protocol.StartWorker(token, box.spec, container), fds)
+        self._send(worker, fds)
 
     def start_command(self, command: protocol.StartCommand, fds: Sequence[int], secrets: Mapping[str, str]) -> None:
         """Start a program; see `Guardian._start_command` in `tiflow.exec.guardian.server`. `secrets` are further
@@ -134,19 +133,12 @@ class GuardianClient:
             return helpers.read_reply(reply.fileno())
 
     async def run_program(
-        self,
-        box: Box,
-        argv: Sequence[str],
-        env: Mapping[str, str],
-        secrets: Mapping[str, str],
-        output: int,
-        container: Container | None = None,
+        self, box: Box, argv: Sequence[str], env: Mapping[str, str], secrets: Mapping[str, str], output: int
     ) -> int:
-        """Run a program like a command, in `box.work_dir` or at the root of `container`, and return its exit code.
-        It is killed if this call is canceled. `output`: a pipe for stdout and stderr. Raises OSError."""
+        """Run a program like a command, in `box.work_dir`, and return its exit code. It is killed if this call is
+        canceled. `output`: a pipe for stdout and stderr. Raises OSError."""
         token = f"h{next(self._helper_numbers)}"
-        cwd = box.work_dir if container is None else "/"
-        command = protocol.StartCommand(token, box.spec, list(argv), dict(env), cwd, container=container)
+        command = protocol.StartCommand(token, box.spec, list(argv), dict(env), box.work_dir)
         self.start_command(command, [output, output], secrets)
         exited = await self._end_of(token)
         return exited.exit_code

@@ -74,8 +74,8 @@ def progress_path(box: str) -> str:
     return f"{box}/progress"
 
 
-def stack_paths(box: str) -> tuple[str, str, str]:
-    return f"{box}/stack.ask", f"{box}/stack.force", f"{box}/stack.reply"
+def stack_paths(box: str) -> tuple[str, str]:
+    return f"{box}/stack.ask", f"{box}/stack.reply"
 
 
 def batch_path(box: str) -> str:

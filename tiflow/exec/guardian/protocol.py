@@ -48,6 +48,7 @@ class StartWorker(Message, frozen=True):
     token: str
     box: BoxSpec
     container: Container | None = None
+    ulimits: Ulimits = Ulimits()  #: of a container. Other worker processes get theirs with their first batch
 
 
 class Unpack(Struct, frozen=True):

@@ -334,8 +334,12 @@ class Guardian:
         self._replace_files(fds[2:])
         gc.enable()
         box, cgroup, lent = request.box.path, "", tuple[int, ...]()
+        limits = request.ulimits
         if self._cgroups is not None and self._cgroups.memory:
-            if self._sandbox.changes_user or request.container is not None:
+            if request.container is not None:
+                if self._cgroups.enter(token, limits.memory_bytes):
+                    limits = replace(limits, memory_bytes=0)  # no limit for each process is needed
+            elif self._sandbox.changes_user:
                 lent = self._cgroups.lend(token)
             else:  # to enter a cgroup takes time, and most jobs have no limit
                 cgroup = f"{self._cgroups.path}/{token}"
@@ -344,7 +348,13 @@ class Guardian:
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
         settings = replace(self._settings, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent)
         if request.container is not None:
-            program.execute(image_entry.command(fds[0], fds[1], settings), request.container.env)
+            argv = image_entry.command(fds[0], fds[1], replace(settings, is_limited=True))
+            procs.limit(memory_bytes=limits.memory_bytes, open_files=limits.open_files, nice=limits.nice)
+            try:
+                program.execute(argv, request.container.env)
+            except (OSError, program.CannotStart) as error:
+                stderr.write_or_drop(image_entry.UNUSABLE % f"python3 cannot be started: {error}" + "\n")
+                os._exit(1)
         to_share = worker.serve(fds[0], fds[1], settings)
         from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
 

@@ -1,7 +1,8 @@
 """Obtains what the tasks of an assignment need before they start. This code runs in the agent process.
 
-An assignment with attachments, files, packages or an image is not ready when it arrives. It waits without a slot,
-while `Preparer` in `pipeline.py` runs these steps in order. Each step returns the assignment with what it has added:
+An assignment with attachments, files, packages or an image is not ready when it arrives. The leader counts its
+placement, but the agent gives it no slot until `Preparer` in `pipeline.py` has run these steps in order. Each step
+returns the assignment with what it has added:
 
     blobs            fetches the attachments into the executor's blob store
     task_files       lists the packs of files, and downloads the outputs of earlier groups (with `earlier_outputs`)

@@ -17,14 +17,10 @@ from tiflow.exec.worker.stacks import FRAMES_MAX, REPLY_BYTES_MAX
 from tiflow.python.frames import INNER_FRAMES, LEADING_FRAMES
 from tiflow.views.stacks import STACK_S_MAX, Stack, StackFrame, TaskStack
 
-#: A process that does not answer for this long runs C code that holds the GIL. Only then is `faulthandler` used,
-#: because it reads the frames without a lock, which is not safe while they change.
-GIL_WAIT_S = 2.0
-QUIET_S = 0.5  #: `faulthandler` does not mark the end of its output
 POLL_S = 0.01
 
 # A task can write any text to the pipe, so these patterns must need only linear time.
-_TITLE = re.compile(r"(Current thread|Thread|Coroutine) 0x(\w{1,16})(?: \[(.*)\])? \(most recent call first\):")
+_TITLE = re.compile(r"(Thread|Coroutine) 0x(\w{1,16}) \[(.*)\] \(most recent call first\):")
 _FRAME = re.compile(r'  File "(.{0,1000})", line (\S{1,10}) in (.*)')
 _TIFLOW_DIRECTORY = re.compile(r'^  File "(.{0,1000}/)tiflow/exec/worker/\w+\.py"', re.MULTILINE)
 _STANDARD_FILE = re.compile(r"(?:.*/python3\.\w+/|<frozen )(.*)")
@@ -43,21 +39,22 @@ async def read_stack(box: Box, mask: Mask, call: int = 0) -> TaskStack:
     try:
         async with asyncio.timeout(STACK_S_MAX), _locks.setdefault(box, asyncio.Lock()):
             with ExitStack() as pipes:
-                ask, force, reply = (_open_pipe(path, box.uid, pipes) for path in layout.stack_paths(box.path))
-                data, holds_gil = await _ask(ask, force, reply, call)
+                ask, reply = (_open_pipe(path, box.uid, pipes) for path in layout.stack_paths(box.path))
+                data, is_complete = await _ask(ask, reply, call)
     except TimeoutError:
         raise FailedPrecondition(
-            f"its process has not answered within {STACK_S_MAX:g} s; it may be stopped, or hang in the kernel"
+            f"its process has not answered within {STACK_S_MAX:g} s; an answer needs the GIL, so C code or many busy "
+            "threads may be holding it, or the process may be stopped"
         ) from None
     except OSError:
         raise FailedPrecondition("its process cannot be asked; it may be starting or exiting, so try again") from None
     notes = []
-    if holds_gil:
-        notes.append("C code holds the GIL, so waiting coroutines and the names of threads are unknown")
     if call:
         notes.append("the task shares its process, so threads may be running other calls")
     if len(data) >= REPLY_BYTES_MAX - 100:
         notes.append(f"only the first {REPLY_BYTES_MAX >> 10} KiB of the stacks are shown")
+    elif not is_complete:
+        notes.append("some stacks could not be read")
     whole_lines = data[: data.rfind(b"\n") + 1]  # the mask would not recognize a secret that was cut
     stacks = _parse(redact(mask.text(whole_lines.decode(errors="replace"))))
     if any(len(stack.frames) == FRAMES_MAX for stack in stacks):
@@ -75,39 +72,27 @@ def _open_pipe(path: str, uid: int, pipes: ExitStack) -> int:
     return fd
 
 
-async def _ask(ask: int, force: int, reply: int, call: int) -> tuple[bytes, bool]:
-    """Return the answer of the process, and whether it had to be forced."""
+async def _ask(ask: int, reply: int, call: int) -> tuple[bytes, bool]:
+    """Wait for the answer of the process, which is a single write. Return it, and whether it is complete."""
     request = os.urandom(8).hex().encode()
-    begin, end = b"Begin %s\n" % request, b"End %s\n" % request
+    data = b""
+    while not data.startswith(b"Begin %s\n" % request):  # a late answer to an earlier request may fill the pipe
+        for fd in (ask, reply):
+            _take(fd)
+        os.write(ask, b"%s %d\n" % (request, call))
+        data = b""
+        while not data:
+            await asyncio.sleep(POLL_S)
+            data = _take(reply)
+    answer, end, _ = data.partition(b"End %s\n" % request)
+    return answer, bool(end)
+
+
+def _take(fd: int) -> bytes:
+    """Return the contents of a pipe, without waiting."""
     with suppress(BlockingIOError):
-        os.read(reply, REPLY_BYTES_MAX)  # late answers to earlier requests
-    os.write(ask, b"%s %d\n" % (request, call))
-    data = await _read(reply, end, GIL_WAIT_S)
-    if data:
-        if begin not in data:  # another late answer, so the thread runs
-            return await _ask(ask, force, reply, call)
-        return data.partition(begin)[2], False
-    os.write(force, b".")
-    os.read(force, 1)  # the kernel has sent the signal, and the pipe must not fill up
-    data = await _read(reply, end, STACK_S_MAX)
-    if begin in data and end in data:  # the C code has returned meanwhile
-        return data.partition(begin)[2], False
-    return data.partition(b"Begin ")[0], True
-
-
-async def _read(fd: int, end: bytes, wait_s: float) -> bytes:
-    """Read until `end`, the size limit, or a pause. `wait_s`: the time to wait for the first byte."""
-    loop, data = asyncio.get_running_loop(), b""
-    until_s = loop.time() + wait_s
-    while end not in data and len(data) < REPLY_BYTES_MAX:
-        await asyncio.sleep(POLL_S)
-        try:
-            data += os.read(fd, REPLY_BYTES_MAX - len(data))
-            until_s = loop.time() + QUIET_S
-        except BlockingIOError:
-            if loop.time() >= until_s:
-                break
-    return data
+        return os.read(fd, REPLY_BYTES_MAX)
+    return b""
 
 
 def _parse(text: str) -> tuple[Stack, ...]:

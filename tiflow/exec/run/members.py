@@ -9,7 +9,6 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -154,8 +153,10 @@ class Members:
                     "member_stuck", job=member.run.assignment.job_id, member=member.key[1], reason=liveness.stuck
                 )
                 member.note(f"tiflow: {liveness.stuck}")
-                with suppress(FailedPrecondition):
+                try:
                     member.note(str(await read_stack(member.box, member.run.assignment.mask())))
+                except FailedPrecondition as error:
+                    member.note(f"tiflow: the stacks of this member cannot be read: {error}")
         self._kill(member, liveness.stuck)
 
     def stop(self, member: MemberProcess, reason: str) -> None:

@@ -156,7 +156,7 @@ class PythonDriver(Driver[WorkerProcess]):
         """Report the death of a worker process that had not completed its batch."""
         position, step = worker.position(), worker.step
         is_shared = worker.has_left_threads
-        running = position[0] if position is not None else None
+        running = position[0] if position is not None and isinstance(end, Exited) else None
         error = kill_reason or self._describe_death(end)
         if kill_reason:
             await asyncio.to_thread(clear, worker.box.work_dir)  # its files are not kept

@@ -18,9 +18,10 @@ from collections.abc import Callable, Collection, Iterator, Set
 import structlog
 from msgspec.structs import replace
 
-from tiflow.exec.agent.actions import Assignment, Container, Run
+from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.devices import Share, Warm
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.guardian.protocol import StartWorker
 from tiflow.exec.linux import capacity
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.step_calls import StepCalls
@@ -115,7 +116,7 @@ class WorkerPool:
             self._end(self._clean.pop(0))
         # clean processes have given up the rights to join a group and to enter a container
         if assignment.gid or assignment.container is not None or not self._clean:
-            return self._fork(gid=assignment.gid, container=assignment.container)
+            return self._fork(assignment)
         return self._clean.pop(0)
 
     def refill(self) -> None:
@@ -128,13 +129,17 @@ class WorkerPool:
         while len(self._clean) < self._slots:
             self._clean.append(self._fork())
 
-    def _fork(self, *, gid: int = 0, container: Container | None = None) -> WorkerProcess:
+    def _fork(self, assignment: Assignment | None = None) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
         process = WorkerProcess(self._context, token, self._on_ends, self.step_calls)
         self.processes[token] = process
-        process.box.gid = gid
-        self._guardian.start_worker(token, process.box, process.child_fds, container)
+        if assignment is None:
+            request = StartWorker(token, process.box.spec)
+        else:
+            process.box.gid = assignment.gid
+            request = StartWorker(token, process.box.spec, assignment.container, assignment.spec.ulimits)
+        self._guardian.start_worker(request, process.child_fds)
         for fd in process.child_fds:
             os.close(fd)
         return process

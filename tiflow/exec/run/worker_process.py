@@ -124,6 +124,11 @@ class WorkerProcess:
         self._words[worker.FILLED] = 0
         self._words[worker.PLACEMENT] = assignment.placement
         self._words[worker.START] = run.start
+        if assignment.container is not None and not self._words[worker.POSITION]:
+            # The interpreter is code of the image, so its start belongs to the first task: it has the time limit and
+            # the log of that task, and the task fails if it exits.
+            self._words[worker.STARTED_NS] = procs.boot_ns()
+            self._words[worker.POSITION] = run.number << 32 | run.start
         with contextlib.suppress(OSError):  # a full disk
             if self._batch_fd < 0:
                 self._batch_fd = os.open(layout.batch_path(self.box.path), os.O_WRONLY | os.O_CREAT, 0o600)

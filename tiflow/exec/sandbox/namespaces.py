@@ -114,13 +114,37 @@ def isolate(*, ipc: bool, network: bool, owner: int = -1) -> None:
         os.close(fd)
     procs.die_with_parent(0)  # a parent outside of the namespace
     procs.become_subreaper()
-    mount("proc", "/proc", "proc", NO_SUID | NO_DEV | _NO_EXEC)
+    _replace_proc()
     if ipc and os.path.isdir("/dev/shm"):
         mount("tmpfs", "/dev/shm", "tmpfs", NO_SUID | NO_DEV, "mode=1777")
     if network:
         with socket.socket() as any_socket:
             fcntl.ioctl(any_socket, _SET_INTERFACE_FLAGS, struct.pack("16sH22x", b"lo", _UP))
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _replace_proc() -> None:
+    """Mount the /proc of this pid namespace with all restrictions of the present one: its options, and the mounts in
+    it, which hide paths or make them read-only. They come from `hide`, and from systemd or a container runtime."""
+    top = os.open("/proc", os.O_PATH)
+    top_id = procs.text(f"/proc/self/fdinfo/{top}").partition("mnt_id:")[2].split()[0]
+    os.close(top)
+    options, inner = [], {}
+    for line in os.fsdecode(procs.read("/proc/self/mountinfo")).split("\n")[:-1]:
+        mount_id, parent_id, _, _, path, *_, all_options = line.split(" ")
+        if mount_id == top_id:
+            options = [one for one in all_options.split(",") if one.startswith(("hidepid=", "subset="))]
+        elif parent_id == top_id:
+            path = path.replace(r"\040", " ")
+            with suppress(FileNotFoundError):  # another mount covers it
+                inner[path] = os.open(path, os.O_PATH)
+    read_only = os.statvfs("/proc").f_flag & READ_ONLY
+    mount("proc", "/proc", "proc", NO_SUID | NO_DEV | _NO_EXEC | read_only, ",".join(options))
+    for path, fd in inner.items():
+        if os.path.exists(path):
+            _bind(fd, path)
+        else:  # it belongs to a process outside of the namespace
+            os.close(fd)
 
 
 def _be_first(outer: int, ended: int, owner: int, needless: Collection[int]) -> Never:

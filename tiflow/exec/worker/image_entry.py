@@ -16,35 +16,42 @@ from msgspec import msgpack
 from tiflow.base.files import memory_file
 from tiflow.exec.worker import env_imports, functions
 from tiflow.exec.worker import main as worker
+from tiflow.python.versions import PYTHON
 
 OWN_CODE = "/.tiflow/python"  #: the directory in a container that has the executor's tiflow
 STUB = f"{OWN_CODE}/tiflow/exec/worker/stub"
+UNUSABLE = (
+    f"the image cannot run functions: %s; use an image whose python3 is Python {PYTHON} with the same C library as "
+    f"the executor, such as python:{PYTHON}-slim, or run a command"
+)
 
 #: Any version of Python 3 can run this up to its error.
-_START = """
+_START = f"""
 import os, sys
 wanted, *own = os.environ["TIFLOW_OWN_PATH"].split(":")
 if wanted != "%d.%d" % sys.version_info[:2]:
-    sys.exit("it has Python %d.%d" % sys.version_info[:2])
+    sys.exit({UNUSABLE!r} % ("it has Python %d.%d" % sys.version_info[:2]))
 path, present = [one for one in sys.path if one], dict(sys.modules)
 standard = os.path.dirname(os.__file__)
 sys.path[:] = [one for one in path if one == standard or one.endswith(("/lib-dynload", ".zip"))] + own
 for name in present:
     if name.partition(".")[0] in ("tiflow", "msgspec", "cloudpickle"):
         del sys.modules[name]
-from tiflow.exec.worker.image_entry import main
+try:
+    from tiflow.exec.worker.image_entry import main
+except ImportError as error:
+    sys.exit({UNUSABLE!r} % error)
 main(path, own, present)
 """
-CHECK = ("python3", "-c", _START)  #: a command that fails if no worker process can start
 
 
 def command(fd: int, memory_fd: int, settings: worker.Settings) -> list[str]:
     """Return the command of a worker process, and let it inherit its descriptors. See `worker.serve`."""
     settings_fd = memory_file("tiflow-settings")  # not an argument, which other tasks could read
     os.write(settings_fd, msgpack.encode(settings))
-    for one in (fd, memory_fd, settings_fd, *settings.lent):
+    for one in (fd, memory_fd, settings_fd):
         os.set_inheritable(one, True)
-    return [*CHECK, str(fd), str(memory_fd), str(settings_fd)]
+    return ["python3", "-c", _START, str(fd), str(memory_fd), str(settings_fd)]
 
 
 def main(path: Sequence[str], own_path: Sequence[str], present: Mapping[str, object]) -> Never:
@@ -53,15 +60,12 @@ def main(path: Sequence[str], own_path: Sequence[str], present: Mapping[str, obj
     import_module(functions.DURABLE.partition(":")[0])
     env_imports.separate(own_path, keep=lambda name: name in present or name.startswith("_sysconfigdata"))
     sys.path[:] = path
-    if len(sys.argv) == 1:
-        sys.exit(0)
     fd, memory_fd, settings_fd = map(int, sys.argv[1:])
     del sys.argv[1:]
     with open(settings_fd, "rb") as file:
         file.seek(0)
         settings = msgpack.decode(file.read(), type=worker.Settings)
-    for one in (fd, *settings.lent):
-        os.set_inheritable(one, False)
+    os.set_inheritable(fd, False)
     to_share = worker.serve(fd, memory_fd, settings)
     from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
 

@@ -100,6 +100,7 @@ class Settings(Struct, frozen=True):
     work_dir: str = ""  #: own directory of the process, which is empty when a task starts
     cgroup: str = ""  #: cgroup that the process may create to limit its memory
     lent: tuple[int, ...] = ()  #: instead of `cgroup`: see `Cgroups.lend`
+    is_limited: bool = False  #: whether the guardian has applied the ulimits, before it started code of an image
 
     def result_writer(self, box: str) -> ResultWriter:
         return ResultWriter(box, self.result_bytes_max, self.results_url)
@@ -432,7 +433,7 @@ class Worker:
             if batch.spec.files is not None:
                 self._sent = SentDirectory(self._settings.work_dir, batch.spec.files.start)
             self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
-            if batch.spec.ulimits != _UNLIMITED or self._settings.lent:
+            if not self._settings.is_limited and (batch.spec.ulimits != _UNLIMITED or self._settings.lent):
                 apply_ulimits(batch.spec.ulimits, self._settings.cgroup, self._settings.lent)
             if batch.spec.packages is not None or batch.spec.files is not None:
                 os.environ.update(batch.variables)

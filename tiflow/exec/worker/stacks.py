@@ -1,20 +1,18 @@
 """A thread that tells the agent where the Python code of this process is. `tiflow.exec.reports.stacks` asks it.
 
-They talk through three named pipes in the box, so the agent needs neither a pid nor the right to trace a process.
+They talk through two named pipes in the box, so the agent needs neither a pid nor the right to trace a process.
 The thread waits for a line on `ask`, and writes the stacks to `reply` in the format of `faulthandler`.
 
-While C code holds the GIL, the thread cannot run. The agent then writes to `force`, and the kernel sends a signal to
-this thread alone, so that no system call of the task is interrupted. The handler of `faulthandler` needs no GIL.
+While C code holds the GIL, the thread cannot run, and there is no answer. `faulthandler` itself needs no GIL, but
+must not be used: it crashes the process if frames change while it reads them.
 """
 
 import _signal  # type: ignore[import-not-found]  # `signal` converts masks to enums, which is slow
 import _thread
-import faulthandler
 import fcntl
 import gc
 import os
 import signal
-import struct
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -26,10 +24,8 @@ from tiflow.exec.data import layout
 
 FRAMES_MAX = 100  #: the innermost frames of each thread, as in `faulthandler`
 REPLY_BYTES_MAX = 1 << 16  #: the capacity of a pipe
-_SIGNAL = signal.SIGURG  #: it is ignored by default, so it cannot kill a task that has reset its handlers
 _STACK_BYTES = 512 << 10  #: the default of 8 MiB would count against the memory limit of the task
 _PAGE_BYTES = 4_096
-_F_SETOWN_EX, _F_OWNER_TID = 15, 0
 _ALL_SIGNALS = [int(signum) for signum in signal.valid_signals()]
 
 #: set by a shared worker: returns the coroutine of the call with this id, or None
@@ -38,21 +34,15 @@ coroutine_of: Callable[[int], Any] | None = None
 
 def start(box: str) -> None:
     """Start the thread. If the disk is full or no thread can be started, tasks run without it."""
-    mask = _signal.pthread_sigmask(
-        signal.SIG_BLOCK, _ALL_SIGNALS
-    )  # the thread inherits it, and gets no signal of the task
+    # the thread inherits the mask, and so gets no signal of the task
+    mask = _signal.pthread_sigmask(signal.SIG_BLOCK, _ALL_SIGNALS)
     default_bytes = _thread.stack_size(_STACK_BYTES)
     with suppress(OSError, RuntimeError):
-        ask, force, reply = map(_make_pipe, layout.stack_paths(box))
-        os.set_blocking(reply, False)  # a signal handler must never wait
-        for fd in (ask, force):
-            fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, _PAGE_BYTES)  # all pipes of a user share a quota
-        faulthandler.register(_SIGNAL, reply)
-        is_starting = _thread.allocate_lock()
-        is_starting.acquire()
+        ask, reply = map(_make_pipe, layout.stack_paths(box))
+        os.set_blocking(reply, False)  # the agent may have stopped waiting
+        fcntl.fcntl(ask, fcntl.F_SETPIPE_SZ, _PAGE_BYTES)  # all pipes of a user share a quota
         # not a `threading.Thread`, which tasks would find among their own threads
-        _thread.start_new_thread(_serve, (ask, force, reply, is_starting))
-        is_starting.acquire()  # the first task may take the GIL at once
+        _thread.start_new_thread(_serve, (ask, reply))
     _thread.stack_size(default_bytes)
     _signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
@@ -62,13 +52,7 @@ def _make_pipe(path: str) -> int:
     return os.open(path, os.O_RDWR)
 
 
-def _serve(ask: int, force: int, reply: int, is_starting: _thread.LockType) -> None:
-    with suppress(OSError):
-        fcntl.fcntl(force, _F_SETOWN_EX, struct.pack("ii", _F_OWNER_TID, _thread.get_native_id()))
-        fcntl.fcntl(force, fcntl.F_SETSIG, _SIGNAL)
-        fcntl.fcntl(force, fcntl.F_SETFL, os.O_ASYNC)
-    _signal.pthread_sigmask(signal.SIG_UNBLOCK, [_SIGNAL])
-    is_starting.release()
+def _serve(ask: int, reply: int) -> None:
     with suppress(Exception):  # a task has closed or replaced a descriptor; its log must not get a traceback
         while True:
             request, call = os.read(ask, _PAGE_BYTES).splitlines()[-1].split()
@@ -79,11 +63,14 @@ def _serve(ask: int, force: int, reply: int, is_starting: _thread.LockType) -> N
 def _answer(request: bytes, call: int) -> bytes:
     """This reads no files: each read would give up the GIL, and the task would move on."""
     answer = b"Begin %s\n" % request + os.fsencode(_line(sys._getframe()))  # shows where the files of tiflow are
-    for title, frames in _stacks(call):
-        lines = [f"{title} (most recent call first):\n", *map(_line, frames[:FRAMES_MAX])]
-        answer += "".join(lines).encode(errors="backslashreplace")
-        if len(answer) > REPLY_BYTES_MAX:
-            break
+    try:
+        for title, frames in _stacks(call):
+            lines = [f"{title} (most recent call first):\n", *map(_line, frames[:FRAMES_MAX])]
+            answer += "".join(lines).encode(errors="backslashreplace")
+            if len(answer) > REPLY_BYTES_MAX:
+                break
+    except Exception:  # noqa: BLE001  the objects of a task can raise anything, and memory may be short
+        return answer  # without its last line, which tells the agent that it is incomplete
     return answer + b"End %s\n" % request
 
 

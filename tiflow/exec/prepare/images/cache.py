@@ -13,7 +13,6 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import IO
 from weakref import WeakValueDictionary
@@ -33,18 +32,15 @@ from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.images import contents, pull
 from tiflow.exec.prepare.images.pull import Image
 from tiflow.exec.prepare.step import SharedWork, doing
-from tiflow.exec.worker import image_entry
-from tiflow.python.versions import PYTHON
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.images import check_image, full_name
 from tiflow.spec.model import Python
 
-PULLS_MAX = 4  #: at the same time
+PULLS_MAX = 4  #: images that are pulled or unpacked at the same time
 RESOLVED_MAX = 1_000  #: jobs for which the image behind a name is remembered
 REMEMBERED_S = 60.0  #: time for which a failed pull holds for further tasks of its job
 POLL_S = 0.02
 STOP_S_MAX = 5.0  #: time that a stopped pull gets to clean up
-CHECK_S_MAX = 120.0
 OUTPUT_BYTES_MAX = 1 << 20
 MESSAGE_BYTES_MAX = 4 << 10
 
@@ -65,7 +61,6 @@ class Images:
         self._sizes: dict[str, int] = {}  #: of the unpacked images in bytes, by id, least recently used first
         self._resolved: dict[tuple[str, int], Image] = {}  #: by `spec.image` and job uid, oldest first
         self._failures: dict[tuple[str, int, int], Exception] = {}  #: by name, job uid and attempt
-        self._with_python: set[str] = set()  #: roots of the images that can run functions
         with suppress(OSError):  # there is none yet
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
                 if not (re.fullmatch("[0-9a-f]{64}", found.name) and self._use(found.name)):
@@ -83,8 +78,6 @@ class Images:
                 await self._resolve(name, assignment)
                 continue
             container = await self._container(image, assignment)
-            if isinstance(spec.work, Python) and container.root not in self._with_python:
-                await self._work.run(container.root, partial(self._check_python, spec.image, container))
             if image.id in self._sizes:  # else it was removed meanwhile
                 break
         # the directory of the client does not exist in the container
@@ -152,8 +145,12 @@ class Images:
     async def _pull(self, name: str) -> Image:
         os.makedirs(self._directory, 0o700, exist_ok=True)
         with open(memory_file("tiflow-image"), "rb") as output, open(memory_file("tiflow-pull"), "rb") as errors:  # noqa: ASYNC230  in memory
-            async with self._drafts.setdefault(name, asyncio.Lock()), self._turns:
-                exit_code = await self._run_pull(name, output, errors)
+            exit_code = await self._run_pull(name, "", output, errors)
+            if exit_code == pull.MISSING:
+                # always the same draft, so that a pull replaces the container that a killed one has left
+                draft = hashlib.sha256(f"{self._context.uid} {name}".encode()).hexdigest()[:24]
+                async with self._drafts.setdefault(name, asyncio.Lock()), self._turns:
+                    exit_code = await self._run_pull(name, draft, output, errors)
             if exit_code:
                 error = _failure(name, exit_code, errors)
                 log.info("image_failed", image=name, error=str(error))
@@ -167,10 +164,11 @@ class Images:
         self._evict(self._config.cache_size.bytes, spared=image.id)
         return image
 
-    async def _run_pull(self, name: str, output: IO[bytes], errors: IO[bytes]) -> int:
-        """Return the exit code of `pull.main`. Raises NoSpace, OSError."""
-        # always the same draft, so that a pull replaces the container that a killed pull has left in the engine
-        draft = hashlib.sha256(f"{self._context.uid} {name}".encode()).hexdigest()[:24]
+    async def _run_pull(self, name: str, draft: str, output: IO[bytes], errors: IO[bytes]) -> int:
+        """Return the exit code of `pull.main`. Without a `draft`, it only looks for the image, which needs no space.
+        Raises NoSpace, OSError."""
+        # a pull stops before the reserve is reached, at which tasks are killed
+        needed_bytes = 2 * self._context.config.retention.disk_reserve.bytes
         engine = self._context.image_engine
         arguments = str(os.getpid()), engine, name, self._directory, draft, str(self._config.cache_size.bytes)
         argv = procs.tiflow_program("prepare.images.pull", *arguments)
@@ -184,14 +182,14 @@ class Images:
                     raise OSError(
                         f"image = {name}: not pulled within {self._config.pull_timeout} (images.pull-timeout)"
                     )
-                # before the reserve is reached, at which tasks are killed
-                if disk.missing_bytes(self._directory, 2 * self._context.config.retention.disk_reserve.bytes):
+                if draft and disk.missing_bytes(self._directory, needed_bytes):
                     self._evict(0)
                     raise NoSpace(f"image = {name} cannot be pulled: the disk of the executor is full")
                 await asyncio.sleep(POLL_S)
         finally:
             await asyncio.to_thread(_stop, process)
-            self._remove(draft)
+            if draft:
+                self._remove(draft)
         return process.returncode
 
     def _evict(self, bytes_max: int, spared: str = "") -> None:
@@ -213,37 +211,6 @@ class Images:
         with suppress(FileNotFoundError):
             os.rename(f"{self._directory}/{name}", trash)
             REMOVER.submit(_remove_renamed, trash)
-
-    # ---- functions
-
-    async def _check_python(self, name: str, container: Container) -> None:
-        """Raise CannotRun unless a worker process can start in the container."""
-        guardian, box = self._context.guardian, self._context.boxes.take("check")
-        await guardian.wait_for_lease()
-        read_end, write_end = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        running = guardian.run_program(box, image_entry.CHECK, container.env, {}, write_end, container=container)
-        try:
-            async with asyncio.timeout(CHECK_S_MAX):
-                exit_code = await running
-            os.write(write_end, b"\n")
-            lines = os.read(read_end, 1 << 16).decode(errors="replace").strip().splitlines()
-        except TimeoutError:
-            raise OSError(f"image = {name}: its Python has not started within {CHECK_S_MAX:.0f} s") from None
-        except OSError as error:
-            exit_code, lines = 1, [str(error)]
-        finally:
-            os.close(read_end)
-            os.close(write_end)
-            self._context.boxes.release(box, may_run=True)
-        await guardian.wait_for_lease()  # if its end has killed the program, the tasks are lost, not failed
-        if exit_code and os.path.isdir(container.root):  # noqa: ASYNC240  a local disk
-            reason = lines[-1] if lines else f"it ended with code {exit_code}"
-            raise CannotRun(
-                f"image = {name}: cannot run functions: {reason}; use an image whose python3 is Python {PYTHON} with "
-                f"the same C library as the executor, such as python:{PYTHON}-slim, or run a command"
-            )
-        if not exit_code:
-            self._with_python.add(container.root)
 
 
 def _stop(process: "subprocess.Popen[bytes]") -> None:

@@ -25,7 +25,7 @@ from tiflow.exec.linux import procs, syscalls
 from tiflow.exec.linux.trees import remove_tree
 
 ENTRY_BYTES = 4_096  #: the least that a file or a directory counts towards the size of an image
-NO_SPACE, TOO_LARGE = 3, 4  #: exit codes
+NO_SPACE, TOO_LARGE, MISSING = 3, 4, 5  #: exit codes
 
 
 class ImageConfig(Struct, frozen=True, rename="pascal"):
@@ -51,13 +51,16 @@ class Engine:
     def __init__(self, program: str) -> None:
         self._program = program
 
-    def obtain(self, name: str) -> Image:
-        """Return the image with this full name, and pull it if the engine does not have it."""
+    def find(self, name: str) -> Image | None:
+        """Return the image with this full name, if the engine has it."""
         output, _ = self._start("image", "inspect", name, stderr=subprocess.DEVNULL).communicate()
         for image in json.decode(output or b"[]", type=list[Image]):
             # podman finds a digest in any repository, even in one that `images.allowed` excludes
             if self._program == "docker" or name in [*(image.repo_tags or ()), *(image.repo_digests or ())]:
                 return image
+        return None
+
+    def pull(self, name: str) -> Image:
         self._output_of("pull", "--quiet", name)
         return json.decode(self._output_of("image", "inspect", name), type=list[Image])[0]
 
@@ -99,14 +102,18 @@ def main() -> None:
     """Write the `Image` as JSON to stdout, or an error to stderr.
 
     Arguments: the pid of the agent, the engine, the full name of the image, the directory of the cache,
-    the name of a draft in it, and the maximum size of the image in bytes."""
+    the name of a draft in it, and the maximum size of the image in bytes. If the name of the draft is empty, an image
+    that is not unpacked yet causes the exit code MISSING."""
     agent, program, name, directory, draft, bytes_max = sys.argv[1:]
     procs.die_with_parent(int(agent))
     signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit("the pull was stopped"))
     engine = Engine(program)
     try:
-        image = engine.obtain(name)
-        if not os.path.isdir(f"{directory}/{image.id}"):
+        image = engine.find(name)
+        if not (draft or (image and os.path.isdir(f"{directory}/{image.id}"))):
+            sys.exit(MISSING)
+        image = image or engine.pull(name)
+        if draft and not os.path.isdir(f"{directory}/{image.id}"):
             _add(engine, image, directory, draft, int(bytes_max))
     except (OSError, tarfile.TarError) as error:
         sys.stderr.write(f"Error: {error}\n")
