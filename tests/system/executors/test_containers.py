@@ -159,7 +159,7 @@ def test_the_steps_of_a_workflow_inherit_its_image(cluster: Cluster):
 @pytest.mark.parametrize(
     ("image", "error"),
     [
-        (SHELL, "cannot run functions: python3 cannot be started: .*No such file"),
+        (SHELL, "cannot run functions: python3 cannot be started: .*No such file.*-slim"),
         (OLD_PYTHON, "cannot run functions: it has Python 3.6; use an image whose python3 is Python 3"),
         ("localhost:1/app", "localhost:1/app:latest cannot be pulled: .*registry localhost:1 is blocked"),
         ("busybox", "does not allow docker.io/library/busybox:latest; use an image that matches images.allowed"),

@@ -21,8 +21,8 @@ from tiflow.python.versions import PYTHON
 OWN_CODE = "/.tiflow/python"  #: the directory in a container that has the executor's tiflow
 STUB = f"{OWN_CODE}/tiflow/exec/worker/stub"
 UNUSABLE = (
-    f"the image cannot run functions: %s; use an image whose python3 is Python {PYTHON} with the same C library as "
-    f"the executor, such as python:{PYTHON}-slim, or run a command"
+    f"the image cannot run functions: %s; use an image whose python3 is Python {PYTHON} with the executor's C "
+    f"library, such as python:{PYTHON}-slim"
 )
 
 #: Any version of Python 3 can run this up to its error.

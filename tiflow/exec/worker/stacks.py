@@ -41,8 +41,11 @@ def start(box: str) -> None:
         ask, reply = map(_make_pipe, layout.stack_paths(box))
         os.set_blocking(reply, False)  # the agent may have stopped waiting
         fcntl.fcntl(ask, fcntl.F_SETPIPE_SZ, _PAGE_BYTES)  # all pipes of a user share a quota
+        is_starting = _thread.allocate_lock()
+        is_starting.acquire()
         # not a `threading.Thread`, which tasks would find among their own threads
-        _thread.start_new_thread(_serve, (ask, reply))
+        _thread.start_new_thread(_serve, (ask, reply, is_starting))
+        is_starting.acquire()  # its start must not overlap with the first task, which may fork or limit memory
     _thread.stack_size(default_bytes)
     _signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
@@ -52,7 +55,8 @@ def _make_pipe(path: str) -> int:
     return os.open(path, os.O_RDWR)
 
 
-def _serve(ask: int, reply: int) -> None:
+def _serve(ask: int, reply: int, is_starting: _thread.LockType) -> None:
+    is_starting.release()
     with suppress(Exception):  # a task has closed or replaced a descriptor; its log must not get a traceback
         while True:
             request, call = os.read(ask, _PAGE_BYTES).splitlines()[-1].split()
