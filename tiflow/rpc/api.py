@@ -1138,6 +1138,7 @@ class RefusePlacement(Request[bool], frozen=True):
     #: if its GPUs have no room: placement and index of the tasks of which one must end first
     gpu_holders: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=GPU_HOLDERS_MAX)] | None = None
     must_leave: bool = False  #: whether these tasks are blocked, so that it is no use to wait for their GPUs there
+    gang_room: Count = 0  #: with `must_leave`: how many members of a gang fit beside these tasks
 
 
 class JoinGang(Request[tuple[str, int] | None], frozen=True):

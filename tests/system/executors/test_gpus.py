@@ -127,6 +127,7 @@ def test_a_warm_process_keeps_its_device_and_has_exited_before_another_program_g
 
     canceled = Holder(cluster, tmp_path / "canceled", 1)
     eventually(exiting.exists)
+    eventually(lambda: "until an idle process has left its GPU" in str(canceled.job.info()))
     canceled.job.cancel()
     canceled.job.wait(timeout=60)
     other = client.command(
@@ -154,6 +155,58 @@ def test_a_task_keeps_its_device_while_it_waits_and_is_told_about_a_deadlock(clu
     assert sorted(start(client, outer, gpu=1).result(60)) == ["0", "1"]
     with pytest.raises(Exception, match="deadlock: this task keeps its GPU"):
         start(client, outer, gpu=2, retries=0).result(60)
+
+
+@pytest.mark.parametrize("through", ["task", "workflows"])
+def test_an_indirect_wait_for_its_own_device_is_a_deadlock(cluster: Cluster, through: str):
+    @tiflow.task(gpu=1)
+    def leaf():
+        return 1
+
+    def middle():
+        return leaf.submit().result()
+
+    child = tiflow.workflow(middle)
+
+    @tiflow.workflow
+    def parent():
+        return child.submit().result()
+
+    def outer():
+        if through == "task":
+            return tiflow.task(middle).submit().result()
+        return parent.start().result()
+
+    with pytest.raises(Exception, match="deadlock: this task keeps its GPU"):
+        start(cluster.client(), outer, gpu=2, retries=0).result(60)
+
+
+def test_a_gang_uses_the_devices_beside_a_blocked_task_or_is_a_deadlock(tmp_path: Path):
+    def outer(size):
+        argv = ["sh", "-c", f"touch {tmp_path}/{size}-$RANK"]
+        tiflow.Client().command(argv, count=size, gang=True, gpu=1).result()
+
+    with Cluster(masters=1, executors=2, slots=4, executor_config={"resources": {"gpu": 3}}) as cluster:
+        # either executor may get the task, and 4 members do not fit without the last device of its executor
+        start(cluster.client(), outer, 4, gpu=2, retries=0).result(60)
+        with pytest.raises(Exception, match="deadlock: this task keeps its GPU"):
+            start(cluster.client(), outer, 5, gpu=2, retries=0).result(60)
+
+        assert sorted(path.name for path in tmp_path.iterdir()) == ["4-0", "4-1", "4-2", "4-3"]
+
+
+def test_a_process_that_does_not_exit_is_killed_before_any_member_starts(cluster: Cluster):
+    def model():
+        atexit.register(time.sleep, 3_600)
+        return os.getpid()
+
+    client = cluster.client()
+    pid = start(client, model, gpu=1, keep_warm="10m", grace="1h").result(60)
+
+    gang = client.command(["test", "!", "-e", f"/proc/{pid}"], count=2, gang=True, gpu=1, retries=0)
+
+    eventually(lambda: "makes room for its members" in str(gang.info()))
+    gang.result(60)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -6,12 +6,14 @@ import pynvml
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from tests.support.nvml import A100, T4, FakeNvml
 from tiflow.config.executor import load_executor
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
+from tiflow.exec.agent.devices import Shortage
 from tiflow.exec.linux.gpus import Gpus, detect
 from tiflow.spec.model import Command, GroupSpec
 from tiflow.spec.validate import check_group
@@ -114,3 +116,43 @@ def test_no_device_is_overbooked_and_all_tasks_start_in_their_order(needs, data)
     assert sorted(order) == list(range(len(needs)))
     with_gpu = [number for number in order if needs[number]]
     assert with_gpu == sorted(with_gpu)
+
+
+def task(placement: int, gpu: int = 1_000) -> Assignment:
+    spec = GroupSpec("g", COMMAND, 1, resources={"gpu": gpu} if gpu else {})
+    return Assignment(placement, "j", placement, spec, 0, 1, 1)
+
+
+def members(placement: int, start: int, stop: int) -> Assignment:
+    spec = GroupSpec("g", COMMAND, 4, resources={"gpu": 1_000}, gang=True)
+    return Assignment(placement, "gang", 99, spec, start, stop, 1, is_ready=False)
+
+
+def test_members_claim_all_their_devices_or_none_and_then_nothing_delays_them():
+    agent, gang = Agent(4, ("a", "b", "c")), members(3, 0, 2)
+    agent.grant(10.0, now=0.0)
+    first, _ = agent.assign([task(1, 600), task(2, 600), gang], 0.0)
+    assert agent.claimed(3) is None
+    assert agent.shortages[3] == Shortage(((1, 0), (2, 0)), is_blocked=False, room=0)
+
+    agent.command_ended(first.slot, first.number, 0, "", False, 1, 0.0)
+    assert agent.claimed(3) == ("a", "c")
+    assert not agent.assign([task(4)], 0.0)
+    # a blocked task lends its slot, and continues before the peers are ready
+    agent.block([(2, 0)], 0.0)
+    agent.release_placement(4, 0.0)
+    assert len(agent.assign([task(number, 0) for number in (5, 6, 7)], 0.0)) == 2
+    agent.block([], 0.0)
+
+    assert [run.devices for run in agent.prepared(replace(gang, is_ready=True), 0.0)] == [("a",), ("c",)]
+
+
+def test_members_do_not_wait_for_the_devices_of_their_peers():
+    agent = Agent(4, ("a", "b"))
+    agent.grant(10.0, now=0.0)
+    agent.assign([task(1)], 0.0)
+    agent.block([(1, 0)], 0.0)
+
+    agent.assign([members(2, 0, 1), members(3, 1, 2)], 0.0)
+
+    assert agent.shortages == {3: Shortage(((1, 0),), is_blocked=True, room=1)}

@@ -43,6 +43,7 @@ class Arrival(Struct, frozen=True, eq=False):
     limits: tuple[LimitUse, ...] = ()
     project: str = "default"
     label: str = ""
+    gpu: int = 0  #: thousandths per task
 
 
 class Run(Struct, eq=False):
@@ -56,11 +57,15 @@ class Run(Struct, eq=False):
     was_preempted: bool = False
 
 
+def _amounts(cores: int, gpu: int) -> dict[str, int]:
+    return {name: amount for name, amount in (("cpu", 1_000 * cores), ("gpu", gpu)) if amount}
+
+
 class Replay:
     """A cluster whose executors have these numbers of cores, and as many slots. Without `reserves`, the planner gets
     no reservations and nothing is preempted."""
 
-    def __init__(self, cores: Iterable[int], *, reserves: bool = True) -> None:
+    def __init__(self, cores: Iterable[int], *, reserves: bool = True, gpus: int = 0) -> None:
         self.machine = Machine()
         self.reserver = Reserver()
         self.now_ms = 0
@@ -72,7 +77,7 @@ class Replay:
         self._ends: list[tuple[int, int, int]] = []  #: a heap of times, placement ids and indexes
         for number, count in enumerate(cores):
             name = f"e{number}"
-            self.apply(RegisterExecutor(name, "b", name, "h:1", count, capacity={"cpu": 1_000 * count}))
+            self.apply(RegisterExecutor(name, "b", name, "h:1", count, capacity=_amounts(count, 1_000 * gpus)))
         state = self.machine.state
         self.targets = {uid: room_max(state, executor) for uid, executor in state.executors.items()}
 
@@ -113,7 +118,7 @@ class Replay:
             retry=RetryPolicy(1, 1.0, 1.0, 1.0, 0.0),
             timeout_ms=job.timeout_ms,
             grace_ms=GRACE_MS,
-            resources={"cpu": 1_000 * job.cores} if job.cores else {},
+            resources=_amounts(job.cores, job.gpu),
             limits=job.limits,
             gang=job.gang,
             preemptible=job.preemptible,

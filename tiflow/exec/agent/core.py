@@ -11,6 +11,9 @@ the leader can start them on other executors shortly afterwards.
 Async calls that share a process skip the batches: they all run at once in the process that the leader has named,
 which takes one slot for as long as it has a call; see `shared`.
 
+The members of a gang *claim* their slots and devices, all at once, before they tell their peers that they are ready.
+A claim counts like a running batch, so nothing can keep a member from starting with its peers.
+
 A task whose result must be durable leaves its slot, but is reported only when that result is on two machines.
 
 Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
@@ -24,8 +27,9 @@ consistency" (1989).
 
 import math
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Unpack
 
 from msgspec import Struct
@@ -86,6 +90,10 @@ class _Placement(Struct):
     is_outdated: bool = False  #: whether its app has a new version, so that only its running tasks stay here
     calls: int = 0  #: its tasks that run in shared processes
 
+    @property
+    def waiting_indexes(self) -> list[int]:
+        return [index for start, stop in self.waiting for index in range(start, stop)]
+
     def code_of(self, kind: str) -> int:
         """Return the exit code that tells the leader why tasks were stopped; 0 if it need not know."""
         if kind == "canceled" and self.stop_reason == GANG_BROKEN:
@@ -141,6 +149,8 @@ class Agent:
         self._shared: dict[int, SharedProcess] = {}  #: by slot, which is negative
         self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
         self._placements: dict[int, _Placement] = {}
+        #: by placement of a gang: the devices of each waiting member. `_fill` removes the claims that are over
+        self._claims: dict[int, list[tuple[str, ...]]] = {}
         self._paces = Paces()
         self._deaths: dict[int, int] = {}  #: placement → worker processes that died in a row while no task ran
         self._number = 0
@@ -295,6 +305,7 @@ class Agent:
         self.lapsed = True
         self.lease_until = float("-inf")
         self._placements.clear()
+        self._claims.clear()
         self._shared.clear()
         self._blocked.clear()
         self._deaths.clear()
@@ -702,6 +713,12 @@ class Agent:
                 holders[slot] = Holder(share, call.assignment.placement, call.index, not self._has_slot(process))
         return holders
 
+    def claimed(self, placement_id: int) -> tuple[str, ...] | None:
+        """Return the GPUs that the waiting members of a gang have claimed; None: they have no claim yet."""
+        if placement_id not in self._claims:
+            return None
+        return tuple(chain.from_iterable(self._claims[placement_id]))
+
     def has(self, placement_id: int) -> bool:
         """Whether a placement has unfinished tasks."""
         return placement_id in self._placements
@@ -744,7 +761,7 @@ class Agent:
         self.shortages.clear()
         if self._killing or self.draining or self.unhealthy or now >= self.lease_until:
             return []
-        actions: list[Action] = []
+        actions = self._start_members(now)
         free: int | None = None
         oldest: _Placement | None = None  # of those that get no slot
         for placement in self._placements.values():
@@ -752,8 +769,11 @@ class Agent:
                 continue
             if free is None:
                 free = self._free_slots()
-            if not placement.assignment.is_ready:  # members keep their slots, so that they start with their peers
-                free -= sum(stop - start for start, stop in placement.waiting)
+            if placement.assignment.spec.gang:
+                if placement.assignment.placement not in self._claims:
+                    self._claim(placement, free)
+                    free -= len(placement.waiting_indexes)  # even without a claim, or later tasks would starve it
+                    actions += self._start_members(now)
                 continue
             if placement.assignment.worker:
                 process = self._open_process(placement)
@@ -779,26 +799,63 @@ class Agent:
             self._release_backlog(oldest, now)
         return actions
 
-    def _devices_for(self, assignment: Assignment, process: SharedProcess | None = None) -> tuple[str, ...] | None:
-        """Return the GPUs for the next tasks of an assignment, which may join `process`; None: they must wait.
+    def _claim(self, placement: _Placement, free_slots: int) -> None:
+        """Claim slots and devices for all waiting members of a placement, or for none of them."""
+        assignment, count = placement.assignment, len(placement.waiting_indexes)
+        devices = self._devices_for(assignment, count=count)
+        if devices is not None and count <= free_slots:
+            each = len(devices) // count
+            self._claims[assignment.placement] = [devices[n * each : (n + 1) * each] for n in range(count)]
+
+    def _start_members(self, now: float) -> list[Action]:
+        """Start the members that have a claim and whose peers are ready."""
+        runs: list[Action] = []
+        for placement_id, claim in list(self._claims.items()):
+            placement = self._placements.get(placement_id)
+            if placement is not None and placement.waiting and not placement.assignment.is_ready:
+                continue
+            del self._claims[placement_id]
+            while placement is not None and placement.waiting:
+                runs.append(self._start(placement, claim.pop(0), now))
+        return runs
+
+    def _devices_for(
+        self, assignment: Assignment, process: SharedProcess | None = None, count: int = 1
+    ) -> tuple[str, ...] | None:
+        """Return the GPUs for the next tasks of an assignment, which may join `process`, or for `count` members of a
+        gang; None: they must wait.
 
         No task passes an earlier one that waits for devices, or small tasks would starve a large one. The exception
         is a task that waits for the devices of blocked tasks, because these may need the later ones to end."""
         need = assignment.spec.resources.get("gpu")
         if not need:
             return ()
-        holders = list(self.holders().values())
+        holders = [*self.holders().values(), *self._claimants()]
         if all(earlier.is_blocked for earlier in self.shortages.values()):
             if process is not None:
                 return process.devices
-            if devices := choose(self._devices, need, holders, self.warm_for(assignment)):
+            if devices := choose(self._devices, need * count, holders, self.warm_for(assignment)):
                 return devices
-        self.shortages[assignment.placement] = shortage(self._devices, need, holders)
+        if assignment.spec.gang:  # its members in other placements do not end before these, so they need room, too
+            key = assignment.job_uid, assignment.group
+            peers = {one.placement for one in self.assignments() if (one.job_uid, one.group) == key}
+            count = sum(len(self._placements[peer].waiting_indexes) for peer in peers)
+            holders = [holder for holder in holders if holder.placement not in peers]
+        self.shortages[assignment.placement] = shortage(self._devices, need, count, holders)
         return None
+
+    def _claimants(self) -> Iterator[Holder]:
+        """Yield the members that have claimed GPUs. They count as blocked, because they wait for other executors."""
+        for placement_id, claim in self._claims.items():
+            placement = self._placements[placement_id]
+            for index, devices in zip(placement.waiting_indexes, claim, strict=False):
+                if devices:
+                    yield Holder(Share.of(placement.assignment, devices), placement_id, index, is_blocked=True)
 
     def _free_slots(self) -> int:
         batches = sum(batch is not None and not self._is_blocked(batch) for batch in self._batches)
-        return self._slots - batches - sum(map(self._has_slot, self._shared.values()))
+        claims = sum(map(len, self._claims.values()))
+        return self._slots - batches - claims - sum(map(self._has_slot, self._shared.values()))
 
     def _release_backlog(self, oldest: _Placement, now: float) -> None:
         """Return the tasks that the leader has queued here by a wrong estimate: another slot may be free sooner."""
@@ -872,6 +929,8 @@ class Agent:
             self._report(batch, start, batch.stop, ending)
         else:
             placement.waiting.appendleft((start, batch.stop))
+            if placement.assignment.spec.gang:  # its peers are running already
+                self._claims.setdefault(placement.assignment.placement, []).insert(0, batch.devices)
             self._cancel_revoked(placement)
 
     def _drop_if_done(self, placement_id: int) -> None:

@@ -20,7 +20,7 @@ class Share(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """A running task that has devices. It keeps them while it is blocked, because its data is still on them."""
+    """A task that has devices. It keeps them while it is blocked, because its data is still on them."""
 
     share: Share
     placement: int
@@ -41,6 +41,7 @@ class Shortage(NamedTuple):
     holders: tuple[tuple[int, int], ...]  #: placement and index of the tasks of which at least one must end first
     #: Whether these are all blocked. They may wait for the very tasks that need their devices, so these must leave.
     is_blocked: bool
+    room: int  #: how many members of a gang fit beside these blocked tasks; otherwise 0
 
 
 def load_of(shares: Iterable[Share]) -> Counter[str]:
@@ -75,10 +76,11 @@ def choose(devices: Sequence[str], need: int, holders: Iterable[Holder], warm: W
     return tuple(device for device in devices if device in chosen)
 
 
-def shortage(devices: Sequence[str], need: int, holders: Sequence[Holder]) -> Shortage:
-    """Explain why a process does not get its devices."""
+def shortage(devices: Sequence[str], need: int, count: int, holders: Sequence[Holder]) -> Shortage:
+    """Explain why `count` processes do not get their devices. Several processes need whole devices."""
     blocked = [holder for holder in holders if holder.is_blocked]
-    is_blocked = not choose(devices, need, blocked, Warm())
+    is_blocked, room = not choose(devices, need * count, blocked, Warm()), 0
     if is_blocked:
         holders = blocked
-    return Shortage(tuple((holder.placement, holder.task) for holder in holders), is_blocked)
+        room = (len(devices) - len(load_of(holder.share for holder in blocked))) * DEVICE // need
+    return Shortage(tuple((holder.placement, holder.task) for holder in holders), is_blocked, room)

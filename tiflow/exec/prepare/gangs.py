@@ -15,15 +15,18 @@ from tiflow.rpc import api
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.gangs import PORTS, gang_variables
 
-PAUSE_S = 0.1  #: between two requests to the leader
+PAUSE_S = 0.1  #: between two requests to the leader, or two calls of `secure`
 PORTS_TRIED_MAX = 1_000
 
 
 class Gangs:
-    """`prepare` is the last step of the preparation, because the other members start as soon as it has begun."""
+    """`prepare` is the last step of the preparation, because the other members start as soon as it has begun.
 
-    def __init__(self, context: ExecutorContext) -> None:
+    `secure` returns whether the members of a placement have their slots and GPUs, and could start at once."""
+
+    def __init__(self, context: ExecutorContext, secure: Callable[[int], bool]) -> None:
         self._context = context
+        self._secure = secure
         self._claims: dict[int, socket.socket] = {}  #: by placement; see `_claim_port`
 
     async def prepare(self, assignment: Assignment) -> Assignment:
@@ -36,6 +39,9 @@ class Gangs:
                 'gang: the members need a network, but this executor has sandbox.network = "none"; '
                 "use selectors to choose other executors"
             )
+        with doing("makes room for its members of the gang"):
+            while not self._secure(assignment.placement):  # noqa: ASYNC110  rare, and many events can end the wait
+                await asyncio.sleep(PAUSE_S)
         port = 0
         if assignment.start == 0:
             port = self._claim_port(assignment.placement)

@@ -34,9 +34,16 @@ log = structlog.get_logger()
 class Preparer:
     """Prepares assignments, and tells the agent when they are ready or cannot become ready.
 
-    `in_use` returns the assignments whose files a task or a worker process may still use."""
+    `in_use` returns the assignments whose files a task or a worker process may still use. See `Gangs` for
+    `secure`."""
 
-    def __init__(self, context: ExecutorContext, perform: Perform, in_use: Callable[[], list[Assignment]]) -> None:
+    def __init__(
+        self,
+        context: ExecutorContext,
+        perform: Perform,
+        in_use: Callable[[], list[Assignment]],
+        secure: Callable[[int], bool],
+    ) -> None:
         self._context = context
         self._perform = perform
         self.blobs = Blobs(context)
@@ -44,7 +51,7 @@ class Preparer:
         self._environments = Environments(context, in_use)
         self._images = Images(context, in_use)
         self._project_groups = ProjectGroups(context.data_dir, context.boxes.uids)
-        self._gangs = Gangs(context)
+        self._gangs = Gangs(context, secure)
         self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
         self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}  #: job uid, and see `doing`
 

@@ -1,7 +1,8 @@
 """What happens around the agent's choice of devices (`tiflow.exec.agent.devices`).
 
 Only the exit of a process frees its memory on a GPU. So an idle worker process keeps its share, and `DeviceGate`
-holds a batch back until the processes whose shares it needs are dead.
+holds a batch back until the processes whose shares it needs are dead. A gang waits for that before it joins its
+round.
 
 The leader only adds up amounts, so it may place a task here that fits no device. `ShortageReporter` tells the leader,
 and gives the task back if it is better off elsewhere.
@@ -55,34 +56,49 @@ class DeviceGate:
         calls = [call_id(run.number, index) for run in runs for index in range(run.start, run.stop)]
         return self._agent.calls_ended(slot, (), now(), refused=calls)
 
+    def secure(self, placement: int) -> bool:
+        """Return whether nothing on this executor can delay the members of a gang any more."""
+        devices = self._agent.claimed(placement)
+        return devices is not None and self._evict_for(Share(devices, DEVICE), [])
+
     def _has_room(self, run: Run) -> bool:
-        """End the idle processes that are in the way of a batch, and return whether all of those are gone."""
         share, started = Share.of(run.assignment, run.devices), self._started()
         if run.slot in started or share in self._workers.warm_for(run.assignment).own:
             return True
         holders = self._agent.holders()
         shares = [holder.share for slot, holder in holders.items() if slot in started or slot in self.held]
+        return self._evict_for(share, shares)
+
+    def _evict_for(self, share: Share, shares: list[Share]) -> bool:
+        """End the idle processes that are in the way of a new share, and return whether all of those are gone.
+        `shares` belong to the other tasks."""
 
         def overfull(others: Iterable[Share]) -> set[str]:
             load = load_of([share, *shares, *others])
-            return {device for device in run.devices if load[device] > DEVICE}
+            return {device for device in share.devices if load[device] > DEVICE}
 
         while devices := overfull(self._workers.idle_shares()):
             if not self._workers.end_oldest_on(devices):
                 break
-        return not overfull([*self._workers.idle_shares(), *self._workers.ending_shares()])
+        devices = overfull([*self._workers.idle_shares(), *self._workers.ending_shares()])
+        self._workers.hurry_exits_on(devices)
+        return not devices
 
 
 class ShortageReporter:
-    def __init__(self, context: ExecutorContext, perform: Perform) -> None:
+    def __init__(self, context: ExecutorContext, perform: Perform, gate: DeviceGate) -> None:
         self._context = context
         self._agent = context.agent
         self._perform = perform
+        self._gate = gate
 
     def activities(self) -> dict[int, str]:
         """Return by job uid what `job get` shows after the name of this executor."""
         waiting = (one for one in self._agent.assignments() if one.placement in self._agent.shortages)
-        return {one.job_uid: "waits until a GPU has room for a task" for one in islice(waiting, ACTIVITIES_MAX)}
+        found = {one.job_uid: "waits until a GPU has room for a task" for one in waiting}
+        for runs in self._gate.held.values():
+            found[runs[0].assignment.job_uid] = "waits until an idle process has left its GPU"
+        return dict(islice(found.items(), ACTIVITIES_MAX))
 
     async def run(self) -> NoReturn:
         while True:
@@ -95,7 +111,9 @@ class ShortageReporter:
         if shortage is None:
             return
         holders = shortage.holders[: api.GPU_HOLDERS_MAX]
-        request = api.RefusePlacement(placement, gpu_holders=holders, must_leave=shortage.is_blocked)
+        request = api.RefusePlacement(
+            placement, gpu_holders=holders, must_leave=shortage.is_blocked, gang_room=shortage.room
+        )
         try:
             leaves = await self._context.masters.call(request)
         except TiflowError:

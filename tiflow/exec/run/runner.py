@@ -61,9 +61,9 @@ class Runner:
         self.workers = self._python_driver.workers
         self._agent.warm_for = self.workers.warm_for
         self._gpu_gate = DeviceGate(context, self.workers, self._started_slots)
-        self.shortages = ShortageReporter(context, self.perform)
+        self.shortages = ShortageReporter(context, self.perform, self._gpu_gate)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
-        self.preparer = Preparer(context, self.perform, self._assignments_in_use)
+        self.preparer = Preparer(context, self.perform, self._assignments_in_use, self._gpu_gate.secure)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
         self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed

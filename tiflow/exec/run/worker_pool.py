@@ -33,6 +33,7 @@ SUPERSEDED_S = 5.0  #: `keep_warm` of the old versions of apps, which only their
 IDLE_PER_SLOT = 2  #: idle processes per slot, so that several programs can alternate in a slot
 IDLE_EXTRA = 16  #: further idle processes, because a workflow that waits briefly has a process but no slot
 EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
+EVICTION_S = 10.0  #: the longest time that an exiting process may keep a task from its GPU, whatever its `grace`
 
 log = structlog.get_logger()
 
@@ -82,7 +83,7 @@ class WorkerPool:
 
     def _idle_for(self, assignment: Assignment, key: object) -> Iterator[WorkerProcess]:
         """Yield the idle processes that can run the tasks of an assignment, the most recently used one first."""
-        if assignment.spec.isolated:
+        if assignment.spec.isolated or assignment.spec.gang:
             return
         now_s = now()
         for process in reversed(self._idle):
@@ -110,6 +111,15 @@ class WorkerPool:
         oldest = next((process for process in self._idle if not devices.isdisjoint(process.gpus.devices)), None)
         self._end_idle(lambda process: process is oldest)
         return oldest is not None
+
+    def hurry_exits_on(self, devices: Set[str]) -> None:
+        """Kill the exiting processes that have one of these GPUs after EVICTION_S at the latest."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + EVICTION_S
+        for token, timer in self._kill_timers.items():
+            if timer.when() > deadline_s and not devices.isdisjoint(self._ending[token].gpus.devices):
+                timer.cancel()
+                self._kill_timers[token] = loop.call_at(deadline_s, self._kill, token, "a task needed its GPU")
 
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
         while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
@@ -220,10 +230,10 @@ class WorkerPool:
         if len(self._kill_timers) > self._slots + EXITING_EXTRA:
             self._kill(next(iter(self._kill_timers)))
 
-    def _kill(self, token: str) -> None:
+    def _kill(self, token: str, advice: str = "raise grace") -> None:
         process = self._ending[token]
         if process.grace_s:
-            remedy = "its threads or exit functions were still running; raise grace"
+            remedy = f"its threads or exit functions were still running; {advice}"
             log.warning("worker_killed", throttle="worker_killed", job=process.job_id, remedy=remedy)
         self._release(token)
 

@@ -21,6 +21,7 @@ from tiflow.errors import (
 from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
+from tiflow.master.leader.gpu_refusals import Refusal
 from tiflow.rpc import api
 from tiflow.sched.query.blobs import result_blobs
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
@@ -207,7 +208,8 @@ class BlobService:
         if (row := self._context.own_placement(request.placement, caller)) is None:
             return False
         if request.gpu_holders is not None:
-            return placer.gpus.add(state, row, request.gpu_holders, placer.targets(), must_leave=request.must_leave)
+            refusal = Refusal(request.gpu_holders, request.must_leave, request.gang_room)
+            return placer.gpus.add(state, row, refusal, placer.targets())
         if placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic()):
             return True
         if state.jobs[row.job_id].spec.durable:  # its executor tries again until there is room

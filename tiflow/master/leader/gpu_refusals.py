@@ -10,9 +10,10 @@ from typing import NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
+from tiflow.sched.plan.candidates import Cap
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Placement
-from tiflow.sched.state.room import Room, capacity_of, show_amount
+from tiflow.sched.state.room import Room, capacity_of, room_when_idle, show_amount
 from tiflow.sched.state.tables import GroupKey
 from tiflow.spec.model import GroupSpec
 from tiflow.spec.selectors import matches
@@ -21,71 +22,98 @@ from tiflow.views.records import Explanation
 Task: TypeAlias = tuple[int, int]  #: placement and index
 
 
-class _Refusal(NamedTuple):
+class Refusal(NamedTuple):
     holders: tuple[Task, ...]
     is_blocked: bool  #: whether all of them were waiting for other jobs
+    room: int = 0  #: how many members of a gang fit beside these blocked tasks
 
 
 class GpuRefusals:
     def __init__(self) -> None:
-        self._refusals: dict[GroupKey, dict[str, _Refusal]] = {}  #: by group and executor uid
+        self._refusals: dict[GroupKey, dict[str, Refusal]] = {}  #: by group and executor uid
 
     def __bool__(self) -> bool:
         return bool(self._refusals)
 
-    def add(
-        self, state: State, row: Placement, holders: tuple[Task, ...], targets: Collection[str], *, must_leave: bool
-    ) -> bool:
+    def add(self, state: State, row: Placement, refusal: Refusal, targets: Collection[str]) -> bool:
         """Return whether the tasks of a placement should leave their executor, and avoid it if so. Unless they must,
-        they leave only for one of `targets` that has room now. Otherwise they keep their turn where they are."""
+        they leave only if `targets` have room for them now. Otherwise they keep their turn where they are."""
         self._prune(state)
         key, spec = (row.uid, row.group), state.placed_spec(row)
         refused, needs = {row.executor, *self._refusals.get(key, ())}, tuple(spec.resources.items())
         others = (one for one in _able(state, spec) if one.uid in targets and one.uid not in refused)
         rooms = (Room.of(state, one, one.slots) for one in others)
-        if not must_leave and not any(room.slots and room.takes(needs) for room in rooms):
+        leaving = 1
+        if spec.gang:
+            leaving = state.tasks_per_executor(*key)[row.executor]
+        if not refusal.is_blocked and sum(min(room.slots, room.addable(needs)) for room in rooms) < leaving:
             return False
-        self._refusals.setdefault(key, {})[row.executor] = _Refusal(holders, must_leave)
+        self._refusals.setdefault(key, {})[row.executor] = refusal
         return True
 
-    def avoided(self, state: State) -> dict[GroupKey, tuple[str, ...]]:
-        """Return the uids of the avoided executors."""
+    def avoided(self, state: State) -> dict[GroupKey, tuple[str | Cap, ...]]:
+        """Return the uids of the avoided executors, and the executors that take only a part of a gang."""
         self._prune(state)
-        return {key: tuple(refusals) for key, refusals in self._refusals.items()}
+        return {
+            key: tuple(Cap(uid, refusal.room) if refusal.room else uid for uid, refusal in refusals.items())
+            for key, refusals in self._refusals.items()
+        }
 
     def explained(self, state: State, uid: int, explanations: Iterable[Explanation]) -> Iterator[Explanation]:
         """Correct the explanations of the groups of a job for which only avoided executors seem to have room."""
         avoided = self.avoided(state)
         for one in explanations:
-            if one.cause == "placement" and one.candidates <= len(avoided.get((uid, one.group), ())):
+            key = (uid, one.group)
+            if one.cause == "placement" and (one.candidates <= len(avoided.get(key, ())) or self._in_way(state, key)):
                 reason = "no GPU has room; tasks keep their devices while they wait for other jobs"
                 summary = f"{one.group}: {one.waiting} of {one.total} tasks wait: {reason}"
                 one = replace(one, candidates=0, cause="executors", reason=reason, summary=summary, waits_for="a GPU")
             yield one
 
     def check_deadlock(self, state: State, task: Task, awaited: Mapping[Task, set[int]]) -> None:
-        """Raise FailedPrecondition if tasks wait for jobs that can only run on the devices of these tasks, and if
-        `task` is the youngest of them. `awaited` has the uids of the jobs that each blocked task waits for."""
+        """Raise FailedPrecondition if tasks wait, directly or through other jobs, for jobs that can only run on the
+        devices of these tasks, and if `task` is the youngest of them. `awaited` has the uids of the jobs that each
+        blocked task waits for."""
         self._prune(state)
-        stuck: dict[GroupKey, set[Task]] = {}  #: the groups that can run nowhere, and the tasks in their way
-        for key, refusals in self._refusals.items():
-            able = [refusals.get(one.uid) for one in _able(state, state.spec_of(state.groups[key]))]
-            if state.groups[key].waiting and able and all(one and one.is_blocked for one in able):
-                stuck[key] = {holder for one in able if one for holder in one.holders}
+        stuck = {key: holders for key in self._refusals if (holders := self._in_way(state, key))}
+        if not any(task in holders for holders in stuck.values()):
+            return
+        needed = _needed_jobs(state, set[Task]().union(*stuck.values()), awaited)
         while True:
             uids = {uid for uid, _ in stuck}
-            freed = [key for key in stuck if any(uids.isdisjoint(awaited.get(one, ())) for one in stuck[key])]
+            freed = [key for key in stuck if any(uids.isdisjoint(needed[one]) for one in stuck[key])]
             if not freed:
                 break
             for key in freed:
                 del stuck[key]
         if stuck and task == max(set[Task]().union(*stuck.values())):
-            key = next(key for key in stuck if key[0] in awaited[task])
+            key = next(key for key in stuck if key[0] in needed[task])
             need = show_amount("gpu", state.spec_of(state.groups[key]).resources["gpu"])
             raise FailedPrecondition(
-                f"deadlock: this task keeps its GPU while it waits for tasks with gpu={need}, and no other GPU can "
-                "become free for them; submit them from a workflow, or from a task without gpu"
+                f"deadlock: this task keeps its GPU while it waits for job {state.job_ids[key[0]]} with gpu={need}, "
+                "and no other GPU can become free for that job; let this task return first, and start both from a "
+                "workflow or from a task without gpu"
             )
+
+    def _in_way(self, state: State, key: GroupKey) -> set[Task]:
+        """Return the blocked tasks of which one must end before a waiting group can start anywhere."""
+        blocked = {uid: one for uid, one in self._refusals.get(key, {}).items() if one.is_blocked}
+        if not (blocked and state.groups[key].waiting):
+            return set()
+        spec, holders = state.spec_of(state.groups[key]), set[Task]()
+        room = room_without_holders = 0
+        for executor in _able(state, spec):
+            fitting = room_when_idle(executor, tuple(spec.resources.items()))
+            fitting = min(fitting, spec.placement.max_per_executor or fitting)
+            room_without_holders += fitting
+            if (refusal := blocked.get(executor.uid)) is not None:
+                fitting = min(fitting, refusal.room)
+                holders.update(refusal.holders)
+            room += fitting
+        together = spec.count if spec.gang else 1
+        if room < together <= room_without_holders:
+            return holders
+        return set()
 
     def _prune(self, state: State) -> None:
         for key, refusals in list(self._refusals.items()):
@@ -94,6 +122,24 @@ class GpuRefusals:
                     del refusals[executor]
             if not refusals or key not in state.groups:
                 del self._refusals[key]
+
+
+def _needed_jobs(state: State, tasks: set[Task], awaited: Mapping[Task, set[int]]) -> dict[Task, set[int]]:
+    """Return the uids of the jobs that each task waits for, also through their tasks and their child workflows."""
+    by_job: dict[int, set[int]] = {}
+    for task, uids in awaited.items():
+        if _is_placed(state, task):
+            by_job.setdefault(state.placements[task[0]].uid, set()).update(uids)
+    needed = {task: set(awaited.get(task, ())) for task in tasks}
+    for found in needed.values():
+        unvisited = list(found)
+        while unvisited:
+            uid = unvisited.pop()
+            children = {step.child_uid for step in state.steps.of(uid).open_steps() if step.child_uid}
+            further = children.union(by_job.get(uid, ())) - found
+            found.update(further)
+            unvisited += further
+    return needed
 
 
 def _is_placed(state: State, task: Task) -> bool:

@@ -30,6 +30,7 @@ from tiflow.master.sessions.leases import SMALL_CLUSTER
 from tiflow.sched.apply.calls import due_rebinds
 from tiflow.sched.apply.tasks import reusable_slots
 from tiflow.sched.plan.budget import ScanBudget
+from tiflow.sched.plan.candidates import Cap
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.limited_tasks import Avoided
 from tiflow.sched.plan.locality import Holders
@@ -39,6 +40,7 @@ from tiflow.sched.state.commands import Place, PlaceTasks, RebindJobs, TaskEvent
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import room_max
+from tiflow.sched.state.tables import GroupKey
 from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.keys import first_fence
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -110,7 +112,7 @@ class Placer:
         return found
 
     def _avoided(self) -> Avoided:
-        groups = self.refusals.avoided(monotonic())
+        groups: dict[GroupKey, tuple[str | Cap, ...]] = dict(self.refusals.avoided(monotonic()))
         for key, uids in self.gpus.avoided(self._machine.state).items():
             groups[key] = groups.get(key, ()) + uids
         return dict(chain(groups.items(), self._full_executors().items()))

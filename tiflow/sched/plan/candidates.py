@@ -7,7 +7,7 @@ per selector, however many jobs share them.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -75,6 +75,13 @@ def workers_by_kind(state: State, job: Job) -> dict[str, Spread]:
     return found
 
 
+class Cap(NamedTuple):
+    """An executor that is avoided only in part: it takes at most this many members of a gang."""
+
+    executor: str
+    tasks: int
+
+
 class Demand:
     """The requirements of a group: its constraint, and how its tasks are spread over executors. The demands of a job
     share `workers`, the result of `workers_by_kind`."""
@@ -105,7 +112,7 @@ class Demand:
         else:
             self.spread = Spread(state, state.tasks_per_executor(group.uid, group.name) if self.tracks_tasks else {})
         self.is_alone = False  #: see `Retry.is_alone`
-        self.avoided: tuple[str, ...] = ()  #: uids of executors that get no tasks
+        self.avoided: tuple[str | Cap, ...] = ()  #: uids of executors that get no tasks, and caps
         #: uids of executors with a suspect; None: the tasks of this demand are not suspects
         self.suspects: dict[str, None] | None = None
 
@@ -122,6 +129,9 @@ class Demand:
         """Return how many more tasks the rules for spreading allow on an executor, up to a total of `most`."""
         if executor.uid in self.avoided or (self.suspects is not None and executor.uid in self.suspects):
             return 0
+        for cap in self.avoided:
+            if isinstance(cap, Cap) and cap.executor == executor.uid:
+                most = min(most, cap.tasks)
         more = min(self.policy.max_per_executor or most, most) - self.spread.per_executor.get(executor.uid, 0)
         return more if self.suspects is None else min(more, 1)
 

@@ -38,6 +38,8 @@ class Claim:
         self._stays = previous is not None and survey.now_ms < previous.stays_until_ms
         self._left = 0  #: number of tasks that have no room yet
         self._must_wait: set[str] = set()  #: uids of the executors whose share is not free yet
+        self._needs_certainty = False  #: whether free room counts only if its GPUs are certain to be usable
+        self._may_lend = True  #: False if borrowers could not be preempted, because that might free no GPU
 
     def take(self, count: int) -> Iterator[Reservation]:
         """Claim room for up to `count` tasks, and yield the reservation if one is needed."""
@@ -53,6 +55,11 @@ class Claim:
         self._left = count
         # unless the whole gang can start once tasks have stopped, preemption would only waste work
         may_preempt = not shape.gang or self._gang_fits(is_idle=False) >= count
+        if may_preempt and shape.gang and "gpu" in self._needs:
+            # preemption for some members is wasted if the others find no devices
+            outlooks = map(survey.outlook, self._executors)
+            free = (min(one.fitting(self._needs), self._allowed(one.executor.uid)) for one in outlooks)
+            self._needs_certainty = sum(free) < count
         self._take_free_room()
         if may_preempt:
             self._take_by_preemption()
@@ -109,8 +116,11 @@ class Claim:
         count = 0
         for uid in self._executors:
             outlook = self._survey.outlook(uid)
-            is_gone = _ends if is_idle else partial(self._can_leave_now, outlook)
-            count += max(0, min(outlook.fitting(self._needs, is_gone), self._allowed(uid)))
+            if is_idle:
+                fitting = outlook.fitting(self._needs, _ends)
+            else:
+                fitting = outlook.fitting(outlook.with_devices(self._needs), partial(self._can_leave_now, outlook))
+            count += max(0, min(fitting, self._allowed(uid)))
             if count >= self._shape.gang:
                 break
         return count
@@ -132,7 +142,10 @@ class Claim:
 
     def _take_fitting(self, uid: str, *, is_soon: bool) -> None:
         outlook = self._survey.outlook(uid)
-        fitting = outlook.fitting(self._needs, outlook.is_stopping if is_soon else None)
+        needs = self._needs
+        if self._needs_certainty:
+            needs = outlook.with_devices(needs)
+        fitting = outlook.fitting(needs, outlook.is_stopping if is_soon else None)
         if fitting and (count := min(fitting, self._allowed(uid), self._left)) > 0:
             self._add(uid, count)
             if is_soon:
@@ -232,6 +245,7 @@ class Claim:
         if is_first or self._shape.gang:  # otherwise an earlier task needs its room at once, so nothing may be lent
             share.start_ms = min(UNLIMITED, survey.now_ms + wait.longest_ms)
         self._must_wait.add(offer.executor)
+        self._may_lend &= wait.is_certain
         for occupant in wait.leavers:
             if occupant.placement.worker and occupant.priority < self._shape.priority + self._binds_equals:
                 survey.closed_workers.add(occupant.placement.worker)
@@ -247,6 +261,8 @@ class Claim:
             shares = {uid: share for uid, share in shares.items() if uid in needed}
         if not shares:
             return
+        if not self._may_lend:
+            shares = {uid: Share(share.tasks) for uid, share in shares.items()}
         stays_until_ms = now_ms + max(STAY_MS, now_ms - self._queue.since_ms)
         if self._stays and self._previous:
             stays_until_ms = self._previous.stays_until_ms

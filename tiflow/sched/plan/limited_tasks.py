@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.dependencies import recomputed_input
-from tiflow.sched.plan.candidates import Candidates, Demand
+from tiflow.sched.plan.candidates import Candidates, Cap, Demand
 from tiflow.sched.plan.limit_queues import Head, LimitQueues, Line, Waiting
 from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, preferences
 from tiflow.sched.plan.lost_tasks import LostTasks
@@ -26,7 +26,7 @@ LINES_MAX = 100  #: lines of one priority and project that a plan looks at; the 
 PASSED_MAX = 32  #: ranges of tasks per line that a plan passes over, because of a reason that is their own
 
 #: by group or by project: uids of executors that get none of its tasks
-Avoided: TypeAlias = Mapping[GroupKey | str, tuple[str, ...]]
+Avoided: TypeAlias = Mapping[GroupKey | str, tuple[str | Cap, ...]]
 
 
 def is_held_up(state: State, job: Job, group: Group, keys: Container[str] | None) -> bool:

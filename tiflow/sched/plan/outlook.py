@@ -1,11 +1,13 @@
 """What occupies an executor, when it will leave, and which of it may be preempted.
 
-The slots of an executor count as one more resource here, of which each task needs 1.
+The slots of an executor count as one more resource here, of which each task needs 1. So does the room that is
+certain to be on a single GPU; see `Outlook.with_devices`.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
+from math import gcd
 from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
@@ -13,6 +15,7 @@ from msgspec import Struct
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Group, Placement
 from tiflow.sched.state.room import UNLIMITED, Needs, capacity_of
+from tiflow.spec.gpus import DEVICE
 from tiflow.spec.model import GroupSpec, Millis
 
 SLOT = ""  #: the name of the slots among the resources
@@ -55,6 +58,7 @@ class Wait(NamedTuple):
     expected_ms: Millis
     longest_ms: Millis  #: UNLIMITED: unknown
     leavers: list[Occupant]
+    is_certain: bool  #: False if the occupants that stay may be spread over too many GPUs
 
 
 def stays(state: State, group: Group) -> bool:
@@ -83,11 +87,52 @@ class Outlook:
         self._wall_ms = wall_ms
         self._victims = victims
         self._promised = Counter[str]()
+        self._promised_gpus = Counter[int]()  #: number of tasks by their need
+        self._device_room: dict[str, int] = {}  #: the unused amounts of the resources that `with_devices` adds
 
     def promise(self, needs: Amounts, count: int) -> None:
         """Set room aside for `count` waiting tasks. Later questions are about the rest."""
         for resource, need in needs.items():
             self._promised[resource] += need * count
+        if "gpu" in needs:
+            self._promised_gpus[needs["gpu"]] += count
+
+    def with_devices(self, needs: Amounts) -> Amounts:
+        """Add a resource to `needs` that suffices only if the task finds its GPUs, wherever the other tasks are.
+
+        The leader does not know on which device a fraction is. A device is of no use to the task once its load
+        reaches `full`. So each task counts with at most `full` per device, and one unit that is left over proves that
+        a device has room. The result is valid until the next promise."""
+        need = needs.get("gpu")
+        if not need:
+            return needs
+        held = self._gpu_holders()
+        step = gcd(DEVICE, *held)  # the load of each device is a multiple of this
+        full = (DEVICE - min(need, DEVICE)) // step * step + step
+        name = f"gpu below {full}"
+
+        def weight(amount: int) -> int:
+            return max(amount // DEVICE * full, min(amount, full))
+
+        used = sum(weight(amount) * count for amount, count in held.items())
+        self._device_room[name] = weight(capacity_of(self.executor, "gpu")) - used
+        self.steps += len(self._occupants)
+        for one in self._occupants:
+            one.uses[name] = weight(one.spec.resources.get("gpu", 0)) * one.uses[SLOT]
+        return {**needs, name: max(1, need // DEVICE * full)}
+
+    def _gpu_holders(self) -> Counter[int]:
+        """Count the tasks with GPUs by their need, including promised tasks and blocked ones, which keep devices."""
+        state, uid = self._state, self.executor.uid
+        held = Counter(state.loads.get(uid, {}).get("gpu", {})) + self._promised_gpus
+        workers: dict[str, int] = {}
+        for placement in state.placements_on(uid):
+            if placement.blocked and (need := state.placed_spec(placement).resources.get("gpu")):
+                if not placement.worker:
+                    held[need] += placement.blocked.bit_count()
+                elif not state.workers[uid][placement.worker].slots:
+                    workers[placement.worker] = need
+        return held + Counter(workers.values())
 
     def is_stopping(self, occupant: Occupant) -> bool:
         """Whether the tasks were told to stop, or will be."""
@@ -115,11 +160,11 @@ class Outlook:
         return max(0, self._wall_ms - occupant.placement.placed_at_ms)
 
     def victims_for(self, needs: Amounts, may_stop: Test) -> list[Occupant] | None:
-        """Return the occupants to preempt for one more task; None: no preemption makes enough room.
+        """Return the occupants to preempt for one more task; None: no preemption is certain to make room.
 
         The fewest victims are a covering problem, which is NP-hard with several resources. This is the usual greedy
         approximation, after which no victim can be spared."""
-        missing = self._missing(needs)
+        missing = self._missing(self.with_devices(needs))
         others = [one for one in self._occupants if may_stop(one) and not self.is_stopping(one)]
         chosen: list[Occupant] = []
         while lacking := _still_missing(missing, chosen):
@@ -149,16 +194,16 @@ class Outlook:
             return UNLIMITED
 
         self.steps += 3 * len(self._occupants)
-        lacking, leavers = _still_missing(self._missing(needs), ()), []
+        lacking, leavers = _still_missing(self._missing(self.with_devices(needs)), ()), []
         others = [one for one in self._occupants if not (one.is_permanent or self.is_stopping(one))]
         for occupant in sorted(others, key=lambda one: (left_ms(one), self.age_ms(one))):
             if _helps(occupant, lacking):
                 leavers.append(occupant)
                 lacking = _still_missing(lacking, [occupant])
-        if lacking:
+        if not lacking.keys().isdisjoint(needs):
             return None
         expected_ms = max((min(left_ms(one), self.age_ms(one)) for one in leavers), default=0)
-        return Wait(expected_ms, max(map(left_ms, leavers), default=0), leavers)
+        return Wait(expected_ms, max(map(left_ms, leavers), default=0), leavers, is_certain=not lacking)
 
     def _missing(self, needs: Amounts) -> dict[str, int]:
         free = self._free(needs, self.is_stopping)
@@ -179,6 +224,8 @@ class Outlook:
         executor = self.executor
         if resource == SLOT:
             return executor.slots - self._state.active(executor.uid)
+        if resource in self._device_room:
+            return self._device_room[resource]
         load = self._state.loads.get(executor.uid, {}).get(resource, {})
         return capacity_of(executor, resource) - sum(need * count for need, count in load.items())
 
