@@ -370,9 +370,10 @@ class Cluster:
         slots: int | None = None,
         data_dir: Path | None = None,
         labels: Mapping[str, str] | None = None,
+        config: Config | None = None,
     ) -> None:
-        """Start another executor."""
-        self._add_executor(name, self._slots if slots is None else slots, data_dir, labels or {})
+        """Start another executor. `config` replaces settings of `executor_config`."""
+        self._add_executor(name, self._slots if slots is None else slots, data_dir, labels or {}, config)
         self._processes[name].start()
 
     def join_executor(self, name: str, token_file: Path, *options: str) -> None:
@@ -559,7 +560,12 @@ class Cluster:
         self._add(name, "master", config, flags)
 
     def _add_executor(
-        self, name: str, slots: int, data_dir: Path | None = None, labels: Mapping[str, str] | None = None
+        self,
+        name: str,
+        slots: int,
+        data_dir: Path | None = None,
+        labels: Mapping[str, str] | None = None,
+        config: Config | None = None,
     ) -> None:
         address = f"{self._host(name)}:{free_port()}"
         flags = {
@@ -572,7 +578,7 @@ class Cluster:
             flags["--data-dir"] = str(data_dir)
         if labels:
             flags["--labels"] = ",".join(f"{key}={value}" for key, value in labels.items())
-        self._add(name, "executor", self._executor_config, flags)
+        self._add(name, "executor", {**self._executor_config, **(config or {})}, flags)
 
     def _add(self, name: str, kind: str, config: Config, flags: Mapping[str, str]) -> None:
         assert name not in self._processes, name

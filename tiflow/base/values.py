@@ -191,6 +191,14 @@ def split_commas(value: str | Iterable[str]) -> list[str]:
     return [part.strip() for text in texts for part in text.split(",") if part.strip()]
 
 
+def elided(text: str, chars_max: int) -> str:
+    """Shorten a text to `chars_max` characters. The middle is left out, because errors end with their cause."""
+    if len(text) <= chars_max:
+        return text
+    tail = chars_max // 3
+    return f"{text[: chars_max - tail - 1]}…{text[len(text) - tail :]}"
+
+
 def show(value: Any) -> str:
     """Format a value as in a settings file, redacted and cut to 80 characters."""
     value = value[:8_192] if isinstance(value, str) else value  # it may have megabytes

@@ -15,6 +15,7 @@ from tiflow.rpc import api
 from tiflow.rpc.executor_calls import (
     NoOutputReason,
     alive_first,
+    at_attempt,
     latest_attempt,
     log_holder,
     may_have_log,
@@ -96,4 +97,8 @@ def _has_ended(task: TaskInfo | None, attempt: int) -> bool:
 
 def _task(masters: MasterChannel, id: str, request: pb.LogsRequest) -> TaskInfo | None:
     tasks = masters.call(api.ListTasks(id, request.group, request.index, 1, own_task(), uid=request.job_uid))
-    return next((task for task in tasks if task.index == request.index), None)
+    task = next((task for task in tasks if task.index == request.index), None)
+    if task is not None and 0 < request.attempt < task.attempt:
+        steps = masters.call(api.GetJobStory(id, task.group, task.index, uid=request.job_uid)).steps
+        return at_attempt(task, steps, request.attempt)
+    return task

@@ -1,6 +1,5 @@
 """The settings `[images]` of executors."""
 
-from fnmatch import fnmatchcase
 from typing import Annotated
 
 from msgspec import Struct
@@ -10,6 +9,8 @@ from tiflow.base.values import show
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
+from tiflow.spec.model import IMAGES_LABEL_CHARS_MAX
+from tiflow.spec.selectors import allows_image
 
 
 class ImagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -25,22 +26,26 @@ class ImagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
     def allows(self, name: str) -> bool:
         """Return whether tasks may use the image with this full name."""
-        # separately, because "*.example.com/*" must not match "other.org/a.example.com/b"
-        registry, _, path = name.partition("/")
-        for pattern in self.allowed:
-            registries, _, paths = pattern.partition("/")
-            if fnmatchcase(registry, registries) and fnmatchcase(path, paths or "*"):
-                return True
-        return False
+        return allows_image(self.allowed, name)
+
+    @property
+    def label(self) -> str:
+        """The value of the label by which the leader knows which images are allowed."""
+        return " ".join(self.allowed)
 
 
 def check_images(images: ImagesConfig, where: Where) -> None:
     """Raise InvalidArgument unless the settings are valid."""
+    if len(images.label) > IMAGES_LABEL_CHARS_MAX:
+        raise InvalidArgument(
+            f"{where('images.allowed')}: must have at most {IMAGES_LABEL_CHARS_MAX} characters in total, got "
+            f"{len(images.label)}; use fewer patterns, with *"
+        )
     for pattern in images.allowed:
         registry, _, path = pattern.partition("/")
         has_registry = path and ("." in registry or registry.startswith("localhost"))
         has_version = "*" in path or ":" in path
-        if pattern != "*" and not (has_registry and has_version):
+        if " " in pattern or (pattern != "*" and not (has_registry and has_version)):
             raise InvalidArgument(
                 f"{where('images.allowed')} = {show(pattern)}: must match full names, which have a registry and a "
                 'tag; for example "docker.io/library/python:*" or "registry.example.com/team/*"'

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.python import running, versions
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.images import with_inherited_image
+from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.model import MASTER_GROUP, Command, Files, GroupSpec, Python, Work
 from tiflow.spec.options import with_call_options
 
@@ -78,7 +78,7 @@ def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) 
     roles = ["value", "pack", "file"]
     if packages == owner.packages:
         roles.append("packages")
-    return replace(
+    group = replace(
         group,
         selectors=(*work.program.selectors, *group.selectors),
         files=owner.files,
@@ -91,6 +91,7 @@ def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) 
         isolated=options.get("isolated", owner.isolated),
         attachments=tuple(one for one in owner.attachments if not one.stop and one.role in roles),
     )
+    return with_selector(group)
 
 
 def _check_files(sent: Files, function: str, options: Mapping[str, Any]) -> None:

@@ -28,7 +28,7 @@ from tiflow.spec import names
 from tiflow.spec.failures import describe
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import GroupSpec, Millis, Ulimits
-from tiflow.spec.options import STEP, check_options, retry_policy
+from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options, retry_policy
 from tiflow.spec.steps import (
     ANY,
     BEGIN_MAX,
@@ -270,6 +270,8 @@ class Replay:
         return StartedJob(names.bare(self.ledger.steps[future.number].child_id))
 
     def start_map(self, function: Function, iterables: Any, kwargs: Any) -> Never:
+        if function.run_options.get("gang"):
+            raise FailedPrecondition(f"a workflow cannot use start_map; {GANG_IN_WORKFLOW}")
         raise FailedPrecondition(
             f"a workflow cannot use start_map; use {function.__name__}.map, call {function.__name__}.start for each "
             "item, or start the job in a task, with `id=tiflow.current().key`"

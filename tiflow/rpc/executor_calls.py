@@ -6,15 +6,17 @@ same uid. So each call names its executor, and others refuse it.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec.structs import replace
 
 from tiflow.base.startup import Deferred
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours
 from tiflow.spec.data.blobs import Route
-from tiflow.views.records import ExecutorInfo, TaskInfo
+from tiflow.views.records import ExecutorInfo, TaskInfo, TaskStep
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
@@ -65,6 +67,14 @@ def read_error(failure: CallError) -> TiflowError:
 def alive_first(executors: tuple[ExecutorInfo, ...], first: str) -> list[ExecutorInfo]:
     """Return the executors that are not gone, beginning with the one that has this name or uid."""
     return sorted((one for one in executors if one.state != "gone"), key=lambda one: first not in (one.name, one.uid))
+
+
+def at_attempt(task: TaskInfo, steps: Sequence[TaskStep], attempt: int) -> TaskInfo:
+    """Return a task as it was after an earlier attempt, if its history still says where that attempt ran."""
+    for step in reversed(steps):
+        if step.attempt == attempt and step.executor:
+            return replace(task, state="failed", attempt=attempt, executor=step.executor)  # it has ended
+    return task
 
 
 def log_holder(task: TaskInfo | None, attempt: int) -> str:

@@ -5,7 +5,7 @@ import re
 from msgspec.structs import replace
 
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import CONTAINERS_LABEL, Command, Framework, GroupSpec, Selector
+from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL, Command, Framework, GroupSpec, Selector
 
 NAME_CHARS_MAX = 512
 
@@ -55,17 +55,23 @@ def check_image(group: GroupSpec, at: str = "") -> None:
 
 
 def with_selector(group: GroupSpec) -> GroupSpec:
-    """If a group has an image, let it select the executors that can run containers."""
-    if not group.image or _NEEDS_CONTAINERS in group.selectors:
+    """If a group has an image, let it select the executors that run containers and allow that image. Call this after
+    each change of the image or the selectors: it also drops the selector for an image that was replaced."""
+    selectors = tuple(one for one in group.selectors if one.op != "allows")
+    if group.image:
+        if _NEEDS_CONTAINERS not in selectors:
+            selectors += (_NEEDS_CONTAINERS,)
+        selectors += (Selector(IMAGES_LABEL, "allows", (full_name(group.image),)),)
+    if selectors == group.selectors:
         return group
-    return replace(group, selectors=(*group.selectors, _NEEDS_CONTAINERS))
+    return replace(group, selectors=selectors)
 
 
 def with_inherited_image(group: GroupSpec, outer: GroupSpec) -> GroupSpec:
     """Give a group the image of its workflow or app, unless the group has its own image or packages."""
     if outer.image and not group.image and group.packages is None:
-        group = replace(group, image=outer.image)
-    return with_selector(group)
+        return replace(group, image=outer.image)
+    return group
 
 
 def engine_in(command: Command) -> str:

@@ -30,6 +30,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.data.sources import lines
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, as_job_file, is_job_file
+from tiflow.spec.images import with_selector
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
@@ -225,7 +226,7 @@ def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
         if "selectors" in given:
             needed = [selector for selector in group.selectors if is_automatic(selector.key)]
             missing = [selector for selector in needed if selector not in changed.selectors]
-            changed = replace(changed, selectors=(*changed.selectors, *missing))
+            changed = with_selector(replace(changed, selectors=(*changed.selectors, *missing)))
         groups.append(changed)
     return with_job_options(replace(spec, groups=tuple(groups)), given, Path())
 

@@ -97,8 +97,9 @@ class Selector(Record, frozen=True):
     """A condition on an executor's labels."""
 
     key: Id
-    #: operator; a regex uses RE2's syntax and must match the whole label
-    op: Annotated[str, OneOf(("eq", "neq", "in", "exists", "regex"))] = "eq"
+    #: operator; a regex uses RE2's syntax and must match the whole label. With "allows", the label holds
+    #: patterns, and one of them must match the value, which is the full name of an image
+    op: Annotated[str, OneOf(("eq", "neq", "in", "exists", "regex", "allows"))] = "eq"
     values: tuple[str, ...] = ()
 
 
@@ -185,6 +186,8 @@ Work: TypeAlias = Command | Python | Framework
 MASTER_GROUP = "master"  #: name of the group whose only task is the job master
 GROUP_LABEL = "group"  #: its value is the name of the `ExecutorGroup` of an executor
 CONTAINERS_LABEL = "containers"  #: executors have it if they can run tasks with an image
+IMAGES_LABEL = "images.allowed"  #: the patterns of the setting with this name, separated by spaces
+IMAGES_LABEL_CHARS_MAX = 4_096
 TYPE_LABEL = "job-type."  #: prefix of the labels for the job types that an executor has installed
 
 
@@ -195,7 +198,8 @@ def advertised(type: str) -> Selector:
 
 def is_automatic(label: str) -> bool:
     """Whether executors set a label by themselves."""
-    return label in ("python", "sandbox", "sandbox.kernel", CONTAINERS_LABEL) or label.startswith(TYPE_LABEL)
+    names = ("python", "sandbox", "sandbox.kernel", CONTAINERS_LABEL, IMAGES_LABEL)
+    return label in names or label.startswith(TYPE_LABEL)
 
 
 class ExecutorGroup(NamedTuple):

@@ -387,6 +387,8 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
         is_always_true = name == "output" and value == "log"
         if name not in place.options and not is_always_true:
             remedy = _REMEDIES.get(name, place.remedy)
+            if name == "gang" and place.name == STEP.name:
+                remedy = GANG_IN_WORKFLOW
             raise InvalidArgument(f"{key}: does not apply to {place.name}; {remedy}")
         if name == "env" and not isinstance(value, Mapping):
             raise InvalidArgument(f"{key} = {show(value)}: must map variables to values; packages go into `packages`")
@@ -414,6 +416,7 @@ _CELERY_OPTIONS = {
     "soft_time_limit": "use timeout and grace",
     "time_limit": "use timeout",
 }
+GANG_IN_WORKFLOW = "submit an ordinary task that starts the gang with start_map, and waits for it (docs/gangs.md)"
 _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
     "gang": "a gang is one group of a job, so use start_map, a command or a job file",

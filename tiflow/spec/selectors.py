@@ -8,6 +8,7 @@ import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Any
 
@@ -47,9 +48,20 @@ def selects(selector: Selector, label: str | None) -> bool:
     return _OPS[selector.op](label, selector.values)
 
 
+def allows_image(patterns: Iterable[str], name: str) -> bool:
+    """Whether one of the glob patterns of `images.allowed` matches the full name of an image."""
+    # separately, because "*.example.com/*" must not match "other.org/a.example.com/b"
+    registry, _, path = name.partition("/")
+    for pattern in patterns:
+        registries, _, paths = pattern.partition("/")
+        if fnmatchcase(registry, registries) and fnmatchcase(path, paths or "*"):
+            return True
+    return False
+
+
 def show(selector: Selector) -> str:
     """Format a selector as in a job file."""
-    signs = {"eq": "=", "neq": "!=", "in": " in ", "exists": "", "regex": "~"}
+    signs = {"eq": "=", "neq": "!=", "in": " in ", "exists": "", "regex": "~", "allows": " to match "}
     return f"{selector.key}{signs[selector.op]}{'|'.join(selector.values)}"
 
 
@@ -169,4 +181,5 @@ _OPS: dict[str, Callable[[str | None, tuple[str, ...]], bool]] = {
     "in": lambda label, values: label in values,
     "exists": lambda label, values: label is not None,
     "regex": lambda label, values: label is not None and _regex(values[0]).fits(label),
+    "allows": lambda label, values: label is not None and allows_image(label.split(), values[0]),
 }

@@ -60,7 +60,7 @@ class ErrorGroup(Struct, frozen=True):
 class JobErrors(Struct, frozen=True):
     """The tasks of a job that failed after their last retry."""
 
-    errors: tuple[ErrorGroup, ...]  #: the most frequent first
+    errors: tuple[ErrorGroup, ...]  #: the most frequent first, but after the error that has broken a gang
     omitted: int  #: failed tasks that are in none of these
 
 

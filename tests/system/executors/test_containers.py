@@ -22,6 +22,7 @@ from tests.system.deploy.engine import SCRIPT as PRIVATE_DOCKER
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.images.cache import PULLS_MAX
 from tiflow.exec.prepare.images.contents import NVIDIA_DEVICE
+from tiflow.spec.images import full_name
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -162,7 +163,6 @@ def test_the_steps_of_a_workflow_inherit_its_image(cluster: Cluster):
         (SHELL, "cannot run functions: python3 cannot be started: .*No such file.*-slim"),
         (OLD_PYTHON, "cannot run functions: it has Python 3.6; use an image whose python3 is Python 3"),
         ("localhost:1/app", "localhost:1/app:latest cannot be pulled: .*registry localhost:1 is blocked"),
-        ("busybox", "does not allow docker.io/library/busybox:latest; use an image that matches images.allowed"),
     ],
 )
 def test_an_unusable_image_fails_the_task_with_the_reason(cluster: Cluster, image: str, error: str):
@@ -222,6 +222,37 @@ def test_an_unpacked_image_needs_no_free_disk_space(cluster: Cluster, new_cluste
     assert shell(short, "echo cached").result(60) == "cached\n"
     with pytest.raises(tiflow.TaskFailed, match="disk of the executor is full"):
         short.client().command(["true"], image=PYTHON).result(60)
+
+
+def test_tasks_go_only_to_executors_that_allow_their_image(new_cluster, podman: Engine):
+    others = [f"localhost/other-{number}:*" for number in range(30)]  # longer than an ordinary label may be
+    cluster = new_cluster(masters=1, executors=1, env=podman.env, executor_config={"images": {"allowed": others}})
+
+    job = shell(cluster, "true", count=6)
+
+    reason = f"needs images.allowed to match {full_name(SHELL)}: 0 of 1 executors have it"
+    eventually(lambda: reason in cluster.cli("job", "get", job.id).stdout)
+    cluster.add_executor("e2", config={"images": {"allowed": ["localhost/*"]}})
+    job.result(60)
+    assert {task.executor for task in job.tasks()} == {"e2"}
+
+
+def test_an_executor_refuses_an_image_even_if_its_label_allows_it(new_cluster, podman: Engine):
+    config = {"images": {"allowed": ["localhost/other:*"]}, "labels": {'"images.allowed"': "*"}}
+    cluster = new_cluster(masters=1, executors=1, env=podman.env, executor_config=config)
+
+    with pytest.raises(tiflow.TaskFailed, match="this executor does not allow localhost/shell"):
+        shell(cluster, "true").result(60)
+
+
+def test_a_failed_pull_is_repeated_twice_and_the_history_keeps_the_end_of_its_error(cluster: Cluster):
+    job = cluster.client().command(["true"], image=f"localhost:1/{'long' * 40}", retries=0)
+    job.wait(60)
+
+    reasons = [step.reason for step in job.history().tasks if step.kind == "failed"]
+    assert len(reasons) == 3
+    assert "…" in reasons[-1]
+    assert job.info().error.endswith(reasons[-1].partition("…")[2])
 
 
 def test_a_digest_does_not_reach_an_image_that_is_not_allowed(cluster: Cluster, podman: Engine):

@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ import tiflow
 from tests.support import nvml
 from tests.support.calls import start, start_map
 from tests.support.cluster import Cluster, eventually
+from tests.support.metrics import samples
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
@@ -49,6 +51,18 @@ def test_the_executor_offers_the_detected_devices(cluster: Cluster):
 
     assert executor.capacity["gpu"] == 2_000
     assert (executor.labels["gpu.model"], executor.labels["gpu.memory"]) == ("NVIDIA-A100-SXM4-80GB", "80GiB")
+
+
+def test_offered_and_requested_devices_are_shown(cluster: Cluster, tmp_path: Path):
+    holder = Holder(cluster, tmp_path / "half", 0.5)
+    holder.devices()
+
+    header, row = (re.split(r"  +", line) for line in cluster.cli("executor", "list").stdout.splitlines())
+    metrics = samples(cluster.get(cluster.wait_leader()))
+    holder.end()
+
+    assert (row[header.index("GPU")], row[header.index("GPU-REQ")]) == ("2", "0.5")
+    assert [metrics[f'executors_gpus{{kind="{kind}"}}'] for kind in ("offered", "requested")] == [2, 0.5]
 
 
 def test_tasks_with_one_gpu_each_get_different_devices_and_other_tasks_get_none(cluster: Cluster, tmp_path: Path):

@@ -68,6 +68,54 @@ def test_a_failed_member_restarts_the_others_after_they_have_ended(new_cluster, 
     assert record.read_text().split() == ["stopped", "started", "started", "started"]
 
 
+def test_a_failed_gang_points_at_the_member_that_broke_it(new_cluster):
+    cluster = new_cluster(masters=1, executors=2, slots=3, master_config={"keepalive-ttl": "3s"})
+    client = cluster.client()
+    cluster.kill_host("e2")
+    eventually(lambda: client.admin.executors(state=["gone"]))
+    script = "test $RANK = 1 && exit 3; sleep 600"
+
+    job = client.command(["sh", "-c", script], count=3, gang=True, retries=1, backoff=0)
+    job.wait(120)
+
+    assert f"tiflow job logs {job.id} --task main/1" in cluster.cli("job", "get", job.id).stderr
+    with pytest.raises(tiflow.NotFound, match="it wrote nothing, or its log was removed"):  # e2 has never run it
+        list(job.logs(2, attempt=1))
+
+
+def test_a_workflow_is_told_how_to_start_a_gang_and_that_starts_it_once(new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, slots=2)
+
+    @tiflow.task(gang=True)
+    def member(value):
+        (tmp_path / str(os.getpid())).touch()
+        return value * tiflow.current().world_size
+
+    @tiflow.task(retries=1, backoff=0)
+    def run_gang(values):
+        key = tiflow.current().key
+        try:
+            job = member.options(id=key).start_map(values)
+        except tiflow.errors.AlreadyExists:
+            job = tiflow.connect().job(key)
+        results = job.result()
+        assert tiflow.current().attempt == 2
+        return results
+
+    @tiflow.workflow
+    def flow(method):
+        if method:
+            return getattr(member, method)([1, 2])
+        return run_gang.submit([1, 2]).result()
+
+    with cluster.client():
+        for method in ("map", "start_map"):
+            with pytest.raises(tiflow.TiflowError, match="an ordinary task that starts the gang"):
+                flow.start(method).result(60)
+        assert flow.start("").result(60) == [2, 4]
+    assert len(list(tmp_path.glob("[0-9]*"))) == 2
+
+
 def test_two_gangs_of_three_tasks_do_not_deadlock_on_four_slots(new_cluster, tmp_path: Path):
     cluster = new_cluster(masters=1, executors=1, slots=4, executor_config={"resources": {"cpu": 4}})
     client = cluster.client()

@@ -44,13 +44,16 @@ def test_options_and_transports_are_not_names(name: str):
 
 def test_an_image_keeps_its_selector_and_conflicts_with_packages():
     job = with_options(with_options(job_of("true"), {"image": "python"}), {"selectors": ["zone"]})
+    replaced = with_options(job, {"image": "a.example/b", "selectors": ["zone"]})
 
-    assert job.groups[0].selectors == (Selector("zone", "exists"), Selector("containers", "exists"))
+    for one, name in ((job, "docker.io/library/python:latest"), (replaced, "a.example/b:latest")):
+        allows = Selector("images.allowed", "allows", (name,))
+        assert one.groups[0].selectors == (Selector("zone", "exists"), Selector("containers", "exists"), allows)
     with pytest.raises(InvalidArgument, match="conflicts with packages"):
         submission.check(with_options(job, {"packages": ["numpy"]}))
 
 
-@pytest.mark.parametrize("pattern", ["python:*", "docker.io/library/python", "team/*"])
+@pytest.mark.parametrize("pattern", ["python:*", "docker.io/library/python", "team/*", "a.example/b:1 *"])
 def test_a_pattern_that_cannot_match_is_refused(pattern: str):
     with pytest.raises(InvalidArgument, match="must match full names"):
         check_images(ImagesConfig(allowed=(pattern,)), str)

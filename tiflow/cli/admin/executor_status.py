@@ -51,7 +51,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     """List executors, including those that are gone.
 
     CPU (in cores) and MEMORY are what an executor offers. USED is what its tasks and warm worker processes use now,
-    and REQ is what its tasks have requested.
+    and REQ is what its tasks have requested. GPU and GPU-REQ appear if an executor has GPUs.
 
     -o wide adds addresses, all resources, the size of stored data, and the labels that executors set by themselves.
 
@@ -64,6 +64,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     if print_data(executors):
         return
     wide = ("ADDRESS", "RESOURCES", "DATA", "REGISTERED")
+    gpus = ("GPU", "GPU-REQ") if any("gpu" in one.capacity for one in executors) else ()
     rows = [
         (
             one.name,
@@ -72,6 +73,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
             one.running,
             *_resource_cells(one, "cpu"),
             *_resource_cells(one, "memory"),
+            *(_gpu_cells(one) if gpus else ()),
             one.version,
             one.address,
             _other_resources(one),
@@ -81,7 +83,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         )
         for one in executors
     ]
-    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ")
+    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ", *gpus)
     print_table(("NAME", "STATE", "SLOTS", "TASKS", *resources, "VERSION", *wide, "LABELS"), rows, wide)
     troubled = [one for one in executors if _conditions(one).keys() - {"drained", "health-unknown"}]
     for one in troubled[:REASONS_MAX]:
@@ -208,6 +210,10 @@ def _used(info: ExecutorInfo) -> dict[str, str]:
 def _resource_cells(info: ExecutorInfo, name: str) -> tuple[str, str, str]:
     """Return how much of a resource an executor offers, uses and has promised to tasks."""
     return _amount(name, info.capacity.get(name)), _used(info).get(name, "-"), _amount(name, info.requested.get(name))
+
+
+def _gpu_cells(info: ExecutorInfo) -> tuple[str, str]:
+    return _amount("gpu", info.capacity.get("gpu")), _amount("gpu", info.requested.get("gpu"))
 
 
 def _amount(name: str, amount: int | None) -> str:

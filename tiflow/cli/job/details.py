@@ -36,6 +36,7 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
     """Show the state of jobs, why they wait, and why they failed.
 
     A running job shows the CPU and the memory that its tasks use now; `tiflow job tasks` shows them for each task.
+    ENDED-CPU and ENDED-MEMORY are the total CPU time and the highest memory of the attempts that have ended.
 
     Failed tasks are grouped by their errors. If no executor can run a task, a table shows how many executors each
     condition excludes. Workflows also show their steps, and long-running jobs their members and checkpoints.
@@ -170,8 +171,9 @@ def _places(error: ErrorGroup) -> str:
 
 
 def _show_groups(info: JobInfo) -> None:
+    counts = ("TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING")
     print_table(
-        ("GROUP", "TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "CPU", "MEMORY"),
+        ("GROUP", *counts, "ENDED-CPU", "ENDED-MEMORY"),
         [
             (
                 one.name,
@@ -182,7 +184,7 @@ def _show_groups(info: JobInfo) -> None:
                 one.skipped,
                 one.running,
                 one.waiting,
-                span(one.cpu_s),
+                span(one.cpu_s) if one.cpu_s else "-",
                 size(one.memory_bytes) if one.memory_bytes else "-",
             )
             for one in info.groups

@@ -22,7 +22,7 @@ from tiflow.exec.sandbox import container, private_paths
 from tiflow.exec.sandbox.entry import BoxSpec, Sandbox
 from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide, measure, works
 from tiflow.security.files import check_trusted, config_dir
-from tiflow.spec.model import CONTAINERS_LABEL
+from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL
 
 DEFAULT_USER = "nobody"  #: lends its group to tasks with their own uids
 _DOCKER_SOCKET = "/var/run/docker.sock"
@@ -129,6 +129,7 @@ def set_up(
     if engine:
         if _can_enter_containers(policy, data_dir, user):
             labels[CONTAINERS_LABEL] = engine
+            labels[IMAGES_LABEL] = config.images.label
         else:
             log.info("containers_not_offered", remedy=f"use Linux 5.11 or newer, and {_NAMESPACES}")
     return Confinement(policy, uids, labels)

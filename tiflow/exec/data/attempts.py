@@ -17,6 +17,7 @@ from zlib import crc32
 import structlog
 from msgspec import msgpack
 
+from tiflow.base.values import elided
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import EndedAttempt
@@ -69,7 +70,7 @@ class AttemptStore:
             task = (one.assignment.job_uid, cluster, one.assignment.group, one.start, one.tasks)
             placed_ms = now_ms - int((now - one.assigned_at) * 1_000)
             times = (placed_ms, max(placed_ms, now_ms - one.run_us // 1_000), now_ms)
-            end = (one.run_us, one.cpu_us, one.memory_bytes, one.exit_code, one.error[:REASON_CHARS_MAX])
+            end = (one.run_us, one.cpu_us, one.memory_bytes, one.exit_code, elided(one.error, REASON_CHARS_MAX))
             self._pending.append((*task, one.assignment.attempt, one.kind, *times, *end))
         if self._writing is None or self._writing.done():
             self._writing = self._tasks.spawn(self._write_soon())

@@ -104,6 +104,9 @@ def write_executor_usage(page: MetricsPage, state: State, sessions: Mapping[str,
     page.gauge("tiflow_executors_cpu_cores", "Cores of the tasks on all executors", cores, "kind")
     memory = {"used": used_bytes, "requested": sum(one.get("memory", 0) for one in requests)}
     page.gauge("tiflow_executors_memory_bytes", "Memory of the tasks on all executors", memory, "kind")
+    offered = sum(state.executors[uid].capacity.get("gpu", 0) for uid in state.names.values())
+    gpus = {"offered": offered / 1_000, "requested": sum(one.get("gpu", 0) for one in requests) / 1_000}
+    page.gauge("tiflow_executors_gpus", "GPUs of all executors that are not gone", gpus, "kind")
 
 
 def write_task_usage(page: MetricsPage, by_project: Mapping[str, Usage]) -> None:

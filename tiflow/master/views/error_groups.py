@@ -37,6 +37,10 @@ def job_errors(state: State, job: Job) -> JobErrors:
         steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), forgotten)
         names |= {forgotten[task]: step.executor for task, step in steps.items()}
     errors = grouped(failed, names, state.bounds.error_chars_later)
+    if gangs := {one.name for one in groups if one.failed and state.spec_of(one).gang}:
+        # The first row of a gang belongs to the member that has broken it. The other members only repeat its error.
+        causes = {row.group: row.start for row in reversed(failed) if row.group in gangs}
+        errors = tuple(sorted(errors, key=lambda one: causes.get(one.group) != one.index))
     return JobErrors(errors, progress(groups).failed + job.dropped_failed - sum(one.count for one in errors))
 
 

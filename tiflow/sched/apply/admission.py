@@ -71,6 +71,8 @@ from tiflow.spec.limits import NO_RATE
 from tiflow.spec.model import (
     APPENDED_BYTES_MAX,
     ERROR_CHARS_MAX,
+    IMAGES_LABEL,
+    IMAGES_LABEL_CHARS_MAX,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
     Framework,
@@ -404,7 +406,8 @@ def _register_executor(_state: Tables, command: RegisterExecutor) -> RegisterExe
     check_fields(command)
     for key, value in command.labels.items():
         check_id("labels", key)
-        Length(0, LABEL_CHARS_MAX).check(f"labels.{key}", value)
+        chars_max = IMAGES_LABEL_CHARS_MAX if key == IMAGES_LABEL else LABEL_CHARS_MAX
+        Length(0, chars_max).check(f"labels.{key}", value)
     check_resources(command.capacity, "capacity")
     return command
 

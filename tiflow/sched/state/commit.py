@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from tiflow.base.values import elided
 from tiflow.sched.state import quota
 from tiflow.sched.state.attempt_log import add_steps, without_steps
 from tiflow.sched.state.checkpoint_table import CheckpointChange
@@ -475,7 +476,7 @@ class State(Tables):
             kind, group, attempt, executor_uid, reason, again = event.details
             executor = self.executors.get(executor_uid)
             name = executor.name if executor else ""
-            reason = reason[: bounds.reason_chars_max]
+            reason = elided(reason, bounds.reason_chars_max)
             step = TaskStep(
                 self.revision, self.wall_ms, kind, group, event.start, event.stop, attempt, name, reason, again
             )

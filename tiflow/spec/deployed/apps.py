@@ -16,7 +16,7 @@ from tiflow.spec import model
 from tiflow.spec.deployed.signatures import Parameter
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups, changed
-from tiflow.spec.images import with_inherited_image
+from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import GroupSpec, JobSpec, Program, Python
 from tiflow.spec.record import Record
@@ -104,7 +104,7 @@ def with_code(group: GroupSpec, version: AppVersion) -> GroupSpec:
     group = with_inherited_image(group, code)
     if group.packages is not None or group.image:
         shared = tuple(attachment for attachment in shared if attachment.role != "packages")
-    return replace(
+    group = replace(
         group,
         work=replace(work, path=code.work.path, program=version.program),
         files=code.files,
@@ -115,6 +115,7 @@ def with_code(group: GroupSpec, version: AppVersion) -> GroupSpec:
         setup=group.setup or code.setup,
         selectors=(*code.selectors, *group.selectors),
     )
+    return with_selector(group)
 
 
 def deployed_work(spec: JobSpec) -> Python | None:

@@ -10,12 +10,11 @@ from copy import copy
 from typing import Annotated, Literal
 
 from msgspec import Meta, json
-from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
+from tiflow.rpc.executor_calls import alive_first, at_attempt, latest_attempt, log_holder, may_have_log, why_no_output
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.downloads import TEXT, kept_alive, read_executor
 from tiflow.web.route import Call, Parameters, Stream
@@ -68,8 +67,7 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
         (task,) = await call.ask(api.ListTasks(id, request.group, request.index, limit=1))
         if 0 < request.attempt < task.attempt:
             steps = (await call.ask(api.GetJobStory(id, request.group, request.index))).steps
-            for step in [one for one in steps if one.attempt == request.attempt and one.executor][-1:]:
-                task = replace(task, state="failed", attempt=step.attempt, executor=step.executor)  # it has ended
+            task = at_attempt(task, steps, request.attempt)
         is_new = task.state == "waiting" and task.attempt <= 1
         executors = () if is_new else await call.ask(api.ListExecutors())
         alive, holder = alive_first(executors, task.executor), log_holder(task, request.attempt)
