@@ -277,6 +277,12 @@ def test_tasks_preempt_only_as_many_as_their_limits_and_quotas_let_start(scarce:
     assert len(preempted(replay.run([one(0, HOUR_MS, 8, priority=10, preemptible=True), *urgent], 30_000))) == 1
 
 
+def test_a_large_task_that_waits_for_room_leaves_the_quota_to_others() -> None:
+    running = [one(0, HOUR_MS, cores=2), one(0, HOUR_MS, cores=2), one(10, HOUR_MS, priority=10, preemptible=True)]
+    large, urgent = one(1_000, cores=4, priority=99, project="small"), one(5_000, priority=90, project="small")
+    assert wait_ms(with_quota([4, 1], 1).run([*running, large, urgent], 60_000), urgent) == GRACE_MS
+
+
 def test_a_lost_task_does_not_preempt_where_it_must_not_run() -> None:
     replay = Replay([1, 2])
     replay.run([one(0, HOUR_MS, cores=2), one(0, HOUR_MS), one(10, HOUR_MS, priority=10, preemptible=True)], 1_000)

@@ -49,7 +49,8 @@ class Claim:
         if count <= 0 or (shape.gang and self._gang_fits(is_idle=True) < count):
             return
         if survey.free_slots(shape.project) < count:  # the gang collects its quota first, and then its room
-            self._take_quota(count)
+            self.tasks = count
+            survey.claimed[shape.project] += count
             yield Reservation(shape, self._queue.groups, {}, self._binds_equals)
             return
         self._left = count
@@ -63,14 +64,12 @@ class Claim:
         self._take_free_room()
         if may_preempt:
             self._take_by_preemption()
-        if self._shape.is_large:
+        # the planner holds quota only for gangs, so others may use it while single tasks wait for their room
+        survey.claimed[shape.project] += shape.gang or count - self._left
+        if shape.is_large:
             self._take_later()
-        self._take_quota(sum(share.tasks for share in self._shares.values()))
+        self.tasks = sum(share.tasks for share in self._shares.values())
         yield from self._reservation(is_gang_waiting=not may_preempt)
-
-    def _take_quota(self, count: int) -> None:
-        self.tasks = count
-        self._survey.claimed[self._shape.project] += count
 
     @cached_property
     def _executors(self) -> list[str]:
