@@ -20,6 +20,8 @@ from tiflow.spec.selectors import matches
 from tiflow.views.records import Explanation
 
 Task: TypeAlias = tuple[int, int]  #: placement and index
+#: A cycle through other jobs must last this long, in seconds. One look at a job counts as a wait for 7 s.
+INDIRECT_DEADLOCK_S = 15.0
 
 
 class Refusal(NamedTuple):
@@ -31,6 +33,7 @@ class Refusal(NamedTuple):
 class GpuRefusals:
     def __init__(self) -> None:
         self._refusals: dict[GroupKey, dict[str, Refusal]] = {}  #: by group and executor uid
+        self._in_cycle_since_s: dict[Task, float] = {}
 
     def __bool__(self) -> bool:
         return bool(self._refusals)
@@ -70,11 +73,12 @@ class GpuRefusals:
                 one = replace(one, candidates=0, cause="executors", reason=reason, summary=summary, waits_for="a GPU")
             yield one
 
-    def check_deadlock(self, state: State, task: Task, awaited: Mapping[Task, set[int]]) -> None:
+    def check_deadlock(self, state: State, task: Task, awaited: Mapping[Task, set[int]], now_s: float) -> None:
         """Raise FailedPrecondition if tasks wait, directly or through other jobs, for jobs that can only run on the
         devices of these tasks, and if `task` is the youngest of them. `awaited` has the uids of the jobs that each
-        blocked task waits for."""
+        blocked task waits for, and `now_s` is monotonic time."""
         self._prune(state)
+        since_s = self._in_cycle_since_s.pop(task, now_s)
         stuck = {key: holders for key in self._refusals if (holders := self._in_way(state, key))}
         if not any(task in holders for holders in stuck.values()):
             return
@@ -87,6 +91,10 @@ class GpuRefusals:
             for key in freed:
                 del stuck[key]
         if stuck and task == max(set[Task]().union(*stuck.values())):
+            is_direct = all(uids == awaited.get(one) for one, uids in needed.items())
+            if not is_direct and now_s - since_s < INDIRECT_DEADLOCK_S:
+                self._in_cycle_since_s[task] = since_s
+                return
             key = next(key for key in stuck if key[0] in needed[task])
             need = show_amount("gpu", state.spec_of(state.groups[key]).resources["gpu"])
             raise FailedPrecondition(
@@ -116,6 +124,8 @@ class GpuRefusals:
         return set()
 
     def _prune(self, state: State) -> None:
+        for task in [task for task in self._in_cycle_since_s if not _is_placed(state, task)]:
+            del self._in_cycle_since_s[task]
         for key, refusals in list(self._refusals.items()):
             for executor, refusal in list(refusals.items()):
                 if not (refusal.holders and all(_is_placed(state, task) for task in refusal.holders)):
@@ -125,7 +135,8 @@ class GpuRefusals:
 
 
 def _needed_jobs(state: State, tasks: set[Task], awaited: Mapping[Task, set[int]]) -> dict[Task, set[int]]:
-    """Return the uids of the jobs that each task waits for, also through their tasks and their child workflows."""
+    """Return the uids of the jobs that each task waits for, also through their tasks and their child workflows.
+    A job with a task that still works is not followed, because that task may produce all that is awaited."""
     by_job: dict[int, set[int]] = {}
     for task, uids in awaited.items():
         if _is_placed(state, task):
@@ -135,6 +146,8 @@ def _needed_jobs(state: State, tasks: set[Task], awaited: Mapping[Task, set[int]
         unvisited = list(found)
         while unvisited:
             uid = unvisited.pop()
+            if any(row.left & ~row.blocked for row in state.placements_of(uid)):
+                continue
             children = {step.child_uid for step in state.steps.of(uid).open_steps() if step.child_uid}
             further = children.union(by_job.get(uid, ())) - found
             found.update(further)

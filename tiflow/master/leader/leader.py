@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine, Iterator
+from time import monotonic
 from typing import Any, NoReturn
 
 import structlog
@@ -146,7 +147,7 @@ class Leader:
         """See `Waits.record_wait` and `GpuRefusals.check_deadlock`."""
         self.waits.record_wait(self._machine.state, task, job_uid)
         if self.placer.gpus and (waiter := self.waits.waiter(task, job_uid)):
-            self.placer.gpus.check_deadlock(self._machine.state, waiter, self.waits.awaited())
+            self.placer.gpus.check_deadlock(self._machine.state, waiter, self.waits.awaited(), monotonic())
 
     async def _block_tasks(self) -> NoReturn:
         """Block tasks while they wait, so that they hold no slot."""
