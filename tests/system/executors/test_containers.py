@@ -22,6 +22,7 @@ from tests.system.deploy.engine import SCRIPT as PRIVATE_DOCKER
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.images.cache import PULLS_MAX
 from tiflow.exec.prepare.images.contents import NVIDIA_DEVICE
+from tiflow.exec.worker.image_entry import UNUSABLE_EXIT_CODE
 from tiflow.spec.images import full_name
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -168,6 +169,39 @@ def test_the_steps_of_a_workflow_inherit_its_image(cluster: Cluster):
 def test_an_unusable_image_fails_the_task_with_the_reason(cluster: Cluster, image: str, error: str):
     with cluster.client(), pytest.raises(tiflow.TaskFailed, match=error):
         tiflow.task("os:getpid", image=image).start().result(60)
+
+
+@pytest.mark.parametrize("image", [SHELL, OLD_PYTHON])
+def test_an_image_that_cannot_run_functions_is_not_tried_again(cluster: Cluster, image: str):
+    @tiflow.workflow(image=image)
+    def flow() -> None:
+        pass
+
+    @tiflow.task(image=image, retries=2)
+    def plain() -> None:
+        pass
+
+    @tiflow.task(image=image, retries=2)
+    async def call() -> None:
+        pass
+
+    with cluster.client():
+        # an async call first gets an attempt in a shared process, whose death is blamed on no call
+        for job, attempts in ((flow.start(), 1), (plain.start(), 1), (call.start(), 2)):
+            with pytest.raises(tiflow.TaskFailed, match="cannot run functions"):
+                job.result(60)
+            assert max(task.attempt for task in job.tasks()) <= attempts
+
+
+def test_a_task_that_exits_like_an_unusable_image_is_retried(cluster: Cluster):
+    @tiflow.task(image=PYTHON, retries=1)
+    def exit_once(code: int) -> str:
+        if os.environ["TIFLOW_ATTEMPT"] == "1":
+            os._exit(code)
+        return "retried"
+
+    with cluster.client():
+        assert exit_once.start(UNUSABLE_EXIT_CODE).result(60) == "retried"
 
 
 def test_the_python_of_an_image_starts_within_the_limits_of_its_task(cluster: Cluster, podman: Engine):

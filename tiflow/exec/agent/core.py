@@ -408,13 +408,14 @@ class Agent:
         step: int = 0,
         *,
         is_shared: bool = False,
+        final: bool = False,
         **used: Unpack[Used],
     ) -> list[Action]:
         """Free the slot of a worker process that died during the task `running`; None: between two tasks. The rest
         of the batch had not started. `step`: the step that a workflow was running in this process.
 
         `is_shared`: threads of earlier tasks were running, too. Then the culprit of a crash is unknown, so the crash
-        is reported as a fault of the executor, which the leader does not count."""
+        is reported as a fault of the executor, which the leader does not count. `final`: a retry cannot help."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
@@ -439,6 +440,7 @@ class Agent:
                     kind,
                     error=text,
                     exit_code=exit_code,
+                    final=final and not batch.reason,
                     step=step,
                     run_us=run_us,
                     **used,

@@ -354,7 +354,9 @@ class Guardian:
                 program.execute(argv, request.container.env)
             except (OSError, program.CannotStart) as error:
                 stderr.write_or_drop(image_entry.UNUSABLE % f"python3 cannot be started: {error}" + "\n")
-                os._exit(1)
+                if isinstance(error, OSError) and error.errno in program.TRANSIENT:
+                    os._exit(1)
+                os._exit(image_entry.UNUSABLE_EXIT_CODE)
         to_share = worker.serve(fds[0], fds[1], settings)
         from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
 

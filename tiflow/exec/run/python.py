@@ -19,6 +19,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, identity_variables
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.worker.image_entry import UNUSABLE_EXIT_CODE
 from tiflow.exec.worker.main import Damaged
 from tiflow.spec.failures import cut
 
@@ -157,6 +158,8 @@ class PythonDriver(Driver[WorkerProcess]):
         position, step = worker.position(), worker.step
         is_shared = worker.has_left_threads
         running = position[0] if position is not None and isinstance(end, Exited) else None
+        # a task can exit with the same code, but only in a process that has started
+        is_unusable = isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.has_started
         error = kill_reason or self._describe_death(end)
         if kill_reason:
             await asyncio.to_thread(clear, worker.box.work_dir)  # its files are not kept
@@ -175,7 +178,15 @@ class PythonDriver(Driver[WorkerProcess]):
         worker.close()
         memory_bytes = end.memory_bytes if isinstance(end, Exited) else 0
         actions = self._agent.worker_died(
-            run.slot, run.number, running, error, now(), step, is_shared=is_shared, memory_bytes=memory_bytes
+            run.slot,
+            run.number,
+            running,
+            error,
+            now(),
+            step,
+            is_shared=is_shared,
+            final=is_unusable,
+            memory_bytes=memory_bytes,
         )
         self._perform(actions)
 

@@ -214,6 +214,11 @@ class WorkerProcess:
         the last task."""
         return bool(self._words[worker.THREADS])
 
+    @property
+    def has_started(self) -> bool:
+        """Whether the process has come far enough to run tasks."""
+        return bool(self._words[worker.SERVING])
+
     def position(self) -> tuple[int, float] | None:
         """Return the current or last task of the batch and its start time (s, CLOCK_BOOTTIME); None: no task has
         started. If a task has overwritten the memory, the index may be outside of the batch, and the time may be

@@ -24,13 +24,17 @@ UNUSABLE = (
     f"the image cannot run functions: %s; use an image whose python3 is Python {PYTHON} with the executor's C "
     f"library, such as python:{PYTHON}-slim"
 )
+UNUSABLE_EXIT_CODE = 78  #: follows that message; EX_CONFIG of sysexits.h
 
 #: Any version of Python 3 can run this up to its error.
 _START = f"""
 import os, sys
+def refuse(reason):
+    print({UNUSABLE!r} % reason, file=sys.stderr)
+    sys.exit({UNUSABLE_EXIT_CODE})
 wanted, *own = os.environ["TIFLOW_OWN_PATH"].split(":")
 if wanted != "%d.%d" % sys.version_info[:2]:
-    sys.exit({UNUSABLE!r} % ("it has Python %d.%d" % sys.version_info[:2]))
+    refuse("it has Python %d.%d" % sys.version_info[:2])
 path, present = [one for one in sys.path if one], dict(sys.modules)
 standard = os.path.dirname(os.__file__)
 sys.path[:] = [one for one in path if one == standard or one.endswith(("/lib-dynload", ".zip"))] + own
@@ -40,7 +44,7 @@ for name in present:
 try:
     from tiflow.exec.worker.image_entry import main
 except ImportError as error:
-    sys.exit({UNUSABLE!r} % error)
+    refuse(error)
 main(path, own, present)
 """
 

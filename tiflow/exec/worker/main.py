@@ -77,7 +77,8 @@ THREADS = 16  #: set by the worker before each task and before DONE: whether thr
 RUNNING = 17  #: set by a shared worker: the `call_id` of the call that has the event loop, or 0
 FREE_NS = 18  #: set by a shared worker: when its event loop was last free, CLOCK_BOOTTIME
 BEGUN = 19  #: set by a shared worker: number of the newest batch that it has begun
-WORDS = 20
+SERVING = 20  #: set by the worker before its first task: its interpreter has started
+WORDS = 21
 ENDS_AT = WORDS * 8
 
 LENGTH = struct.Struct("<I")
@@ -153,6 +154,7 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
     os.close(memory_fd)
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
     worker = Worker(fd, memory, settings)
+    worker.words[SERVING] = 1
     stacks.start(settings.box)
     _log_at_info()
     waiting = select.poll()
