@@ -131,7 +131,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     monkeypatch.setattr(persist, "sync_directory", lambda path: may_sync.wait(30))
     agent, guardian, memories = Mock(Agent, slots=0), Mock(), []
     agent.succeeded.return_value = agent.worker_died.return_value = []
-    guardian.start_worker.side_effect = lambda token, box, fds, container: memories.append(os.dup(fds[1]))
+    guardian.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
     guardian.run_helper.side_effect = lambda box, call: asyncio.to_thread(helpers._call, call)
     driver = PythonDriver(context_in(tmp_path, agent=agent, guardian=guardian), lambda actions: None)
     driver.start(RUN)
