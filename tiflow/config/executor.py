@@ -36,11 +36,12 @@ from tiflow.config.settings import (
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
-from tiflow.spec.gpus import DEVICE, DEVICE_VARIABLES, DEVICES_MAX
-from tiflow.spec.model import TYPE_CHARS_MAX
+from tiflow.spec.model import DEVICE, DEVICE_VARIABLES, TYPE_CHARS_MAX
 from tiflow.spec.parse import check_label, parse_labels, parse_resources
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
 from tiflow.spec.validate import check_resources
+
+DEVICES_MAX = 256  #: GPUs of an executor
 
 #: environment variables that tasks inherit from the executor: names or glob patterns
 PASS_ENV = (

@@ -34,8 +34,7 @@ from tiflow.exec.data.location import location
 from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user
 from tiflow.exec.worker.main import Settings
 from tiflow.security.principal import EXECUTOR
-from tiflow.spec.gpus import DEVICE
-from tiflow.spec.model import BLOCKED_MAX
+from tiflow.spec.model import BLOCKED_MAX, DEVICE
 from tiflow.views.diagnosis import NO_MEMORY_CONTROLLER
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ Users describe a job with options, in Python or in a job file. These are checked
     deployed/                  apps, and the calls that name their functions
     limits, limit_option       caps on concurrency and rate, and `tiflow.Limit`
     steps                      the steps and signals of workflows
-    follow_ups                 what `on_failure` and `on_success` start
-    cron, selectors, placeholders, packages, images, secrets, gangs, gpus
+    follow_ups, notifications  what `on_failure` and `on_success` start
+    cron, selectors, placeholders, packages, images, secrets, gangs
                                the rules for these parts of a job
     update                     which changes a long-running job accepts
     failures                   how the exceptions of user code are described

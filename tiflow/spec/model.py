@@ -36,6 +36,9 @@ RUN_ALONE = 1_002
 STOPPED_WITH_GANG = 1_003  #: exit code of a task that was canceled only because another member of its gang had ended
 PREEMPTED = "preempted"  #: why the leader stops a task for a more urgent one, and the outcome of that attempt
 CALLS_PER_WORKER_MAX = 4_000
+DEVICE = 1_000  #: the amount of the resource `gpu` that is one whole device
+#: the variables that tell NVIDIA's and AMD's libraries which devices a process may use
+DEVICE_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 RESOURCES_MAX = 32  #: resources that a group needs or an executor has
 AMOUNT_MAX = 1 << 53  #: amount of a resource, and of reported usage
 LABEL_CHARS_MAX = 256  #: length of the value of a label

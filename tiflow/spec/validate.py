@@ -16,13 +16,14 @@ from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, chec
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
 from tiflow.spec.gangs import check_gang
-from tiflow.spec.gpus import check_gpu
 from tiflow.spec.images import check_image
 from tiflow.spec.limits import check_uses
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
     DEFAULT_PROJECT,
+    DEVICE,
+    DEVICE_VARIABLES,
     GROUP_FIELDS,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
@@ -188,7 +189,7 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     for selector in group.selectors:
         check_selector(selector, f"{at}selectors")
     check_resources(group.resources, f"{at}resources")
-    check_gpu(group, at)
+    _check_gpu(group, at)
     _check_outputs(group, at)
     if group.calls_per_worker > 1:
         _check_shared_process(group, at)
@@ -314,6 +315,24 @@ def check_resources(resources: Mapping[str, int], key: str) -> None:
     for name, amount in resources.items():
         check_id(key, name)
         Between(1, AMOUNT_MAX).check(f"{key}.{name}", amount)
+
+
+def _check_gpu(group: GroupSpec, at: str) -> None:
+    """Raise InvalidField if no devices can match the amount of a group, or if the group chooses devices itself."""
+    amount = group.resources.get("gpu", 0)
+    if amount > DEVICE and amount % DEVICE:
+        reason = "must be a whole number of devices, or a part of one device such as 0.25"
+        raise InvalidField(f"{at}gpu", reason, amount / DEVICE)
+    if group.gang and amount % DEVICE:  # the parts may fit in sum, but on no device until other members have ended
+        raise InvalidField(f"{at}gpu", "must be a whole number of devices in a gang", amount / DEVICE)
+    # a task may pass on its whole environment, and the executor then replaces the variables that describe that task
+    is_copy = "TIFLOW_JOB_ID" in group.env
+    reason = "is set by the executor; remove it, and request devices with the option gpu"
+    for name in DEVICE_VARIABLES:
+        if name in group.secrets:
+            raise InvalidField(f"{at}secrets.{name}", reason)
+        if name in group.env and not is_copy and (amount or group.env[name]):
+            raise InvalidField(f"{at}env.{name}", reason, group.env[name])
 
 
 def _check_shared_process(group: GroupSpec, at: str) -> None:

@@ -18,6 +18,7 @@ import pytest
 import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tiflow.cli.main import cli
+from tiflow.cli.servers.dev import READY_S_MAX
 from tiflow.client.submission import check
 
 PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted((REPOSITORY / "docs").glob("*.md"))]
@@ -58,7 +59,9 @@ def dev(command: str, directory: Path, environment: dict[str, str]) -> Iterator[
         ["bash", "-c", f"exec env {command} --port-base 0 --data-dir {data}"], cwd=directory, env=environment
     )
     try:
-        eventually((data / "dev.json").exists, within_s=30)
+        # it gives up by itself, and says why
+        eventually(lambda: (data / "dev.json").exists() or process.poll() is not None, within_s=2 * READY_S_MAX)
+        assert process.poll() is None, [path.read_text() for path in data.glob("*.log")]
         yield json.loads((data / "dev.json").read_text())["master_addrs"]
     finally:
         process.terminate()

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from tiflow.exec.agent.actions import Assignment
-from tiflow.spec.gpus import DEVICE
+from tiflow.spec.model import DEVICE
 
 
 class Share(NamedTuple):

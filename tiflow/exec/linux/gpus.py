@@ -15,7 +15,7 @@ import structlog
 
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.linux import task_user
-from tiflow.spec.gpus import DEVICE
+from tiflow.spec.model import DEVICE
 
 #: the files that a process opens to compute on a device, by vendor
 DEVICE_FILES = {

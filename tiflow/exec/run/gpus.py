@@ -21,7 +21,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import ACTIVITIES_MAX
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.rpc import api
-from tiflow.spec.gpus import DEVICE
+from tiflow.spec.model import DEVICE
 
 ASK_INTERVAL_S = 1.0
 

@@ -8,8 +8,8 @@ from tiflow.sched.query.tasks import job_function
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Schedule
 from tiflow.spec.cron import schedule_of
-from tiflow.spec.follow_ups import kind_of
 from tiflow.spec.model import Millis
+from tiflow.spec.notifications import kind_of
 from tiflow.views.records import BackfillInfo, PeriodInfo, RunInfo, ScheduleInfo
 
 

@@ -15,8 +15,7 @@ from msgspec import Struct
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Group, Placement
 from tiflow.sched.state.room import UNLIMITED, Needs, capacity_of
-from tiflow.spec.gpus import DEVICE
-from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.model import DEVICE, GroupSpec, Millis
 
 SLOT = ""  #: the name of the slots among the resources
 
