@@ -168,6 +168,11 @@ def test_small_tasks_that_were_placed_together_do_not_count_as_one_large_task() 
     assert why(replay, 1).reserved == ("e0",)
 
 
+def test_shared_processes_that_are_in_the_way_get_no_further_calls() -> None:
+    calls, large = flood(count=2_000, calls_per_worker=4), one(5_000, cores=2, priority=90)
+    assert wait_ms(Replay([2]).run([calls, large], 20_000), large) < 2_000 + 2 * REVIEW_EVERY_MS
+
+
 def test_room_that_large_tasks_cannot_use_is_not_reserved() -> None:
     large, small = flood(90, cores=2), flood(10)
     runs = Replay([5]).run([large, small], 20_000)
@@ -262,10 +267,12 @@ def test_a_gang_is_preempted_as_a_whole_and_only_if_no_single_task_suffices() ->
 
 
 def test_room_that_was_freed_by_preemption_is_not_lent_again() -> None:
-    batch, urgent = one(10, HOUR_MS, 50, priority=10, preemptible=True), one(5_000, HOUR_MS, 2, cores=4, priority=90)
-    runs = Replay([8]).run([one(0, HOUR_MS, 4), batch, urgent], 60_000)
+    """Two cores are free while the victims stop, and the second urgent task must wait for much longer."""
+    victims, urgent = one(10, HOUR_MS, 2, priority=10, preemptible=True), one(5_000, HOUR_MS, 2, cores=4, priority=90)
+    later = replace(victims, at_ms=5_500)
+    runs = Replay([8]).run([one(0, HOUR_MS, 4), victims, urgent, later], 60_000)
     assert wait_ms(runs, urgent) == GRACE_MS
-    assert len(preempted(runs)) == 4
+    assert len(preempted(runs)) == 2
 
 
 @pytest.mark.parametrize("scarce", ["limit", "quota"])

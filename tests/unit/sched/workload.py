@@ -24,7 +24,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.room import room_max
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
+from tiflow.spec.model import GroupSpec, JobSpec, Python, RetryPolicy
 
 EPOCH_MS = 1_000_000  #: the log time at which a replay begins
 GRACE_MS = 1_000  #: preempted tasks use all of it
@@ -41,6 +41,7 @@ class Arrival(Struct, frozen=True, eq=False):
     preemptible: bool = False
     timeout_ms: int = 0
     limits: tuple[LimitUse, ...] = ()
+    calls_per_worker: int = 1
     project: str = "default"
     label: str = ""
     gpu: int = 0  #: thousandths per task
@@ -113,13 +114,14 @@ class Replay:
     def _submit(self, job: Arrival) -> None:
         group = GroupSpec(
             "g",
-            Command(("true",)),
+            Python("module:function"),
             len(job.durations_ms),
             retry=RetryPolicy(1, 1.0, 1.0, 1.0, 0.0),
             timeout_ms=job.timeout_ms,
             grace_ms=GRACE_MS,
             resources=_amounts(job.cores, job.gpu),
             limits=job.limits,
+            calls_per_worker=job.calls_per_worker,
             gang=job.gang,
             preemptible=job.preemptible,
         )
