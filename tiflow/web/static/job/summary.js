@@ -24,6 +24,7 @@ import { JobStatus, textOf } from "./status.js";
 import { RecentSteps } from "./steps.js";
 import { useGroup, executorLink } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
+import { Explanation } from "./waiting.js";
 
 const stateOf = (group) =>
   ["running", "waiting", "failed", "canceled", "skipped"].find((state) => group[state]) ?? "succeeded";
@@ -62,29 +63,6 @@ function Groups({ job, chosen, specs }) {
   const card = (group) => html`<${GroupCard} group=${group} after=${afterOf(group)} isChosen=${group === chosen} />`;
   const column = (groups, at) => html`${at > 0 && html`<${Icon} name="next" />`}<div>${groups.map(card)}</div>`;
   return html`<nav class="groups" aria-label="Groups">${inColumns(job.groups, after).map(column)}</nav>`;
-}
-
-const Condition = ({ name, wants, removes, leaves }) =>
-  html`<${State} of=${removes && !leaves ? "failed" : "succeeded"}>
-    ${name === "connected" ? "to be connected and healthy" : wants}
-  <//>`;
-
-function Conditions({ filters }) {
-  const columns = [
-    ["An executor needs", "wrap", (filter) => html`<${Condition} ...${filter} />`],
-    ["Excluded", "w2 number", (filter) => number(filter.removes)],
-    ["Left", "w2 number", (filter) => number(filter.leaves)],
-  ];
-  const rows = filters.filter((one) => one.leaves || one.removes);
-  return html`<${Table} label="Conditions" columns=${columns} rows=${rows} />`;
-}
-
-function Explanation({ job, group }) {
-  const groups = job.explanations.filter((each) => each.waiting); // what the job master waits for has a banner
-  const one = groups.find((each) => each.group === group?.name) ?? groups[0];
-  if (!one) return null;
-  return html`<p><b>${one.group}:</b> ${one.reason}</p>
-    ${!one.held && one.executors > 0 && html`<${Conditions} filters=${one.filters} />`}`;
 }
 
 function Status({ of }) {
