@@ -4,13 +4,10 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from itertools import takewhile
 from pathlib import Path
 from subprocess import PIPE, check_output
 
-import pytest
 from playwright.sync_api import Browser, expect
 
 import tiflow
@@ -18,52 +15,13 @@ from bench.scale.__main__ import simulated
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.plugins import write_plugin
 from tests.support.rest import WAITS, Http
-from tests.system.dashboard.browser import DESKTOP, PROGRAM, Person, chromium
+from tests.system.dashboard.browser import DESKTOP, Person
 from tests.system.dashboard.proxy import proxy
 from tiflow.client.workflows.submission import submit
 
-pytestmark = pytest.mark.skipif(not PROGRAM and os.environ.get("CI") != "true", reason="chromium is not installed")
 #: then only events can change a page
 NO_POLLING = """const later = setTimeout;
 window.setTimeout = (call, ms, ...more) => [3000, 5000].includes(ms) ? 0 : later(call, ms, ...more)"""
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    with chromium() as one:
-        yield one
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    config = {"http": {"cluster-name": '"<test>', "allowed-hosts": ["plain.test"]}}
-    with Cluster(masters=1, executors=1, slots=2, master_config=config) as one:
-        yield one
-
-
-@pytest.fixture
-def http(cluster: Cluster) -> Http:
-    return Http.of(cluster)
-
-
-@pytest.fixture
-def visit(browser: Browser) -> Iterator[Callable[..., Person]]:
-    with ExitStack() as stack:
-
-        def start(*masters: Http) -> Person:
-            url = stack.enter_context(proxy([one.address for one in masters]))
-            context = stack.enter_context(browser.new_context(viewport=DESKTOP, timezone_id="Asia/Kolkata"))
-            person = Person(context.new_page(), url)
-            person.logs_in(masters[0].token)
-            return person
-
-        yield start
-
-
-@pytest.fixture
-def person(visit, http: Http) -> Iterator[Person]:
-    yield (one := visit(http))
-    assert one.faults == []
 
 
 def test_a_broken_panel_leaves_the_page_of_its_job_usable(visit, new_cluster, tmp_path: Path):
@@ -232,7 +190,7 @@ def test_executors_schedules_and_projects_are_managed(person: Person, http: Http
     person.sees("executor_started")
     person.finds_it_accessible()
 
-    person.presses("5")
+    person.presses("4")
     person.sees("There are no schedules")
     http("POST", "schedules", {"name": "hourly", "cron": "7 * * * *", "job": {"argv": ["true"]}})
     expect(person.main.get_by_role("img", name="24 runs in the next 24 hours")).to_be_visible()
@@ -243,7 +201,7 @@ def test_executors_schedules_and_projects_are_managed(person: Person, http: Http
         person.sees(text)
     person.finds_it_accessible()
 
-    person.presses("6")
+    person.presses("8")
     person.chooses("Edit default")
     person.finds_it_accessible()
     person.presses("Control+a", "7", "Enter")
@@ -298,7 +256,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     http = Http.of(cluster, last)
     person = visit(Http.of(cluster, leader), http)
     person.opens("", "Run your first job")
-    person.presses("4")
+    person.presses("7")
     person.chooses(f"Hand over to {leader}")
     person.chooses("Hand over")
     expect(person.page.get_by_role("dialog")).to_have_count(0)

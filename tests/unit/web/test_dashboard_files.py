@@ -7,12 +7,17 @@ from tiflow.web.dashboard import DIRECTORY
 
 
 def test_the_libraries_are_as_they_were_downloaded():
-    digest = hashlib.sha256((DIRECTORY / "vendor/preact.js").read_bytes()).hexdigest()
-    assert digest in (DIRECTORY / "vendor/LICENSES.txt").read_text(), "run `make web-vendor`"
+    notices = DIRECTORY / "vendor/LICENSES.txt"
+    for file in set(notices.parent.iterdir()) - {notices}:
+        digest = hashlib.sha256(file.read_bytes()).hexdigest()
+        assert f"{file.name}: {digest}" in notices.read_text(), "run `make web-vendor`"
 
 
 def test_all_pages_together_are_small():
-    assert sum(len(gzip.compress(file.read_bytes())) for file in DIRECTORY.rglob("*.js")) < 120_000
+    sizes = {file: len(gzip.compress(file.read_bytes())) for file in DIRECTORY.rglob("*.js")}
+    on_demand = sizes.pop(DIRECTORY / "vendor/uplot.js") + sizes.pop(DIRECTORY / "vendor/dagre.js")
+    assert on_demand < 45_000
+    assert sum(sizes.values()) < 120_000
 
 
 def test_lines_are_short():

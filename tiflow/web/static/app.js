@@ -6,9 +6,12 @@ import { isLive, showsLogin } from "./live.js";
 import { href, route, sessionKey } from "./route.js";
 import { Empty, Icon, Loading, State, dialog, toast, toneOf } from "./ui.js";
 
-const PAGES = ["overview", "jobs", "executors", "masters", "schedules", "projects"];
+const PAGES = ["overview", "jobs", "apps", "schedules", "limits", "executors", "masters", "projects"];
 const DETAILS = new Map([
   ["jobs", "job/page"],
+  ["apps", "pages/app"],
+  ["functions", "pages/function"],
+  ["schedules", "pages/schedule"],
   ["executors", "pages/executor"],
 ]);
 const CLUSTER = document.documentElement.dataset.cluster;
@@ -17,6 +20,8 @@ const OUTAGE_EFFECT =
 const OLD_MS = 5000;
 const TOAST_MS = 6000;
 
+/** The entry of the navigation that the current page belongs to. */
+const section = computed(() => route.value.page.replace(/^functions$/, "apps"));
 const pageHref = (page) => href(page === "overview" ? "" : page);
 const NotLoaded = () => html`<${Empty} title="This page could not be loaded">Reload it when a master answers.<//>`;
 const NoSuchPage = () => html`<${Empty} title="There is no such page"><a href="#/">Go to the overview</a><//>`;
@@ -145,7 +150,7 @@ async function openDialog(name) {
 }
 
 const PageLink = ({ page, text = capital(page) }) =>
-  html`<a href=${pageHref(page)} aria-current=${route.value.page === page && "page"}>
+  html`<a href=${pageHref(page)} aria-current=${section.value === page && "page"}>
     <${Icon} name=${page} />${text}
   </a>`;
 
@@ -222,14 +227,14 @@ const KEY_ACTIONS = {
   j: () => moveFocus(1),
   k: () => moveFocus(-1),
   x: (target) => target.closest("tr")?.querySelector("input")?.click(),
-  Escape: () => (location.hash = href(route.value.page)),
+  Escape: () => (location.hash = href(section.value)),
 };
 
 addEventListener("keydown", (event) => {
   const target = /** @type {HTMLElement} */ (event.target);
   if (showsLogin.value) return;
   if (event.ctrlKey || event.metaKey || event.altKey || event.defaultPrevented || dialog.value) return;
-  if (target.matches("input:not([type=checkbox]), select")) {
+  if (target.matches("input:not([type=checkbox]), select, textarea")) {
     if (event.key === "Escape") target.blur();
   } else if (event.key in KEY_ACTIONS) {
     event.preventDefault();

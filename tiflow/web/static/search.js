@@ -74,7 +74,7 @@ export function Search() {
 
 const KEYS = {
   Search: "/",
-  "Go to a page": "1 2 3 4 5 6",
+  "Go to a page": "1 2 3 4 5 6 7 8",
   "Next and previous row": "j k",
   "Open the row": "Enter",
   "Select a job": "x",

@@ -14,6 +14,8 @@ const ICONS = {
   off: `${RING}M3.8 12.2l8.4-8.4`,
   overview: "M1.5 8.5h3l2-5.5 3 10 2-4.5h3",
   jobs: "M2.5 4h11m-11 4h7m-7 4h9",
+  apps: "M8 1.8 13.5 5v6L8 14.2 2.5 11V5ZM2.5 5 8 8l5.5-3M8 8v6.2",
+  limits: "M3.4 12.9a6 6 0 1 1 9.2 0M8 9l2.8-3",
   executors: "M2.5 2.5h4v4h-4Zm7 0h4v4h-4Zm-7 7h4v4h-4Zm7 0h4v4h-4Z",
   masters: "M6 2h4v4H6ZM1.5 10h4v4h-4Zm9 0h4v4h-4ZM6.5 6 4 10m5.5-4L12 10m-6.5 2h5",
   schedules: "M2.5 3.5h11v10h-11Zm0 3.5h11M5.5 2v2.5m5-2.5v2.5",
@@ -75,6 +77,21 @@ export const shortReason = (job) => job.explanations?.[0]?.reason ?? job.waiting
 export function Progress({ of: { total, succeeded, failed, running, canceled, skipped } }) {
   const parts = { ok: succeeded, bad: failed, run: running, off: canceled + skipped };
   return html`<${Meter} parts=${parts} total=${total} title="Succeeded">${percent(succeeded, total)}<//>`;
+}
+
+const styles = new Map(); // by path: a signal that is true once the file has arrived
+
+/** Load `pages/NAME.css`, or another path if it has a slash. Return whether the style is ready. */
+export function useStyle(name) {
+  const path = `static/${name.includes("/") ? name : `pages/${name}`}.css`;
+  if (!styles.has(path)) {
+    const isReady = signal(false);
+    const link = Object.assign(document.createElement("link"), { rel: "stylesheet", href: path });
+    link.onload = link.onerror = () => (isReady.value = true);
+    document.head.append(link);
+    styles.set(path, isReady);
+  }
+  return styles.get(path).value;
 }
 
 export const toast = signal("");

@@ -1,10 +1,12 @@
 // What the grid and the timeline have in common.
-import { html, signal, useLayoutEffect, useRef, useState } from "../vendor/preact.js";
+import { computed, html, signal, useLayoutEffect, useRef, useState } from "../vendor/preact.js";
 import { theme, zone } from "../format.js";
 import { setQuery } from "../route.js";
 
 const prefersDark = signal(null);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", (event) => (prefersDark.value = event.matches));
+/** Changes whenever the colors do. */
+export const colorScheme = computed(() => `${theme.value} ${prefersDark.value}`);
 
 /** Return a ref for a canvas, and its width in CSS pixels. */
 export function useCanvas() {
@@ -21,7 +23,7 @@ export function useCanvas() {
 }
 
 /** A canvas cannot draw with CSS variables, so the browser resolves them as the color of an element. */
-function resolveColor(element, name) {
+export function resolveColor(element, name) {
   element.style.color = `var(--${name})`;
   return getComputedStyle(element).color;
 }
@@ -40,7 +42,7 @@ export function useDrawing({ current: canvas }, width, height, inputs, draw) {
     context.font = `11px ${getComputedStyle(canvas).fontFamily}`;
     context.textBaseline = "middle";
     draw(context, colorOf);
-  }, [width, height, theme.value, zone.value, prefersDark.value, ...inputs]);
+  }, [width, height, colorScheme.value, zone.value, ...inputs]);
 }
 
 /** Return the smallest of 1, 2, 5, 10, 20 … that is at least `value`. */

@@ -1,0 +1,4 @@
+import { html } from "../vendor/preact.js";
+import { Heading } from "../ui.js";
+
+export default () => html`<${Heading} title="Schedule" />`;
