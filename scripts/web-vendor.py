@@ -40,7 +40,10 @@ FILES = {
         ("@preact/signals-core@1.15.0", "dist/signals-core.min.js"),
         ("@preact/signals@2.12.0", "dist/signals.min.js"),
     ),
-    "uplot.js": (HEAD + "%s\nexport default /** @type {any} */ (uPlot);\n", ("uplot@1.6.32", "dist/uPlot.iife.min.js")),
+    "uplot.js": (
+        HEAD + "%s\nexport default /** @type {any} */ (uPlot);\n",
+        ("uplot@1.6.32", "dist/uPlot.iife.min.js"),
+    ),
     "uplot.css": ("%s\n", ("uplot@1.6.32", "dist/uPlot.min.css")),
     "dagre.js": (HEAD + "%s\n", ("@dagrejs/dagre@3.1.5", "dist/dagre.esm.js")),
 }

@@ -10,7 +10,17 @@ from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import Options
-from tiflow.views.apps import AppInfo, Change, Deployment, FunctionInfo, VersionInfo
+from tiflow.views.apps import (
+    AppInfo,
+    CallStats,
+    Change,
+    Deployment,
+    FunctionDetails,
+    FunctionError,
+    FunctionInfo,
+    ParameterInfo,
+    VersionInfo,
+)
 from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask
 from tiflow.views.diagnosis import Diagnosis, Finding
 from tiflow.views.events import ClusterEvent
@@ -51,6 +61,7 @@ __all__ = [
     "AuditCheck",
     "AuditLine",
     "BackfillInfo",
+    "CallStats",
     "Change",
     "CheckpointInfo",
     "ClusterEvent",
@@ -64,6 +75,8 @@ __all__ = [
     "Explanation",
     "Finding",
     "FollowUpInfo",
+    "FunctionDetails",
+    "FunctionError",
     "FunctionInfo",
     "GroupProgress",
     "HoldInfo",
@@ -82,6 +95,7 @@ __all__ = [
     "MemberInfo",
     "MemberReply",
     "Options",
+    "ParameterInfo",
     "PeriodInfo",
     "PlacedTask",
     "Principal",

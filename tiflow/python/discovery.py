@@ -4,7 +4,9 @@
 that deploys never imports the app, and a version that does not import on an executor never becomes current.
 """
 
+import ast
 import importlib
+import inspect
 import os
 import pkgutil
 import sys
@@ -21,7 +23,8 @@ from tiflow.python.raised import Raised
 from tiflow.python.runner import Function
 from tiflow.python.signatures import parameters_of
 from tiflow.python.workflows import is_workflow
-from tiflow.spec.deployed.signatures import Parameter
+from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX
+from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, plain
@@ -35,6 +38,7 @@ class Found(Struct, frozen=True):
     parameters: tuple[Parameter, ...]
     options: dict[str, Any]  #: as a job file would have them, without `follow_ups`
     follow_ups: dict[str, str]  #: the names of the workflows in `on_failure` and `on_success`
+    summary: str  #: the first paragraph of its docstring
 
 
 class Description(Struct, frozen=True):
@@ -168,8 +172,38 @@ def _describe(function: Function) -> Found:
                 f"{target}: {key}: in an app, it must be a workflow, a URL, a command or the path of a job file"
             )
     signed = imported if isinstance(function.function, str) else function
-    parameters = tuple(_without_unused_defaults(parameters_of(signed), options))
-    return Found(target, function.is_workflow, parameters, options, follow_ups)
+    written = _written_defaults(signed)
+    parameters = tuple(
+        replace(parameter, default=written.get(parameter.name, ""))
+        for parameter in _without_unused_defaults(parameters_of(signed), options)
+    )
+    summary = (inspect.getdoc(inspect.unwrap(signed)) or "").partition("\n\n")[0]
+    return Found(target, function.is_workflow, parameters, options, follow_ups, _line(summary, SUMMARY_CHARS_MAX))
+
+
+def _written_defaults(function: Any) -> dict[str, str]:
+    """Return the source code of each default by parameter. Unlike the value, it reveals nothing beyond the files of
+    the app."""
+    try:
+        tree = ast.parse(inspect.getsource(function))
+    except (OSError, TypeError, SyntaxError):
+        return {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            positional = node.args.posonlyargs + node.args.args
+            pairs = [
+                *zip(reversed(positional), reversed(node.args.defaults), strict=False),
+                *zip(node.args.kwonlyargs, node.args.kw_defaults, strict=True),
+            ]
+            return {one.arg: _line(ast.unparse(default), DEFAULT_CHARS_MAX) for one, default in pairs if default}
+    return {}
+
+
+def _line(text: str, chars_max: int) -> str:
+    printable = "".join(filter(str.isprintable, " ".join(text.split())))
+    if len(printable) > chars_max:
+        return printable[: chars_max - 1] + "…"
+    return printable
 
 
 def _without_unused_defaults(parameters: Iterable[Parameter], options: dict[str, Any]) -> Iterator[Parameter]:

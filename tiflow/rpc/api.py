@@ -47,7 +47,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepPage
-from tiflow.views.apps import AppInfo, Deployment
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.views.diagnosis import HostInfo
 from tiflow.views.events import EventBatch
@@ -696,6 +696,14 @@ class GetApp(Request[AppInfo], frozen=True):
     right = Right(VIEWER, app="name")
     reads = True
     name: Text
+
+
+class GetFunction(Request[FunctionDetails], frozen=True):
+    right = Right(VIEWER, app="name")
+    reads = True
+    name: Text  #: of the app
+    function: Text
+    minutes: Annotated[int, Meta(ge=1, le=60)] = 15  #: how far `stats` and `history` go back
 
 
 class ListApps(Request[tuple[AppInfo, ...]], frozen=True):

@@ -132,6 +132,8 @@ RIGHTS: Final = {
     "POST /api/v1/apps/{app}/functions/{function}/start": _SUBMIT,
     "GET /api/v1/apps": _VIEW,
     "GET /api/v1/apps/{name}": _VIEW,
+    "POST /api/v1/apps/{name}/rollback": _SUBMIT,
+    "GET /api/v1/apps/{name}/functions/{function}": _VIEW,
     "GET /api/v1/schedules": _VIEW,
     "POST /api/v1/schedules": _SUBMIT,
     "GET /api/v1/schedules/{name}": _VIEW,

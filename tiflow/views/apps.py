@@ -3,6 +3,22 @@
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
+from tiflow.views.records import JobInfo
+
+
+class CallStats(Struct, frozen=True):
+    """The calls of a function in a span of time. Durations are rounded down by at most an eighth, and are None if
+    nothing was measured."""
+
+    from_ms: Millis  #: the start of the span, or the later time from which the leader knows the calls
+    per_s: float  #: calls that ended, per second
+    succeeded: int  #: calls that returned
+    failed: int  #: calls that failed after their last retry
+    queued_max: int | None  #: the longest queue among samples that are a few seconds apart; None: there is no sample
+    wait_p50_ms: Millis | None  #: median time from ready to placed on an executor
+    wait_p95_ms: Millis | None  #: 95th percentile of that time
+    run_p50_ms: Millis | None  #: median running time of an attempt, or of a whole workflow
+    run_p95_ms: Millis | None  #: 95th percentile of that time
 
 
 class FunctionInfo(Struct, frozen=True):
@@ -14,6 +30,44 @@ class FunctionInfo(Struct, frozen=True):
     signature: str  #: its parameters as text
     cron: str = ""  #: when it starts by itself; "" if it has no schedule
     limits: tuple[str, ...] = ()  #: the names of the limits that its calls acquire
+    summary: str = ""  #: the first paragraph of its docstring
+    queued: int | None = None  #: calls that wait to run now; None in a list of apps
+    stats: CallStats | None = None  #: its recent calls; None in a list of apps, and if no leader has answered
+
+
+class ParameterInfo(Struct, frozen=True):
+    """A parameter of a function."""
+
+    name: str  #: its name, without stars
+    kind: str  #: positional_only, positional_or_keyword, var_positional, keyword_only or var_keyword
+    type: str  #: its type hint without `None`, such as int, date or list[str]
+    is_required: bool  #: whether each call must pass it
+    takes_none: bool  #: whether the type hint includes `None`
+    choices: tuple[str, ...]  #: the values of a `Literal` or an enum, as JSON
+    default: str  #: the source code of its default; "" if it has none, and for viewers
+
+
+class FunctionError(Struct, frozen=True):
+    """Failed calls whose errors differ only in numbers and paths."""
+
+    message: str  #: the error, with … for the parts that differ
+    count: int  #: number of calls
+    ids: tuple[str, ...]  #: the failed jobs that have these calls, the newest first
+    examples: tuple[JobInfo, ...]  #: the first of these jobs, each with the error of its call as `error`
+
+
+class FunctionDetails(FunctionInfo, frozen=True, kw_only=True):
+    """A function with its parameters, its recent calls and its failures."""
+
+    app: str  #: name of its app
+    project: str  #: project of its jobs
+    version: str  #: id of the current version of its app
+    parameters: tuple[ParameterInfo, ...]  #: in the order of its definition
+    from_ms: Millis  #: the start of `history`
+    period_ms: Millis  #: the length of each period of `history`
+    history: tuple[CallStats | None, ...]  #: `stats` by period, the oldest first. None: the leader does not know
+    errors: tuple[FunctionError, ...]  #: the calls in its newest failed jobs by error, the most frequent first
+    warning: str  #: why `errors` may be incomplete; "" if it is complete
 
 
 class VersionInfo(Struct, frozen=True):

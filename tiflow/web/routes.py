@@ -118,6 +118,9 @@ ROUTES = (
 
     direct("GET", "apps", "List apps", api.ListApps, key="apps"),
     direct("GET", "apps/{name}", "Get an app with its functions and versions", api.GetApp),
+    direct("POST", "apps/{name}/rollback", "Make an earlier version current", api.RollbackApp, (409, 429)),
+    direct("GET", "apps/{name}/functions/{function}", "Get a function with its recent calls and failures",
+           api.GetFunction),
     direct("GET", "schedules", "List schedules", api.ListSchedules, key="schedules"),
     RestRoute("POST", "schedules", "Create a schedule", jobs.put_schedule, ScheduleInfo,
               body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),

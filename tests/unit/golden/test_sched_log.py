@@ -479,10 +479,10 @@ class Recorder:
         """Deploy two versions of an app, delete it, and deploy it again."""
         hint = Hint("union", parts=(Hint("record", "m:Order"), Hint("choice", choices=("1",))))
         parameter = Parameter("order", KEYWORD_ONLY, True, hint, {"m:Order": (RecordField("id", Hint("int"), True),)})
-        parameter = replace(parameter, default_key="1")
+        parameter = replace(parameter, default_key="1", default="1")
         job = JobSpec("", (GroupSpec("main", Python("m:f", deployed="shop/f")),), is_call=True)
         timing = Timing("0 0 1 1 *", "Europe/Berlin", "allow", "run-once")
-        function = AppFunction("m:f", job, (parameter,), b'{"retries":1}', timing)
+        function = AppFunction("m:f", job, (parameter,), b'{"retries":1}', timing, "Send.")
         version = AppVersion("a" * 12, GroupSpec("code", Python("", (".",))), {"f": function}, ("m",))
         first = DeployApp("shop", version, "first", 0, {"f": ScheduleStart(1 << 50, (1,))}, "ada")
         state = self.machine.state

@@ -11,7 +11,10 @@ from tiflow.cli.common.names import APP
 from tiflow.cli.common.options import dry_run_option
 from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table, when
 from tiflow.cli.common.several import delete_each, for_each
-from tiflow.views.apps import AppInfo, Deployment
+from tiflow.spec.names import bare
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionInfo, ParameterInfo
+
+NUMBERS = ("CALLS/S", "SUCCEEDED", "FAILED", "QUEUED", "WAIT P50/P95", "RUN P50/P95")
 
 names_argument = click.argument("names", nargs=-1, required=True, type=APP, metavar="NAME...")
 
@@ -51,12 +54,23 @@ def list_() -> None:
 @app.command(reads=True, stale=True)
 @names_argument
 def get(names: tuple[str, ...]) -> int:
-    """Show apps with their functions and versions.
+    """Show apps with their functions and versions, or a function with its failures.
+
+    NAME is APP or APP/FUNCTION. The numbers cover the last 15 minutes, or the time since the leader has changed.
 
     \b
-    Example: tiflow app get shop
+    Examples:
+      tiflow app get shop
+      tiflow app get shop/send_invoice
     """
-    return for_each(names, connect().apps.get, _print_app, spaced=True)
+    apps = connect().apps
+
+    def read(name: str) -> AppInfo | FunctionDetails:
+        if "/" in name:
+            return apps.function(name)
+        return apps.get(name)
+
+    return for_each(names, read, _print_details, spaced=True)
 
 
 @app.command()
@@ -105,6 +119,59 @@ def print_deployment(deployment: Deployment, *, dry_run: bool = False, err: bool
         echo(line, err=err)
 
 
+def _print_details(info: AppInfo | FunctionDetails) -> None:
+    if isinstance(info, AppInfo):
+        _print_app(info)
+    else:
+        _print_function(info)
+
+
+def _numbers(function: FunctionInfo) -> tuple[object, ...]:
+    """Return the cells of the columns `NUMBERS`."""
+    stats = function.stats
+    if stats is None:
+        return ("unknown", "unknown", "unknown", function.queued, "unknown", "unknown")
+    waits = _times(stats.wait_p50_ms, stats.wait_p95_ms)
+    runs = _times(stats.run_p50_ms, stats.run_p95_ms)
+    return (f"{stats.per_s:.2f}", stats.succeeded, stats.failed, function.queued, waits, runs)
+
+
+def _times(*times_ms: int | None) -> str:
+    return " / ".join(terminal.span(ms / 1_000) for ms in times_ms if ms is not None) or "-"
+
+
+def _type(parameter: ParameterInfo) -> str:
+    if parameter.takes_none:
+        return f"{parameter.type} | None"
+    return parameter.type
+
+
+def _print_function(info: FunctionDetails) -> None:
+    print_fields(
+        [
+            (info.kind, f"{info.app}/{info.name}{info.signature}"),
+            ("summary", info.summary),
+            ("code", f"{info.target}, version {info.version}"),
+            ("cron", info.cron),
+            ("limits", ", ".join(info.limits)),
+            ("counted since", when(info.stats.from_ms) if info.stats else "unknown"),
+            ("jobs", f"tiflow job list --function {bare(info.app)}/{info.name} --project {info.project}"),
+        ]
+    )
+    echo()
+    print_table(NUMBERS, [_numbers(info)])
+    if info.parameters:
+        echo()
+        rows = [(one.name, _type(one), one.default or "-") for one in info.parameters]
+        print_table(("PARAMETER", "TYPE", "DEFAULT"), rows)
+    if info.errors:
+        echo()
+        errors = [(one.count, len(one.ids), one.ids[0], one.message) for one in info.errors]
+        print_table(("CALLS", "JOBS", "EXAMPLE", "ERROR"), errors)
+    if info.warning:
+        note(info.warning)
+
+
 def _print_app(info: AppInfo) -> None:
     print_fields(
         [("app", info.name), ("project", info.project), ("version", info.version), ("active jobs", info.jobs)]
@@ -115,6 +182,8 @@ def _print_app(info: AppInfo) -> None:
         for one in info.functions
     ]
     print_table(("FUNCTION", "KIND", "CRON", "LIMITS", "CODE"), functions, wide=("CODE",))
+    echo()
+    print_table(("FUNCTION", *NUMBERS), [(one.name, *_numbers(one)) for one in info.functions])
     echo()
     versions = [
         (one.id, when(one.deployed_at_ms), one.by or "-", terminal.size(one.size_bytes), one.jobs)

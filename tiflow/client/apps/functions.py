@@ -41,7 +41,7 @@ def build_functions(settings: AppSettings, found: Mapping[str, Found], upload: U
         except InvalidArgument as error:
             raise InvalidArgument(f"{function.target}: {error}") from None
         options = json.encode(function.options | function.follow_ups, order="deterministic")
-        functions[name] = AppFunction(function.target, job, function.parameters, options, timing)
+        functions[name] = AppFunction(function.target, job, function.parameters, options, timing, function.summary)
     return functions
 
 

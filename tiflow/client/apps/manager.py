@@ -13,7 +13,7 @@ from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT
-from tiflow.views.apps import AppInfo, Deployment
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
 
 
 class Apps:
@@ -79,6 +79,20 @@ class Apps:
         """Return an app with its functions and versions. Raises NotFound."""
         check_type("name", name, str)
         return self._client._masters.call(api.GetApp(name))
+
+    def function(self, name: str, *, minutes: int = 15) -> FunctionDetails:
+        """Return a function with its parameters, its recent calls, and its failures by error.
+
+        Args:
+            name: APP/FUNCTION.
+            minutes: How far the numbers go back, from 1 to 60.
+
+        Raises:
+            NotFound: There is no such app or function.
+        """
+        check_type("name", name, str)
+        app, _, function = name.partition("/")
+        return self._client._masters.call(api.GetFunction(app, function, minutes))
 
     def rollback(self, name: str, version: str = "", *, dry_run: bool = False) -> Deployment:
         """Make an earlier version current again, with its schedules and limits. Return what has changed.

@@ -1,29 +1,47 @@
 """The handlers of the requests about apps."""
 
-from msgspec.structs import replace
+from contextlib import suppress
+from itertools import islice
+from math import ceil
 
+from msgspec.structs import asdict, replace
+
+from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import InvalidArgument, NotFound
+from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
+from tiflow.master.monitoring.activity import PERIOD_MS, SHOWN, Activity
 from tiflow.master.replica.retry_defaults import with_retry_policy
-from tiflow.master.views.apps import app_info, changes
+from tiflow.master.views import functions as views
+from tiflow.master.views.apps import app_info, changes, function_info
 from tiflow.master.views.schedules import orphaned_runs
 from tiflow.rpc import api
 from tiflow.sched.apply.apps import deploy_app, find_app
 from tiflow.sched.state.commands import DeleteApp, DeployApp, ScheduleStart
 from tiflow.sched.state.draft import Draft
-from tiflow.security.principal import Caller
+from tiflow.sched.state.model import App, ResultRow
+from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
 from tiflow.spec.cron import next_fire_ms, normalize
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, schedule_name
+from tiflow.spec.deployed.calls import find_function
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.job_file import in_project
 from tiflow.spec.rules import check_fields
-from tiflow.views.apps import AppInfo, Deployment
+from tiflow.views.apps import AppInfo, CallStats, Deployment, FunctionDetails, FunctionError
+from tiflow.views.job_filter import JobFilter
+from tiflow.views.records import JobInfo
+
+#: How many failed jobs one request groups by their errors, how many of them it reads from the archive, and how many
+#: failed calls it takes from them. A bulk action accepts the same number of jobs.
+FAILED_JOBS_MAX, ARCHIVED_MAX, FAILED_ROWS_MAX = 1_000, 200, 5_000
 
 
 class AppService:
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, jobs: JobService, activity: Activity) -> None:
+        self._jobs = jobs
+        self._activity = activity
         self._context = context
         self._proposer = context.proposer
 
@@ -43,7 +61,83 @@ class AppService:
 
     async def get_app(self, request: api.GetApp, caller: Caller) -> AppInfo:
         state = await self._context.read()
-        return app_info(state, find_app(state, request.name))
+        info = app_info(state, find_app(state, request.name))
+        queues = await views.queued_calls(state)
+        now_ms = self._proposer.wall_ms()
+        from_ms = (now_ms // PERIOD_MS + 1 - SHOWN) * PERIOD_MS
+        functions = []
+        async for function in in_slices(info.functions):
+            key = f"{info.name}/{function.name}"
+            functions.append(replace(function, queued=queues[key], stats=self._stats(key, from_ms, now_ms)))
+        return replace(info, functions=tuple(functions))
+
+    async def get_function(self, request: api.GetFunction, caller: Caller) -> FunctionDetails:
+        state = await self._context.read()
+        app = find_app(state, request.name)
+        key = f"{app.name}/{request.function}"
+        try:
+            function = find_function(app.current.version, names.bare(key))
+        except InvalidArgument as error:
+            raise NotFound(str(error)) from None
+        errors, warning = await self._errors(app, key, function, caller)
+        queues = await views.queued_calls(state)
+        now_ms = self._proposer.wall_ms()
+        span_ms = request.minutes * 60_000
+        period_ms = PERIOD_MS * ceil(span_ms / PERIOD_MS / SHOWN)
+        from_ms = (now_ms // period_ms + 1 - span_ms // period_ms) * period_ms
+        starts = in_slices(range(from_ms, now_ms + 1, period_ms))
+        history = [self._stats(key, at_ms, min(now_ms, at_ms + period_ms - 1)) async for at_ms in starts]
+        info = function_info(request.function, function)
+        return FunctionDetails(
+            **asdict(replace(info, queued=queues[key], stats=self._stats(key, from_ms, now_ms))),
+            app=app.name,
+            project=app.project,
+            version=app.current.version.id,
+            parameters=views.parameter_infos(function, sees_input=caller.principal.has_role(SUBMITTER)),
+            from_ms=from_ms,
+            period_ms=period_ms,
+            history=tuple(history),
+            errors=errors,
+            warning=warning,
+        )
+
+    def _stats(self, key: str, from_ms: int, to_ms: int) -> CallStats | None:
+        if self._context.reading_leader is None:
+            return None
+        return self._activity.call_stats(key, from_ms, to_ms)
+
+    async def _errors(
+        self, app: App, key: str, function: AppFunction, caller: Caller
+    ) -> tuple[tuple[FunctionError, ...], str]:
+        """Return `errors` and `warning` of `FunctionDetails`."""
+        failed = JobFilter(state=("failed",), project=(app.project,))
+        filters = [replace(failed, function=names.bare(key))]
+        if not function.is_workflow and any(one.is_workflow for one in app.current.version.functions.values()):
+            filters.append(replace(failed, type=("workflow",)))  # they may have called it as a step
+        jobs: dict[int, JobInfo] = {}
+        warning = ""
+        older = "older failed jobs are not included"
+        for wanted in filters:
+            page = await self._jobs.list_jobs(api.ListJobs(filter=wanted, limit=FAILED_JOBS_MAX), caller)
+            jobs |= {job.uid: job for job in page.jobs if job.function.startswith(f"{names.bare(app.name)}/")}
+            warning = warning or page.warning
+            if page.next:
+                warning = warning or older
+        failures: list[tuple[JobInfo, ResultRow]] = []
+        archived = 0
+        async for position, uid in in_slices(enumerate(sorted(jobs, reverse=True))):
+            if position == FAILED_JOBS_MAX or archived == ARCHIVED_MAX or len(failures) == FAILED_ROWS_MAX:
+                warning = warning or older
+                break
+            archived += uid not in self._context.state.job_ids
+            with suppress(NotFound):  # it has just been deleted
+                state, job = await self._context.find(self._context.state, jobs[uid].id, uid)
+                rows = views.failed_calls(state, job, names.bare(key))
+                failures += [(jobs[uid], row) for row in islice(rows, FAILED_ROWS_MAX - len(failures))]
+        if len(failures) == FAILED_ROWS_MAX:
+            warning = warning or older
+        cut_chars = self._context.state.bounds.error_chars_later
+        return await offload(lambda: views.function_errors(failures, cut_chars)), warning
 
     async def list_apps(self, request: api.ListApps, caller: Caller) -> list[AppInfo]:
         state = await self._context.read()

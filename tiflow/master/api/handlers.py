@@ -59,7 +59,7 @@ class Services:
         self.pools = PoolService(context)
         self.repairs = RepairService(context, self.jobs)
         self.members = MemberService(context, self.jobs, self.repairs)
-        self.apps = AppService(context)
+        self.apps = AppService(context, self.jobs, activity)
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context, self.jobs)
         self.limits = LimitService(context)
@@ -128,6 +128,7 @@ class Services:
             api.DeployApp: self.apps.deploy_app,
             api.RollbackApp: self.apps.rollback_app,
             api.GetApp: self.apps.get_app,
+            api.GetFunction: self.apps.get_function,
             api.ListApps: self.apps.list_apps,
             api.DeleteApp: self.apps.delete_app,
             api.CreateSchedule: self.schedules.create_schedule,

@@ -5,7 +5,8 @@ a restart. The numbers come from three sources:
 
 - `work` sees each command just before it is committed to the state, and counts what happens to jobs and tasks. Only
   the leader counts, so the sum over all masters contains each event at most once. `projects` splits these counts by
-  project, with a limited number of labels. `activity` keeps the recent ends of attempts for the dashboard.
+  project, with a limited number of labels. `activity` keeps the recent ends of attempts for the dashboard,
+  and the recent calls of each function of an app.
 - `gauges` reads the current values from Raft and from the state during a scrape.
 - `refusals` regularly picks a waiting job and finds out why no executor takes its tasks.
 

@@ -11,11 +11,12 @@ import structlog
 
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
-from tiflow.master.monitoring.activity import Activity
+from tiflow.master.monitoring.activity import Activity, Calls
 from tiflow.master.monitoring.projects import OUTCOMES, ProjectMetrics
+from tiflow.master.views.functions import function_of, function_of_job, function_of_step
 from tiflow.sched.state import commands
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Group, Job, Placement, group_spec, job_state
+from tiflow.sched.state.model import Group, Job, JobState, Placement, group_spec, job_state
 from tiflow.sched.state.tables import GroupKey, Tables
 from tiflow.spec.model import MASTER_GROUP
 
@@ -47,6 +48,7 @@ class WorkMetrics:
             commands.ExpireExecutor: self._count_expiry,
             commands.RegisterExecutor: lambda draft, _: self._count_lost(draft, "restarted"),
             commands.FireSchedule: self._count_run,
+            commands.RecordSteps: self._count_step,
         }
 
     def count(self, draft: Draft, command: commands.AnyCommand) -> None:
@@ -56,10 +58,12 @@ class WorkMetrics:
             self.activity.count(draft)
         if not self._is_leader():
             self._ready_at_ms.clear()
+            self.activity.stop_calls()
             return
         if draft.state.revision <= self._revision or kind in _OLD_JOBS:  # the repair of a state repeats commands
             return
         self._revision = draft.state.revision
+        self.activity.start_calls(draft.state.wall_ms)
         try:
             if kind is commands.PlaceTasks:
                 self._count_placements(draft)
@@ -82,6 +86,29 @@ class WorkMetrics:
             if (wait_ms := self._wait_ms(state, job, placement)) is not None:
                 self.projects.of(job.spec.project, state.now_ms).wait.observe(wait_ms / 1_000, tasks)
                 self.activity.count_wait(state.wall_ms, wait_ms, tasks)
+                if state.app_jobs and (calls := self._calls_of(state, job, placement.group)):
+                    calls.waits_ms.add(wait_ms, tasks)
+
+    def _calls_of(self, state: Tables, job: Job, group: str) -> Calls | None:
+        """Return where the tasks of a group are counted, if they are calls of a function of an app."""
+        if function := function_of(state, job, group):
+            return self.activity.calls(function, state.wall_ms)
+        return None
+
+    def _count_step(self, draft: Draft, command: commands.RecordSteps) -> None:
+        """Count a call that ran in the process of its workflow, and therefore had no task."""
+        state = draft.state
+        if not (state.app_jobs and command.begin and command.outcome and draft.job_steps):
+            return
+        job = state.jobs[state.placements[command.placement].job_id]
+        if function := function_of_step(state, job, command.begin[0]):
+            calls = self.activity.calls(function, state.wall_ms)
+            calls.waits_ms.add(0, 1)
+            calls.runs_ms.add(command.run_ms, 1)
+            if command.outcome.error:
+                calls.failed += 1
+            else:
+                calls.succeeded += 1
 
     def _wait_ms(self, state: Tables, job: Job, placement: Placement) -> int | None:
         """Return how long the tasks of a new placement were ready; None: unknown."""
@@ -112,6 +139,8 @@ class WorkMetrics:
                 self._run.observe(event.run_ms / 1_000, tasks)
                 # the start of a short task is not reported, so it is computed from the end
                 self._start.observe((state.wall_ms - old.placed_at_ms - event.run_ms) / 1_000, tasks)
+                if state.app_jobs and (calls := self._calls_of(state, state.jobs[old.job_id], old.group)):
+                    calls.runs_ms.add(event.run_ms, tasks)
 
     def _count_expiry(self, draft: Draft, command: commands.ExpireExecutor) -> None:
         if draft.executors and not command.goodbye:
@@ -143,7 +172,12 @@ class WorkMetrics:
             self._cpu_us += new.cpu_us - old.cpu_us
         if new.memory_bytes > old.memory_bytes:
             self._memory_bytes = max(self._memory_bytes, new.memory_bytes)
-        tasks = self.projects.of(state.jobs[state.job_ids[new.uid]].spec.project, state.now_ms).tasks
+        job = state.jobs[state.job_ids[new.uid]]
+        has_ended_tasks = new.succeeded > old.succeeded or new.failed > old.failed
+        if state.app_jobs and has_ended_tasks and (calls := self._calls_of(state, job, new.name)):
+            calls.succeeded += max(0, new.succeeded - old.succeeded)
+            calls.failed += max(0, new.failed - old.failed)
+        tasks = self.projects.of(job.spec.project, state.now_ms).tasks
         only_successes = not (new.failed or new.closed or new.revoked or new.was_skipped)
         for outcome in ("succeeded",) if only_successes else OUTCOMES:
             if (more := getattr(new, outcome) - getattr(old, outcome)) > 0:  # a retry of the job lowers the numbers
@@ -154,10 +188,31 @@ class WorkMetrics:
         old = state.jobs.get(new.id)
         if new.ended_at_ms:
             if old is None or not old.ended_at_ms:
-                self.projects.of(new.spec.project, state.now_ms).jobs[job_state(new, draft.groups_of(new))] += 1
+                groups = draft.groups_of(new)
+                outcome = job_state(new, groups)
+                self.projects.of(new.spec.project, state.now_ms).jobs[outcome] += 1
+                if new.spec.durable or outcome is JobState.FAILED:
+                    self._count_call_of_job(state, new, groups, outcome)
         elif old is not None and old.paused and not new.paused:
             waiting = ((new.uid, group.name) for group in draft.groups_of(new) if group.waiting)
             self._ready_at_ms.update(dict.fromkeys(waiting, state.now_ms))
+
+    def _count_call_of_job(self, state: Tables, job: Job, groups: list[Group], outcome: JobState) -> None:
+        """Count the end of a workflow, or calls that fail with their job, for example because it has expired."""
+        function = function_of_job(job)
+        if not function or outcome is JobState.CANCELED:
+            return
+        calls = self.activity.calls(function, state.wall_ms)
+        if not job.spec.durable:
+            if not groups[0].failed:
+                calls.failed += groups[0].canceled
+            return
+        if job.started_at_ms:
+            calls.runs_ms.add(job.ended_at_ms - job.started_at_ms, 1)
+        if outcome is JobState.FAILED:
+            calls.failed += 1
+        else:
+            calls.succeeded += 1
 
     def write(self, page: MetricsPage, state: Tables) -> None:
         self.projects.write_counters(page, state)

@@ -27,11 +27,13 @@ from tiflow.master.monitoring import gauges, refusals
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.server.grpc_server import ServerCounts
 from tiflow.master.views import usage
+from tiflow.master.views.functions import queued_calls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import FORMAT
 from tiflow.security import expiry
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
 
+QUEUES_INTERVAL_S: Final = 4.0  #: each period of `activity` gets at least two samples
 READY_LAG_MAX: Final = 1_000  #: maximum number of committed entries that a ready master has not applied yet
 
 log = structlog.get_logger()
@@ -69,7 +71,20 @@ class Monitoring:
 
     async def run(self) -> None:
         """Take samples until canceled."""
-        await asyncio.gather(self._process.measure_lag(), self._sample_refusals(), expiry.warn(self._tls))
+        await asyncio.gather(
+            self._process.measure_lag(), self._sample_refusals(), self._sample_queues(), expiry.warn(self._tls)
+        )
+
+    async def _sample_queues(self) -> None:
+        while True:
+            await next_round(QUEUES_INTERVAL_S)
+            if self._leader() is None:
+                continue
+            try:
+                queues = await queued_calls(self._machine.state)
+                self.activity.note_queues(queues, self._context.proposer.wall_ms())
+            except Exception:  # a bug in metrics must not stop the master
+                log.exception("metrics_failed", throttle="metrics")
 
     async def _sample_refusals(self) -> None:
         while True:

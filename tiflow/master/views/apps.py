@@ -21,11 +21,11 @@ def app_info(state: Tables, app: App) -> AppInfo:
         VersionInfo(one.version.id, one.at_ms, one.by, _size_bytes(one.version), jobs.get(one.version.id, 0))
         for one in app.releases
     )
-    functions = tuple(_function_info(name, current.functions[name]) for name in sorted(current.functions))
+    functions = tuple(function_info(name, current.functions[name]) for name in sorted(current.functions))
     return AppInfo(app.name, app.project, current.id, app.current.revision, functions, versions, sum(jobs.values()))
 
 
-def _function_info(name: str, function: AppFunction) -> FunctionInfo:
+def function_info(name: str, function: AppFunction) -> FunctionInfo:
     return FunctionInfo(
         name,
         _kind(function),
@@ -33,6 +33,7 @@ def _function_info(name: str, function: AppFunction) -> FunctionInfo:
         signature_text(function.parameters),
         function.timing.cron if function.timing else "",
         tuple(use.limit.name for use in function.job.groups[0].limits),
+        function.summary,
     )
 
 

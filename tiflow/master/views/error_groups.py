@@ -24,6 +24,7 @@ class Similar:
         self.first = first
         self.words = words
         self.executors: Counter[str] = Counter()
+        self.positions: list[int] = []  #: of its rows among all rows
 
 
 def job_errors(state: State, job: Job) -> JobErrors:
@@ -45,9 +46,24 @@ def job_errors(state: State, job: Job) -> JobErrors:
 
 
 def grouped(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) -> tuple[ErrorGroup, ...]:
+    """See `similar_rows`."""
+    return tuple(
+        ErrorGroup(
+            "".join(one.words),
+            one.executors.total(),
+            dict(one.executors.most_common(EXECUTORS_MAX)),
+            one.first.error,
+            one.first.group,
+            one.first.start,
+        )
+        for one in similar_rows(rows, names, cut_chars)
+    )
+
+
+def similar_rows(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) -> list[Similar]:
     """`names`: of executors, by uid. `cut_chars`: the length to which the state cuts all but the first errors."""
     found: dict[str, Similar] = {}
-    for row in rows:
+    for position, row in enumerate(rows):
         words = _WORDS.split(row.error.strip())
         if is_cut := len(row.error) == cut_chars and len(words) > 3:
             del words[-2:]
@@ -61,14 +77,5 @@ def grouped(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) ->
                 if old != new:
                     similar.words[at] = "…"
             similar.executors[names.get(row.executor, row.executor)] += row.stop - row.start
-    return tuple(
-        ErrorGroup(
-            "".join(one.words),
-            one.executors.total(),
-            dict(one.executors.most_common(EXECUTORS_MAX)),
-            one.first.error,
-            one.first.group,
-            one.first.start,
-        )
-        for one in sorted(found.values(), key=lambda one: -one.executors.total())[:SHOWN_MAX]
-    )
+            similar.positions.append(position)
+    return sorted(found.values(), key=lambda one: -one.executors.total())[:SHOWN_MAX]

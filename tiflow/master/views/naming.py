@@ -14,7 +14,7 @@ from tiflow.security.principal import Caller, Principal
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.steps import Step, StepPage
-from tiflow.views.apps import AppInfo, Deployment
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionError
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.events import ClusterEvent, EventBatch
 from tiflow.views.overview import Overview, Problem
@@ -29,6 +29,8 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     ClusterEvent: ("name",),
     EventBatch: ("events",),
     FollowUpInfo: ("id",),
+    FunctionDetails: ("app", "errors"),
+    FunctionError: ("examples",),
     JobChange: ("id",),
     JobInfo: ("id", "parent", "follow_up"),
     JobPage: ("jobs",),

@@ -26,6 +26,7 @@ APP_NAME_CHARS_MAX = 39  #: with a function's name and a dot, it must fit into t
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version
 PARAMETERS_MAX = 255
+SUMMARY_CHARS_MAX = 300
 VERSION_BYTES_MAX = 2 << 20  #: size of a version in the log; its files are blobs
 VERSION_ID_CHARS = 12
 
@@ -51,6 +52,7 @@ class AppFunction(Record, frozen=True):
     parameters: Annotated[tuple[Parameter, ...], Length(0, PARAMETERS_MAX)] = ()
     options: bytes = b"{}"  #: the options of the decorator as a JSON object, as `check_options` returns them
     timing: Timing | None = None
+    summary: Annotated[str, Length(0, SUMMARY_CHARS_MAX)] = ""  #: the first paragraph of its docstring
 
     @property
     def is_workflow(self) -> bool:

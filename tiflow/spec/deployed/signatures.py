@@ -5,12 +5,15 @@
 
 import difflib
 from collections.abc import Collection, Sequence
+from typing import Annotated
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.record import Record
+from tiflow.spec.rules import Length
 
 #: The kinds of parameters, with the values of `inspect.Parameter.kind`.
 POSITIONAL_ONLY, POSITIONAL_OR_KEYWORD, VAR_POSITIONAL, KEYWORD_ONLY, VAR_KEYWORD = range(5)
+DEFAULT_CHARS_MAX = 80
 
 
 class Hint(Record, frozen=True):
@@ -51,6 +54,7 @@ class Parameter(Record, frozen=True):
     hint: Hint = Hint()  #: of each value, if the parameter collects several
     records: dict[str, tuple[RecordField, ...]] = {}  #: the fields of the classes that `hint` refers to
     default_key: str | None = None  #: the key that a limit takes from the default; None if the default is no key
+    default: Annotated[str, Length(0, DEFAULT_CHARS_MAX)] = ""  #: the source code of the default, for people
 
 
 def match_arguments(parameters: Sequence[Parameter], positional: int, keywords: Collection[str]) -> list[Parameter]:

@@ -50,10 +50,11 @@ export const get = async (path) => (await request(urlOf(path))).json();
 
 const sources = new Set();
 
-/** Change something. A repeated request with the same `key` has no further effect. */
+/** Change something. `body` may be JSON text. A repeated request with the same `key` has no further effect. */
 export async function send(method, path, body = {}, key = "") {
   const headers = { "content-type": "application/json", "idempotency-key": key };
-  const options = { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(5 * TIMEOUT_MS) };
+  const text = typeof body === "string" ? body : JSON.stringify(body);
+  const options = { method, headers, body: text, signal: AbortSignal.timeout(5 * TIMEOUT_MS) };
   const answer = await (await request(`api/v1/${path}`, options)).json();
   if (method !== "DELETE") {
     for (const source of sources) if (source.topics.length) source.loadIn(0);

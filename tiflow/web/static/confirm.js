@@ -26,7 +26,7 @@ function ignoreHeldKey(event) {
   if (event.repeat && event.key === "Enter") event.preventDefault();
 }
 
-function Confirm({ title, text, verb, isDangerous, stops, fields = [], run, requestKey }) {
+function Confirm({ title, text, verb, isDangerous, stops, fields = [], form, run, requestKey }) {
   const [{ isBusy, error }, setState] = useState({});
   const [values, setValues] = useState({});
   const submit = async (event) => {
@@ -55,7 +55,7 @@ function Confirm({ title, text, verb, isDangerous, stops, fields = [], run, requ
     <form onSubmit=${submit} onInput=${onInput} onKeyDown=${ignoreHeldKey}>
       <h2>${title}</h2>
       <p>${text}</p>
-      ${inputs.map((input) => html`<${Input} ...${input} />`)}
+      ${inputs.map((input) => html`<${Input} ...${input} />`)} ${form?.(values)}
       ${error && html`<p class="error" role="alert">${error}</p>`}
       <div class="actions">
         <button type="button" class="button" onClick=${() => (dialog.value = null)}>Close</button>
@@ -73,6 +73,7 @@ function Confirm({ title, text, verb, isDangerous, stops, fields = [], run, requ
  * @param {boolean} [question.isDangerous]
  * @param {(values: any) => number} [question.stops] Running tasks that the change stops.
  * @param {object[]} [question.fields] The `label` and the attributes of each input.
+ * @param {(values: any) => any} [question.form] Returns further content for the current values of the inputs.
  * @param {(values: any, key: string) => Promise<string>} question.run Makes the change, and returns what happened.
  */
 export function confirm(question) {

@@ -1,4 +1,28 @@
+// Which apps are deployed, in which version, and how busy are they?
 import { html } from "../vendor/preact.js";
-import { Heading } from "../ui.js";
+import { useData } from "../api.js";
+import { paged } from "../controls.js";
+import { number } from "../format.js";
+import { href } from "../route.js";
+import { Empty, Heading, Name, Table, Time, loaded } from "../ui.js";
 
-export default () => html`<${Heading} title="Apps" />`;
+const COLUMNS = [
+  ["App", "", (app) => html`<${Name} href=${href("apps", app.name)} text=${app.name} />`],
+  ["Version", "w3 wide", (app) => html`<code>${app.version}</code>`],
+  ["Deployed", "w2 muted", (app) => html`<${Time} ms=${app.versions[0].deployed_at_ms} />`],
+  ["By", "w4 muted wide", (app) => app.versions[0].by || "–"],
+  ["Functions", "w2 number wide", (app) => number(app.functions.length)],
+  ["Active jobs", "w3 number", (app) => number(app.jobs)],
+];
+
+const NoApps = () =>
+  html`<${Empty} title="No app is deployed" command="tiflow deploy">
+    An app makes your tasks and workflows callable by name. Run this in the directory of its pyproject.toml.
+  <//>`;
+
+export default function Apps() {
+  const answer = useData("apps", { topics: ["revision"], pauseMs: 3000 });
+  const table = (apps) => html`<${Table} label="Apps" columns=${COLUMNS} rows=${apps} id=${(app) => app.name} />`;
+  return html`<${Heading} title="Apps" command="tiflow app list" />
+    ${loaded(answer, ({ apps }) => (apps.length ? paged(apps, table) : html`<${NoApps} />`))}`;
+}

@@ -1,4 +1,108 @@
+// A function of an app: is it keeping up, why does it fail, and how do I start it?
 import { html } from "../vendor/preact.js";
-import { Heading } from "../ui.js";
+import { pathOf, useData } from "../api.js";
+import { Failures } from "../app/failures.js";
+import { LIVE, Rules, measured, rate } from "../app/parts.js";
+import { start } from "../app/start.js";
+import { TimeChart } from "../chart.js";
+import { Action } from "../confirm.js";
+import { Chips } from "../controls.js";
+import { capital, duration, number, percent, timeOfDay } from "../format.js";
+import { href, withQuery } from "../route.js";
+import { Empty, Heading, Note, Section, Stat, Table, loaded, useStyle } from "../ui.js";
+import { JOB_COLUMNS } from "./overview.js";
 
-export default () => html`<${Heading} title="Function" />`;
+const JOBS_SHOWN = 10;
+const WINDOWS = [
+  ["", "15 minutes"],
+  ["60", "1 hour"],
+];
+
+/** Each series is [name, tone, function that takes the numbers of a period]. The unknown periods are hatched. */
+function Panel({ details: { from_ms, period_ms, history }, series, children, ...chart }) {
+  const values = series.map(([name, tone, of]) => ({ name, tone, values: history.map((one) => one && of(one)) }));
+  const unknown = Math.min(1, history.filter((one) => !one).length / (history.length - 1));
+  return html`<div class="card" style="--unknown: ${100 * unknown}%">
+    <dl class="stats">${children}</dl>
+    <${TimeChart} fromMs=${from_ms} periodMs=${period_ms} series=${values} ...${chart} />
+  </div>`;
+}
+
+function Times({ details, label, prefix }) {
+  const series = [
+    ["Median", "run", (one) => one[`${prefix}_p50_ms`]],
+    ["p95", "warn", (one) => one[`${prefix}_p95_ms`]],
+  ];
+  return html`<${Panel} details=${details} label=${label} series=${series} format=${duration}>
+    <${Stat} label="${label}, median" value=${measured(details.stats, `${prefix}_p50_ms`)} />
+    <${Stat} label="${label}, p95" value=${measured(details.stats, `${prefix}_p95_ms`)} />
+  <//>`;
+}
+
+function Calls({ details }) {
+  const { stats, queued, from_ms } = details;
+  const ended = stats && stats.succeeded + stats.failed;
+  const perS = (key) => (one) => one[key] && (one.per_s * one[key]) / (one.succeeded + one.failed);
+  const rates = [
+    ["Failed", "bad", perS("failed")],
+    ["Succeeded", "ok-soft", perS("succeeded")],
+  ];
+  const queue = [["Queued", "run", (one) => one.queued_max]];
+  const longest = stats && Math.max(queued, stats.queued_max);
+  const since = stats?.from_ms > from_ms && `The leader knows the calls since ${timeOfDay(stats.from_ms)}.`;
+  return html`<${Section} title="Calls" aside=${html`<${Chips} name="minutes" label="Time" options=${WINDOWS} />`}>
+    <div class="panels">
+      <${Panel} details=${details} label="Calls per second" series=${rates} format=${rate} bars>
+        <${Stat} label="Calls per second" value=${rate(stats?.per_s)}>${stats && `${number(ended)} ended`}<//>
+        <${Stat} label="Failed" value=${number(stats?.failed)}>${ended > 0 && percent(stats.failed, ended)}<//>
+      <//>
+      <${Panel} details=${details} label="Queued calls" series=${queue}>
+        <${Stat} label="Queued now" value=${number(queued)}>for a slot, a limit or a retry<//>
+        <${Stat} label="Longest queue" value=${number(longest)} />
+      <//>
+      <${Times} details=${details} label="Waiting time" prefix="wait" />
+      <${Times} details=${details} label="Running time" prefix="run" />
+    </div>
+    ${since && html`<p class="muted small">${since} The hatched time is unknown.</p>`}
+    <${Note}>${!stats && "Only a leader knows the calls."}<//>
+  <//>`;
+}
+
+function RecentJobs({ app, name, project }) {
+  const filter = { function: `${app.split(":").at(-1)}/${name}`, project };
+  const path = withQuery("jobs", { ...filter, page_size: JOBS_SHOWN });
+  const answer = useData(path, { topics: ["jobs"], pauseMs: 2000 });
+  const show = ({ jobs }) => {
+    if (jobs.length)
+      return html`<${Table} label="Recent jobs" columns=${JOB_COLUMNS} rows=${jobs} id=${(job) => job.uid} />`;
+    return html`<${Empty} title="No recent jobs">Calls that are steps belong to the jobs of their workflows.<//>`;
+  };
+  return html`<${Section} title="Recent jobs" aside=${html`<a href=${href("jobs", "", filter)}>All jobs</a>`}>
+    ${loaded(answer, show)}
+  <//>`;
+}
+
+function Details({ details }) {
+  const { app, kind, target, signature, version, summary } = details;
+  return html`<p class="byline">
+      <span>${capital(kind)} of <a href=${href("apps", app)}>${app}</a></span>
+      <span>Version <code>${version}</code></span>
+      <${Rules} app=${app} of=${details} />
+    </p>
+    <div><p>${summary}</p><code class="muted">${target}${signature}</code></div>
+    <${Calls} details=${details} />
+    <${Failures} ...${details} />
+    <${RecentJobs} ...${details} />`;
+}
+
+export default function FunctionPage({ name, query }) {
+  useStyle("apps");
+  const [app, ...rest] = name.split("/");
+  const path = pathOf("apps", app, pathOf("functions", rest.join("/")));
+  const answer = useData(withQuery(path, { minutes: query.minutes }), { ...LIVE, keeps: true });
+  const details = answer.data;
+  return html`<${Heading} parent="apps" title=${name} command="tiflow app get ${name}">
+      ${details && html`<${Action} needs="submitter" text="Start" onClick=${() => start(details)} />`}
+    <//>
+    ${loaded(answer, () => html`<${Details} details=${details} />`)}`;
+}

@@ -1,0 +1,129 @@
+"""The pages of apps and functions."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster
+from tests.support.rest import Http
+from tests.system.dashboard.browser import Person
+
+pytestmark = pytest.mark.tier(2)
+
+ORDER = '''
+import datetime, os, typing
+
+@tiflow.task
+def order(
+    customer: str,
+    number: int,
+    /,
+    day: datetime.date,
+    at: datetime.datetime | None = None,
+    size: typing.Literal["S", "<b>L"] = "S",
+    express: bool = False,
+    share: float | None = 0.5,
+    lines: list[int] = [],
+    password: str = "hunter2",
+    home: str = os.getcwd(),
+    **more: int,
+):
+    """Place an <i>order</i>.
+
+    This paragraph is not shown.
+    """
+    return repr((customer, number, str(day), at and at.timestamp(), size, express, share, lines, more))
+'''
+CHARGE = """
+@tiflow.task
+def charge(order: int):
+    if {is_broken}:
+        raise ValueError(f"<img src=x> card {{order}} was declined")
+
+@tiflow.workflow
+def checkout(order: int):
+    charge(order)
+"""
+
+
+def test_a_function_is_started_from_its_form(person: Person, http: Http, cluster: Cluster, tmp_path: Path):
+    client, big = cluster.client(), 2**63 + 1
+    client.apps.deploy(write_app(tmp_path, ORDER, app="shop"))
+    person.opens("apps", "shop")
+    person.finds_it_accessible()
+    person.chooses("shop", "link")
+    person.chooses("order", "link")
+    person.sees("Place an <i>order</i>.", "No recent jobs")
+    person.chooses("Start…")
+
+    form = person.page.get_by_role("dialog")
+    expect(form).to_contain_text("str · default os.getcwd()")
+    expect(form).not_to_contain_text("hunter2")
+    typed = {"customer": "it's a=1", "number": big, "day": "2026-03-01", "at": "2026-03-01T05:30", "lines": '["x"]'}
+    for name, value in (typed | {"**more": f'{{"a": {big}}}'}).items():
+        form.get_by_label(name, exact=True).fill(str(value))
+    form.get_by_label("size").select_option("<b>L")
+    form.get_by_label("express").select_option("true")
+    form.get_by_label("None for share").check()
+    form.get_by_label("customer").press("Enter")
+    expect(form.get_by_role("alert")).to_contain_text('lines[0] = "x": must be an integer')
+    person.finds_it_accessible()
+    assert "400" in person.faults.pop()
+
+    form.get_by_label("lines", exact=True).fill(f"[{big}]")
+    expect(form.locator(".command")).to_contain_text(f"[{big}]")
+    command = form.locator(".command").inner_text()
+    lost = []  # the first answer never arrives, so the form is sent twice
+
+    def lose_answer(route) -> None:
+        lost.append(route.fetch().json()["id"])
+        route.abort()
+
+    person.page.route("**/start*", lose_answer, times=1)
+    form.get_by_label("customer").press("Enter")
+    expect(form.get_by_role("alert")).to_contain_text("it may have made the change")
+    person.faults.pop()
+    form.get_by_role("button", name="Start job").dblclick()
+    expect(person.page.locator("h1")).to_have_text(lost[0])
+
+    assert http.all("jobs?function=shop/order", "jobs", "id") == lost
+    expected = repr(("it's a=1", big, "2026-03-01", 1772323200.0, "<b>L", True, None, [big], {"a": big}))
+    assert client.job(lost[0]).result() == expected
+    started = cluster.cli(*shlex.split(command)[1:], "--detach", "--json")
+    assert client.job(json.loads(started.stdout)["id"]).result() == expected
+
+
+def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, http: Http, cluster, tmp_path: Path):
+    client = cluster.client()
+    good = client.apps.deploy(write_app(tmp_path, CHARGE.format(is_broken=False), app="pay")).version
+    client.apps.deploy(write_app(tmp_path, CHARGE.format(is_broken=True), app="pay"))
+    jobs = [client.function("pay/charge").options(id=f"charge-{order}").start(order) for order in (1, 2)]
+    jobs.append(client.function("pay/checkout").start(3))
+    for job in jobs:
+        job.wait()
+
+    token = http("POST", "tokens", {"name": "guest", "role": "viewer"})["token"]
+    viewer = visit(Http(http.address, token=token))
+    viewer.opens("functions/pay%2Fcharge", "<img src=x> card … was declined")
+    expect(viewer.main.get_by_role("button", name="…")).to_have_count(0)
+
+    person.opens("apps/pay", "charge*0 3 0", "Current")
+    person.finds_it_accessible()
+    person.chooses(f"Roll back to {good}")
+    dialog = person.page.get_by_role("dialog")
+    expect(dialog).to_contain_text("Change setting files")
+    dialog.get_by_role("button", name="Roll back").press("Enter")
+    person.sees(f"Version {good}")
+
+    person.chooses("charge", "link")
+    person.sees("Failed 3 100 %", "3 \N{MULTIPLICATION SIGN} ValueError: <img src=x> card … was declined")
+    person.finds_it_accessible()
+    person.chooses("Retry 3 jobs…")
+    jobs.pop(0).delete()
+    dialog.get_by_role("button", name="Retry jobs").press("Enter")
+    person.sees("1 job could not be retried charge-1:*not found", "No job has failed")
+    assert [job.result() for job in jobs] == [None, None]

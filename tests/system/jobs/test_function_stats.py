@@ -1,0 +1,89 @@
+"""The numbers and the failures of the functions of an app."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.apps import write_app
+from tests.support.cluster import eventually
+from tests.support.rest import Http
+
+pytestmark = pytest.mark.tier(2)
+
+CODE = """
+@tiflow.task(retries=1, backoff="1ms")
+def invert(number: int, unit: str = "m"):
+    return 1 / number
+
+@tiflow.task
+def fan_out():
+    return tiflow.gather(invert.map([1, 2]))
+
+@tiflow.task(selectors=["nowhere"])
+def stuck(number: int): ...
+
+@tiflow.task(concurrency=1, selectors=["nowhere"])
+def limited(number: int): ...
+
+@tiflow.workflow
+def flow():
+    invert(1)
+    tiflow.gather(invert.map([1, 2]))
+    invert(0)
+
+@tiflow.workflow
+def waits():
+    tiflow.gather(stuck.map([1, 2]))
+"""
+
+
+def test_calls_count_however_they_were_made_and_a_new_leader_does_not_claim_to_know_them(new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, slots=4)
+    client, http = cluster.client(), Http.of(cluster)
+    client.apps.deploy(write_app(tmp_path, CODE, app="calc"))
+    invert = client.function("calc/invert")
+    jobs = [invert.start(1), invert.start_map([0, 0, 1]), client.function("calc/flow").start()]
+    jobs.append(client.function("calc/fan_out").start())
+    for job in jobs:
+        job.wait()
+    client.function("calc/waits").start()
+    for number in range(120):  # more than the planner sees
+        client.function("calc/stuck").start(number)
+    client.function("calc/limited").start_map([1, 2, 3])
+
+    eventually(lambda: client.apps.function("calc/stuck").queued == 122)
+    functions = client.apps.get("calc").functions
+    assert {one.name: (one.stats.succeeded, one.stats.failed, one.queued) for one in functions} == {
+        "fan_out": (1, 0, 0),
+        "flow": (0, 1, 0),
+        "invert": (7, 3, 0),
+        "limited": (0, 0, 3),
+        "stuck": (0, 0, 122),
+        "waits": (0, 0, 0),
+    }
+    details = client.apps.function("calc/invert")
+    assert None not in (details.stats.wait_p50_ms, details.stats.run_p95_ms)
+    assert [(one.count, one.ids) for one in details.errors] == [(3, (jobs[2].id, jobs[1].id))]
+    assert "ZeroDivisionError" in cluster.cli("app", "get", "calc/invert").stdout
+    assert "ZeroDivisionError" in client.apps.function("calc/flow").errors[0].message
+    eventually(lambda: client.apps.function("calc/stuck").stats.queued_max == 122)
+
+    path = "apps/calc/functions/invert?minutes=60"
+    http("PUT", "projects/other", {})
+    stranger = http("POST", "tokens", {"name": "stranger", "role": "submitter", "projects": ["other"]})["token"]
+    viewer = http("POST", "tokens", {"name": "viewer", "role": "viewer"})["token"]
+    assert Http(http.address, token=stranger).send("GET", path)[0] == 404
+    assert Http(http.address, token=stranger).send("GET", path.replace("calc", "default:calc"))[0] == 403
+    defaults = [
+        Http(http.address, token=one)("GET", path)["parameters"][1]["default"] for one in (http.token, viewer)
+    ]
+    assert defaults == ["'m'", ""]
+
+    before_ms = client.apps.function("calc/invert").stats.from_ms
+    cluster.kill("m1")
+    cluster.restart("m1")
+    cluster.wait_leader()
+    after = client.apps.function("calc/invert")
+    assert after.stats is None or after.stats.from_ms > before_ms
+    assert after.history[:-3] == (None,) * 87
+    assert after.errors == details.errors

@@ -1,0 +1,182 @@
+// The form that starts a function. Arguments stay JSON text all the way, so that no number is rounded.
+import { html } from "../vendor/preact.js";
+import { pathOf, send } from "../api.js";
+import { confirm } from "../confirm.js";
+import { zone } from "../format.js";
+import { href } from "../route.js";
+import { Command } from "../ui.js";
+import { scheduleName } from "./parts.js";
+
+const text = (placeholder = "") => ({ attributes: { placeholder }, toJson: JSON.stringify });
+const numeric = (pattern, title) => ({
+  attributes: { pattern, title },
+  toJson: (value) => value.replace(/^(-?)0+(?=\d)/, "$1"),
+});
+const withZone = (value) => JSON.stringify(new Date(zone.value === "utc" ? `${value}Z` : value));
+
+/** By type: the attributes of its input, and how the value becomes JSON. Other types are typed as JSON. */
+const INPUTS = new Map(
+  Object.entries({
+    str: text(),
+    path: text(),
+    uuid: text(),
+    decimal: text("19.99"),
+    timedelta: text("90s"),
+    int: numeric("-?[0-9]+", "A whole number"),
+    float: numeric("-?[0-9]+([.][0-9]+)?([eE][+\\-]?[0-9]+)?", "A number, such as 0.5 or 1e-3"),
+    date: { attributes: { type: "date" }, toJson: JSON.stringify },
+    datetime: { attributes: { type: "datetime-local", step: 1, max: "9999-12-31T23:59:59" }, toJson: withZone },
+  }),
+);
+
+const isVariadic = ({ kind }) => kind.startsWith("var_");
+const inputOf = (parameter) => !isVariadic(parameter) && INPUTS.get(parameter.type);
+
+function choicesOf(parameter) {
+  if (isVariadic(parameter)) return [];
+  return parameter.type === "bool" ? ["true", "false"] : parameter.choices;
+}
+
+/** Return the parsed value, or undefined if the text is not JSON. */
+function parsed(json) {
+  try {
+    return JSON.parse(json);
+  } catch {
+    return undefined;
+  }
+}
+
+/** Return the argument of a parameter as JSON, or "" if it keeps its default. Throws if the text is not JSON. */
+function argumentOf(parameter, values) {
+  const { name, kind } = parameter;
+  if (values[`none ${name}`]) return "null";
+  const value = values[`value ${name}`] ?? "";
+  if (!value) return "";
+  const input = inputOf(parameter);
+  const json = input ? input.toJson(value) : value.trim();
+  if (parsed(json) === undefined) throw new Error(`argument ${name} is not valid JSON; put text in double quotes`);
+  if (kind === "var_positional" && json[0] !== "[") throw new Error(`argument ${name} must be a JSON array`);
+  if (kind === "var_keyword" && json[0] !== "{") throw new Error(`argument ${name} must be a JSON object`);
+  return json;
+}
+
+/** Split a valid JSON array into the texts of its elements, or an object into those of its keys and values. */
+function partsOf(json) {
+  const parts = [""];
+  let depth = 0;
+  for (const token of json.slice(1, -1).match(/"(?:[^"\\]|\\.)*"|\S/g) ?? []) {
+    if ("[{".includes(token)) depth++;
+    if ("]}".includes(token)) depth--;
+    if (!depth && ",:".includes(token)) parts.push("");
+    else parts[parts.length - 1] += token;
+  }
+  return parts.filter(Boolean);
+}
+
+/** Return `args` as JSON texts, and `kwargs` as pairs of a name and a JSON text. Throws if they are invalid. */
+function callOf(parameters, values) {
+  const given = parameters.map((parameter) => argumentOf(parameter, values));
+  const lastByPosition = parameters.findLastIndex(
+    ({ kind }, at) => given[at] && ["positional_only", "var_positional"].includes(kind),
+  );
+  const call = { args: [], kwargs: [] };
+  for (const [at, { name, kind }] of parameters.entries()) {
+    const json = given[at];
+    if (!json && at < lastByPosition) throw new Error(`argument ${name} is needed, because later ones have no names`);
+    if (!json) continue;
+    if (kind === "var_positional") {
+      call.args.push(...partsOf(json));
+    } else if (kind === "var_keyword") {
+      const parts = partsOf(json);
+      while (parts.length) call.kwargs.push([JSON.parse(parts.shift()), parts.shift()]);
+    } else if (at <= lastByPosition) {
+      call.args.push(json);
+    } else {
+      call.kwargs.push([name, json]);
+    }
+  }
+  return call;
+}
+
+const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+/** On the command line, a string needs its quotes only if it could be taken for something else. */
+function wordOf(json) {
+  const value = JSON.parse(json);
+  const isPlain = typeof value === "string" && /^\w[^=]*$/.test(value) && parsed(value) === undefined;
+  return isPlain ? value : json;
+}
+
+function commandOf(name, { args, kwargs }) {
+  const words = [...args.map(wordOf), ...kwargs.map(([key, json]) => `${key}=${wordOf(json)}`)];
+  if (words.some((word) => word.startsWith("-"))) words.unshift("--");
+  return ["tiflow job run", name, ...words.map(quoted)].join(" ");
+}
+
+function Input({ parameter, ...common }) {
+  const choices = choicesOf(parameter);
+  const input = inputOf(parameter);
+  if (input) return html`<input autocomplete="off" ...${input.attributes} ...${common} />`;
+  if (!choices.length) return html`<textarea rows="2" spellcheck=${false} placeholder="JSON" ...${common} />`;
+  return html`<select ...${common}>
+    <option value="">${parameter.is_required ? "Choose" : "Default"}</option>
+    ${choices.map((json) => html`<option value=${json}>${json.startsWith('"') ? JSON.parse(json) : json}</option>`)}
+  </select>`;
+}
+
+function Parameter({ parameter, values }) {
+  const { name, kind, type, is_required, takes_none } = parameter;
+  const id = `parameter-${name}`;
+  const stars = { var_positional: "*", var_keyword: "**" }[kind] ?? "";
+  const facts = [type];
+  if (type === "datetime") facts.push(zone.value === "utc" ? "UTC" : "local time");
+  if (stars) facts.push(kind === "var_keyword" ? "a JSON object" : "a JSON array");
+  if (is_required) facts.push("required");
+  if (parameter.default) facts.push(`default ${parameter.default}`);
+  const offersNone = takes_none && !stars && parameter.default !== "None";
+  const none = html`<label><input type="checkbox" name="none ${name}" aria-label="None for ${name}" />None</label>`;
+  return html`<div class="parameter">
+    <label for=${id}>${stars}${name}</label>
+    <span id="${id}-facts" class="muted">${facts.join(" · ")}</span>
+    <${Input} parameter=${parameter} id=${id} name="value ${name}" aria-describedby="${id}-facts"
+      required=${is_required} disabled=${Boolean(values[`none ${name}`])} />
+    ${offersNone && none}
+  </div>`;
+}
+
+function Form({ name, parameters, values }) {
+  let command;
+  try {
+    command = html`<${Command} text=${commandOf(name, callOf(parameters, values))} />`;
+  } catch {
+    command = html`<span class="muted">The command appears when the arguments are valid.</span>`;
+  }
+  return html`<div class="start">
+    ${parameters.map((parameter) => html`<${Parameter} parameter=${parameter} values=${values} />`)}
+    <div class="equivalent">${command}</div>
+  </div>`;
+}
+
+function requestOf({ app, name, cron }, { args, kwargs }) {
+  // As with `tiflow job run`, this is a run of the schedule, so that its rule for overlaps applies.
+  if (cron && !args.length && !kwargs.length) return [pathOf("schedules", scheduleName(app, name), "trigger"), "{}"];
+  const entries = kwargs.map(([key, json]) => `${JSON.stringify(key)}:${json}`);
+  return [pathOf("apps", app, `functions/${name}/start`), `{"args":[${args}],"kwargs":{${entries}}}`];
+}
+
+export function start(details) {
+  const { parameters, summary } = details;
+  const name = `${details.app}/${details.name}`;
+  confirm({
+    title: `Start ${name}`,
+    text: summary || "This starts a job with the current version of the app.",
+    verb: "Start job",
+    form: (values) => html`<${Form} name=${name} parameters=${parameters} values=${values} />`,
+    async run(values, key) {
+      const [path, body] = requestOf(details, callOf(parameters, values));
+      const { id } = await send("POST", path, body, key);
+      location.hash = href("jobs", id);
+      return `Started ${id}`;
+    },
+  });
+}
