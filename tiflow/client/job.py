@@ -344,9 +344,9 @@ class Job(HasFuture[R_co]):
         job = self.info()
         totals = {progress.name: progress.total for progress in job.groups}
         group = group or _first_group(job)
-        if group not in totals:
+        if group not in totals and not job.durable:  # only the masters know the early steps of a long workflow
             raise NotFound(f"group {group} of job {self.id} not found; its groups are {', '.join(totals)}")
-        if not 0 <= index < totals[group]:
+        if group in totals and not 0 <= index < totals[group]:
             raise NotFound(
                 f"task {index} of group {group} of job {self.id} not found; the group has {totals[group]} tasks, "
                 "numbered from 0"

@@ -46,8 +46,9 @@ from tiflow.spec.model import (
     Millis,
 )
 from tiflow.spec.record import Record, share_defaults
-from tiflow.spec.steps import StepPage
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
+from tiflow.spec.steps import StepFilter, StepPage
+from tiflow.views.apps import AppInfo, Deployment
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.views.diagnosis import HostInfo
 from tiflow.views.events import EventBatch
@@ -201,6 +202,7 @@ class ListSteps(Request[StepPage], frozen=True):
     start: Count = 0  #: lowest number
     limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
     with_input: bool = False  #: needs the role submitter
+    filter: StepFilter = StepFilter()
 
 
 class CheckJob(Request[JobInfo], frozen=True):

@@ -113,7 +113,7 @@ def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) ->
         gone: Names of the executors that are gone.
     """
     if task is None:
-        return NoOutputReason("the job no longer lists this task")
+        return NoOutputReason("it wrote nothing, or its log was removed", is_empty=not gone)
     pending = task.state in ("waiting", "placed")
     started = task.attempt - pending
     if task.state == "skipped" or (task.state == "canceled" and not task.executor):

@@ -5,7 +5,7 @@ signal. Steps are numbered from 1, in the order in which the function begins the
 """
 
 from collections.abc import Sequence
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta
 
@@ -44,6 +44,7 @@ GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
 Amount: TypeAlias = Annotated[int, Meta(ge=-(1 << 50), le=1 << 50)]
 Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
+StepState: TypeAlias = Literal["", "waiting", "running", "succeeded", "failed", "canceled", "skipped"]
 Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 
 
@@ -265,6 +266,22 @@ class RunInput(Record, frozen=True):
     scheduled: ScheduledTime | None = None
 
 
+class StepFilter(Record, frozen=True):
+    """Selects steps for a page. See `tiflow.master.views.step_pages`."""
+
+    state: StepState = ""
+    series: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: only the series of the step with this number
+    text: Name = ""  #: a part of the name, the arguments or the error, in any case
+    fold: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: a series with more steps is one entry; 0 folds nothing
+
+
+class Fold(Record, frozen=True):
+    """A series of steps for which its first step stands."""
+
+    counts: dict[str, int]  #: the number of its steps in each state
+    ended_at_ms: Millis | None  #: the end of the last step; None while steps are waiting or running
+
+
 class StepPage(Record, frozen=True):
     """Steps of a job, for clients."""
 
@@ -275,4 +292,7 @@ class StepPage(Record, frozen=True):
     states: dict[
         int, tuple[str, int]
     ] = {}  #: `StepInfo.state` and the attempt of those that have not ended, by number
+    counts: dict[str, int] = {}  #: by state, the steps that match the rest of the filter
+    folds: dict[int, Fold] = {}  #: by the number of the first step
+    links: dict[int, tuple[int, ...]] = {}  #: if the page is folded: the entries whose futures each entry takes
     input: RunInput | None = None  #: only on request

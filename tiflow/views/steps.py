@@ -1,12 +1,13 @@
 """The steps of workflows as users see them. Their outcomes are pickles, which this module does not load."""
 
+from collections.abc import Mapping
 from contextlib import suppress
 
 from msgspec import Struct, json
 
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.spec.model import MASTER_GROUP, Blob, Millis
-from tiflow.spec.steps import CALL, Step, StepPage
+from tiflow.spec.steps import CALL, Fold, Step, StepPage
 
 PREVIEW_CHARS = 200
 PREVIEWED_BYTES_MAX = 4 << 10
@@ -34,6 +35,7 @@ class StepInfo(Struct, frozen=True):
     preview: str = ""
     size_bytes: int = 0  #: size of the recorded value or exception
     error: str = ""  #: why it has failed; "" if it has not
+    fold: Fold | None = None  #: in a folded list, the series for which this step stands
 
 
 class JobSteps(Struct, frozen=True):
@@ -43,21 +45,27 @@ class JobSteps(Struct, frozen=True):
     total: int  #: all steps of the job
     next: int  #: `start` of the next page; 0 on the last page
     signals: dict[str, int]  #: by name, the signals that have arrived and that the job has not taken yet
+    counts: dict[str, int] = {}  #: the number of steps in each state
 
 
 def job_steps(page: StepPage) -> JobSteps:
-    return JobSteps(tuple(_step_info(step, page) for step in page.steps), page.total, page.next, page.signals)
+    steps = tuple(_step_info(step, page) for step in page.steps)
+    return JobSteps(steps, page.total, page.next, page.signals, page.counts)
+
+
+def state_of(step: Step, pending: Mapping[int, tuple[str, int]]) -> str:
+    """Return `StepInfo.state`. `pending` is as `StepPage.states`."""
+    if step.outcome is None:
+        return pending[step.spec.number][0]
+    if not step.outcome.error:
+        return "succeeded"
+    return "canceled" if step.outcome.is_canceled else "failed"
 
 
 def _step_info(step: Step, page: StepPage) -> StepInfo:
     spec, outcome = step.spec, step.outcome
     data, error = (outcome.data, outcome.error) if outcome else (b"", "")
-    if outcome is None:
-        state, attempt = page.states[spec.number]
-    elif outcome.is_canceled:
-        state, attempt = "canceled", step.attempt
-    else:
-        state, attempt = "succeeded" if not error else "failed", step.attempt
+    state, attempt = page.states.get(spec.number) or (state_of(step, {}), step.attempt)
     return StepInfo(
         number=spec.number,
         kind=spec.kind,
@@ -74,6 +82,7 @@ def _step_info(step: Step, page: StepPage) -> StepInfo:
         preview="" if error or isinstance(data, Blob) else preview(data),
         size_bytes=data.size_bytes if isinstance(data, Blob) else len(data),
         error=error if state == "failed" else "",
+        fold=page.folds.get(spec.number),
     )
 
 

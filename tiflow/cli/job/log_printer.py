@@ -59,15 +59,14 @@ class LogPrinter:
         """Print all attempts of a workflow in the order of their starts. Return the exit code."""
         printed: set[tuple[Task, int]] = set()
         while True:
-            history, newer = self._job.history(), self._job.info()  # in this order, no group is too new
+            history = self._job.history()
             attempts = [one for one in _attempts(history) if one not in printed]
-            groups = {group.name for group in newer.groups}
-            if not printed and (history.omitted or any(task.group not in groups for task, _ in attempts)):
-                note("the job no longer lists the tasks of some early steps, so their output is missing")
+            if not printed and history.omitted:
+                note("the output of some early steps is left out; print it with --step")
             printed.update(attempts)
             for task, attempt in attempts:
                 self._names_tasks = task.group != MASTER_GROUP
-                for part in self._parts(task, attempt, follow) if task.group in groups else ():
+                for part in self._parts(task, attempt, follow):
                     self._print(task, part)
             if info.ended or not follow:
                 return self._exit_code()

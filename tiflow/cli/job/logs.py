@@ -17,6 +17,7 @@ from tiflow.cli.job.text import task_name
 from tiflow.client.job import Job
 from tiflow.errors import NotFound
 from tiflow.views.records import JobInfo, TaskInfo
+from tiflow.views.steps import StepInfo
 
 SHOWN_FAILED = 5
 _NUMBER = click.IntRange(0, 1_000_000_000)
@@ -25,6 +26,9 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 @command(follows=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Task, or member of a long-running job.")
+@click.option(
+    "--step", type=click.IntRange(1, 1 << 32), metavar="N", help="Print the output of this step of a workflow."
+)
 @click.option("--failed", is_flag=True, help="All tasks that failed.")
 @click.option("--all", "every", is_flag=True, help="All tasks.")
 @click.option("--group", default="", help="Only tasks of this group.")
@@ -47,6 +51,7 @@ def logs(
     group: str,
     attempt: int,
     previous: bool,
+    step: int | None,
     follow: bool,
     tail: int | None,
     since_s: float | None,
@@ -68,12 +73,13 @@ def logs(
       tiflow job logs nightly --failed --tail 5
       tiflow job logs nightly --all -f --timestamps
       tiflow job logs nightly --task convert/3 --previous --stderr
+      tiflow job logs order-42 --step 7
       tiflow job logs mirror --task worker-0 --since 10m
     """
     from tiflow.cli.job.log_printer import LogPrinter
 
-    if bool(task) + failed + every > 1:
-        raise click.UsageError("--task, --failed and --all exclude each other")
+    if bool(task) + bool(step) + failed + every > 1:
+        raise click.UsageError("--task, --step, --failed and --all exclude each other")
     if attempt and previous:
         raise click.UsageError("--attempt and --previous exclude each other")
     stream = "" if only_stdout == only_stderr else "stdout" if only_stdout else "stderr"
@@ -84,6 +90,11 @@ def logs(
         outlast_outages()
         end_with_reader()
     printer = LogPrinter(job, stream=stream, since=since_s or 0, tail_lines=tail, timestamps=timestamps)
+    if step:
+        found = _call_step(job, step)
+        task = Task(found.group, found.index)
+        printer.print_task(task, _previous(job, task) if previous else attempt or found.attempt, follow)
+        return 0
     several = None
     if info.durable and not (task or failed or group or attempt or previous):
         return printer.print_attempts(info, follow)
@@ -104,6 +115,19 @@ def logs(
         return 0
     chosen: Iterable[TaskInfo] = several or each_placed_task(job, info, group, states)
     return printer.print_tasks(chosen, attempt, previous)
+
+
+def _call_step(job: Job[Any], number: int) -> StepInfo:
+    """Return the step with this number. Raises NotFound unless it is a call."""
+    page = job.info(details=True, steps_from=number, steps_limit=1).steps
+    if not (page and page.steps and page.steps[0].number == number):
+        raise NotFound(f"job {job.id} has no step {number}; `tiflow job get {job.id}` lists the steps of a workflow")
+    step = page.steps[0]
+    if step.child:
+        raise NotFound(f"step {number} is a job of its own; use `tiflow job logs {step.child}`")
+    if not step.group:
+        raise NotFound(f"step {number} of job {job.id} has no output, because it is a {step.kind} and not a call")
+    return step
 
 
 def _first_failed(job: Job[Any], info: JobInfo, group: str) -> list[TaskInfo]:

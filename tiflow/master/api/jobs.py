@@ -12,6 +12,7 @@ from itertools import islice
 from msgspec.structs import astuple, replace
 
 from tiflow.base.ids import is_new_id
+from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied, TiflowError, Unavailable
@@ -21,11 +22,11 @@ from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_spec, shown_steps, shown_update
 from tiflow.master.context import Context, job_not_found
 from tiflow.master.leader.leader import Leader
-from tiflow.master.leader.steps import step_page
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views import usage
-from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure, open_steps
+from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure
+from tiflow.master.views.step_pages import step_page
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
@@ -400,16 +401,15 @@ class JobService:
             raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.workflow")
         if job.expired:
             raise has_expired(job.id, "its steps and its result cannot be read")
-        page = step_page(state.steps.of(job.uid), request.start, request.limit)
+        copy = state.copy_of(job, from_row=job.result_rows)
+        page = await offload(lambda: step_page(copy, job, request.filter, request.start, request.limit))
         if request.with_input:
             if not caller.principal.has_role(SUBMITTER):
                 raise PermissionDenied(f"reading the arguments of job {job.id} needs the role submitter")
             group = job.spec.groups[0]
             blobs = tuple(one.blob for one in group.attachments if one.stop)
             page = replace(page, input=RunInput(job.key, b"".join(group.items), blobs, group.scheduled))
-        return replace(
-            page, steps=shown_steps(page.steps, caller.principal), states=open_steps(state, job, page.steps)
-        )
+        return replace(page, steps=shown_steps(page.steps, caller.principal))
 
 
 def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from heapq import nsmallest
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -36,7 +35,7 @@ from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Group, Placement
 from tiflow.sched.state.quota import Level, QuotaExceeded, memory_exhausted, shortage
-from tiflow.sched.state.step_table import JobSteps, size_of
+from tiflow.sched.state.step_table import size_of
 from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.keys import derive_key
@@ -47,7 +46,6 @@ from tiflow.spec.steps import (
     LINGER_MS_MIN,
     NAME_CHARS_MAX,
     Step,
-    StepPage,
     StepReply,
     StepRequest,
     StepSpec,
@@ -55,7 +53,6 @@ from tiflow.spec.steps import (
 
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
 NO_SPACE_PAUSE_S = 1.0
-SIGNAL_NAMES_MAX = 100
 
 _EXIT = StepReply(must_exit=True)
 _encode = msgpack.Encoder().encode
@@ -308,15 +305,6 @@ def _decode(data: bytes) -> StepRequest:
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(f"the request cannot be read: {str(error)[:500]}") from None
     return request
-
-
-def step_page(job: JobSteps, start: int, limit: int) -> StepPage:
-    """Return steps by their number, from `start` on."""
-    numbers = nsmallest(min(limit, PAGE_STEPS) + 1, (number for number in job.steps if number >= start))
-    steps = _page([job.steps[number] for number in numbers[:limit]]).steps
-    signals = job.unreceived()
-    next_number = numbers[len(steps)] if len(steps) < len(numbers) else 0
-    return StepPage(steps, next_number, len(job.steps), dict(signals.most_common(SIGNAL_NAMES_MAX)))
 
 
 def _page(steps: list[Step]) -> StepReply:

@@ -47,6 +47,8 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
         names = ", ".join(one.name for one in groups[:20])
         given = f"start = {request.start}" if request.start else f"state = {request.states[0]}"
         raise InvalidArgument(f"{given}: needs a group; job {job.id} has {names}")
+    if group and (job.uid, group) not in state.groups and _ran_steps(state, job, group):
+        return []  # a long workflow forgets the tasks of early steps, but executors keep their logs
     limit = min(request.limit or 100, LIST_MAX)
     if request.states:
         check_task(state, job, group, request.start)
@@ -90,6 +92,10 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
                 )
             )
     return page
+
+
+def _ran_steps(state: State, job: Job, group: str) -> bool:
+    return any(step.group == group for step in state.steps.of(job.uid).steps.values())
 
 
 async def get_grid(state: State, job: Job, name: str) -> tuple[int, bytes]:

@@ -15,6 +15,7 @@ from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import alive_first, at_attempt, latest_attempt, log_holder, may_have_log, why_no_output
+from tiflow.views.records import TaskInfo
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.downloads import TEXT, kept_alive, read_executor
 from tiflow.web.route import Call, Parameters, Stream
@@ -64,7 +65,8 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
     """Find the executor that has the log, and read it."""
     id = call.path["id"]
     while True:
-        (task,) = await call.ask(api.ListTasks(id, request.group, request.index, limit=1))
+        listed = await call.ask(api.ListTasks(id, request.group, request.index, limit=1))
+        task = listed[0] if listed else TaskInfo(request.group, request.index, "succeeded")  # an early step
         if 0 < request.attempt < task.attempt:
             steps = (await call.ask(api.GetJobStory(id, request.group, request.index))).steps
             task = at_attempt(task, steps, request.attempt)

@@ -8,7 +8,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.python.encoding import encode_plain
 from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
-from tiflow.spec.steps import NAME_CHARS_MAX, signal_token
+from tiflow.spec.steps import NAME_CHARS_MAX, StepFilter, StepState, signal_token
 from tiflow.views.steps import StepInfo, job_steps
 from tiflow.web.route import Call, Empty, Paging, Parameters
 
@@ -20,15 +20,26 @@ class Signal(Parameters, frozen=True):
 
 class StepQuery(Paging, frozen=True):
     start: Annotated[api.Count, Meta(description="the first step")] = 1
+    state: StepState = ""
+    q: Annotated[str, Meta(max_length=NAME_CHARS_MAX, description="a part of the name, arguments or error")] = ""
+    series: Annotated[
+        int, Meta(ge=0, le=1 << 32, description="only steps with the same name and line as the step with this number")
+    ] = 0
+    fold: Annotated[
+        int, Meta(ge=0, le=1 << 32, description="list only the first step of each series that is longer than this")
+    ] = 0
 
 
 class Steps(Struct, frozen=True):
-    """`signals` counts by name those that the job has not taken yet."""
+    """`signals` counts by name those that the job has not taken yet, and `counts` counts the steps by state,
+    whatever `state` is. With `fold`, `links` has for each entry the numbers of the entries whose futures it takes."""
 
     steps: tuple[StepInfo, ...]
     next_page_token: str
     total: int
     signals: dict[str, int]
+    counts: dict[str, int]
+    links: dict[int, tuple[int, ...]]
 
 
 async def send_signal(call: Call) -> Empty:
@@ -47,6 +58,8 @@ def _encode(key: str, value: Any) -> bytes:
 
 async def list_steps(call: Call) -> Steps:
     first = call.position(api.Count, call.query.start)
-    page = await call.ask(api.ListSteps(call.path["id"], start=first, limit=call.query.size))
+    wanted = StepFilter(call.query.state, call.query.series, call.query.q, call.query.fold)
+    page = await call.ask(api.ListSteps(call.path["id"], start=first, limit=call.query.size, filter=wanted))
     shown = await call.master.compute(lambda: job_steps(page), call.by)
-    return Steps(shown.steps, call.page_token(page.next) if page.next else "", page.total, page.signals)
+    next_token = call.page_token(page.next) if page.next else ""
+    return Steps(shown.steps, next_token, page.total, page.signals, page.counts, page.links)

@@ -7,17 +7,17 @@ export const FIRST_PAGE = { page: "", selected: "", until: "" };
 const TYPING_MS = 250;
 const ROWS = 50;
 
-function Chip({ name, option: [value, text, count] }) {
+function Chip({ name, keepsPage, option: [value, text, count] }) {
   const isCurrent = value === (route.value.query[name] ?? "");
-  return html`<a href=${here({ ...FIRST_PAGE, [name]: value })} aria-current=${isCurrent}>
+  return html`<a href=${here({ ...(!keepsPage && FIRST_PAGE), [name]: value })} aria-current=${isCurrent}>
     ${text}${count != null && html` <span>${number(count)}</span>`}
   </a>`;
 }
 
 /** An option is [value, text, count]. */
-export const Chips = ({ name, label, options }) =>
+export const Chips = ({ name, label, options, keepsPage = false }) =>
   html`<nav class="chips" aria-label=${label}>
-    ${options.map((option) => html`<${Chip} key=${option[0]} name=${name} option=${option} />`)}
+    ${options.map((option) => html`<${Chip} key=${option[0]} name=${name} option=${option} keepsPage=${keepsPage} />`)}
   </nav>`;
 
 /** An option is [value, text]. `also` has further parameters that a change sets. */

@@ -23,6 +23,7 @@ const ICONS = {
   api: "M5 4.5 1.5 8 5 11.5m6-7L14.5 8 11 11.5",
   search: "M11.5 7a4.5 4.5 0 1 1-9 0 4.5 4.5 0 0 1 9 0Zm-1 3.5 3 3",
   copy: "M6 6h7.5v7.5H6ZM3.5 10h-1V2.5H10v1",
+  close: "M4 4l8 8m0-8-8 8",
   next: "M3 8h10M9.5 4.5 13 8l-3.5 3.5",
 };
 const STATES = {

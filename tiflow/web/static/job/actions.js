@@ -5,7 +5,7 @@ import { Action, TYPED_FROM, confirm } from "../confirm.js";
 import { number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
 import { countsOf, isWorkflow, isLongRunning } from "../ui.js";
-import { sendSignal } from "./steps.js";
+import { sendSignal } from "./signal.js";
 
 const NAMES_MAX = 10;
 const ORDERS = [

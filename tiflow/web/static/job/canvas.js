@@ -51,6 +51,12 @@ export function roundStep(value) {
   return [1, 2, 5, 10].map((factor) => factor * power).find((step) => step >= value);
 }
 
+/** Return a round number of ms that is at least `leastMs`, for the marks of an axis. */
+export function roundTimeStep(leastMs) {
+  const unit = [86400000, 3600000, 60000].find((one) => leastMs > one / 3) ?? 1;
+  return unit * roundStep(leastMs / unit);
+}
+
 /** Show a part of [0, total): `size` from `start` on. */
 export function showRange(start, size, total, also = {}) {
   const from = Math.round(Math.max(0, Math.min(total - size, start)));

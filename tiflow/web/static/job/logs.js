@@ -6,7 +6,7 @@ import { bytes, capital, duration, plural, sum } from "../format.js";
 import { isVisible } from "../live.js";
 import { countIn, here, withQuery, withSession } from "../route.js";
 import { Output, Terminal, linesOf } from "../terminal.js";
-import { Command, Empty, Loading, Note, State, Table, Time, loaded } from "../ui.js";
+import { Command, Empty, Loading, Note, State, Table, Time, isWorkflow, loaded } from "../ui.js";
 import { GroupSelect, NoTasks, executorLink, useGroup } from "./tasks.js";
 
 const TAIL_BYTES = 256 << 10;
@@ -134,7 +134,7 @@ function MatchCount({ blocks, wanted, isCut }) {
   return html`<p class="muted">${plural(count, "matching line")}${isCut && " in the part that is loaded"}</p>`;
 }
 
-function Log({ path, query, attempt }) {
+export function Log({ path, query, attempt }) {
   const [tail, setTail] = useState(TAIL_BYTES);
   const isRunning = ["placed", "running"].includes(attempt.outcome);
   const { blocks, error, isCut, reason, tail: shown } = useLog(path, tail, !query.follow, isRunning);
@@ -218,7 +218,20 @@ function Task({ job, group, index, query }) {
   });
 }
 
+/** Steps have their logs on the first tab. The function of a workflow has a new attempt after each long wait. */
+const WorkflowLog = ({ job, query }) =>
+  html`<div class="toolbar">
+      <p class="muted">The output of the workflow and of its plain calls. Open another step to see its output.</p>
+      <span class="last"><${Command} text="tiflow job logs ${job.id}" /></span>
+    </div>
+    <${Task} job=${job} group=${job.groups[0]} index=${0} query=${query} />`;
+
 export function Logs({ job, query }) {
+  const isOwn = isWorkflow(job) && [undefined, job.groups[0].name].includes(query.group);
+  return html`<${isOwn ? WorkflowLog : TaskLog} job=${job} query=${query} />`;
+}
+
+function TaskLog({ job, query }) {
   const group = useGroup(job, query);
   const hadFailures = useRef(group?.failed).current;
   const showsFirstFailure = group && hadFailures && !query.task;

@@ -1,14 +1,26 @@
 // One job: where is it, why is it slow, and why did it fail?
-import { html, useEffect } from "../vendor/preact.js";
+import { html, useEffect, useState } from "../vendor/preact.js";
 import { pathOf, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, capital, number } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Command, Copy, Empty, Heading, Note, Table, countsOf, isWorkflow, loaded } from "../ui.js";
+import {
+  Command,
+  Copy,
+  Empty,
+  Heading,
+  Loading,
+  Note,
+  Table,
+  Took,
+  countsOf,
+  isWorkflow,
+  loaded,
+  useStyle,
+} from "../ui.js";
 import { JobActions, merged } from "./actions.js";
 import { Errors } from "./errors.js";
 import { Logs } from "./logs.js";
-import { Steps } from "./steps.js";
 import { Summary } from "./summary.js";
 import { Tasks } from "./tasks.js";
 import { Timeline } from "./timeline.js";
@@ -64,13 +76,23 @@ function Spec({ job }) {
   });
 }
 
+/** The library of the graph is loaded only for this tab. */
+function Graph(props) {
+  const [module, setModule] = useState({ default: Loading });
+  const NotLoaded = () => html`<${Empty} title="The graph could not be loaded">Reload it when a master answers.<//>`;
+  useEffect(() => void import("./graph.js").then(setModule, () => setModule({ default: NotLoaded })), []);
+  return html`<${module.default} ...${props} />`;
+}
+
+const hasTasks = (job) => !isWorkflow(job);
+
 /** `command` is the subcommand of `tiflow job` that shows the same. `count` is a key of `countsOf`. */
 const TABS = [
   { tab: "", view: Summary, command: "get" },
-  { tab: "steps", view: Steps, command: "get", only: isWorkflow },
-  { tab: "tasks", view: Tasks, command: "tasks", count: "total" },
-  { tab: "errors", view: Errors, command: "get", count: "failed" },
-  { tab: "timeline", view: Timeline, command: "history --chart" },
+  { tab: "graph", view: Graph, command: "get", only: isWorkflow },
+  { tab: "tasks", view: Tasks, command: "tasks", count: "total", only: hasTasks },
+  { tab: "errors", view: Errors, command: "get", count: "failed", only: hasTasks },
+  { tab: "timeline", view: Timeline, command: "history --chart", only: hasTasks },
   { tab: "logs", view: Logs },
   { tab: "events", view: Events, command: "history" },
   { tab: "spec", view: Spec },
@@ -92,15 +114,19 @@ function Tabs({ job, current }) {
 
 function Byline({ job, specs }) {
   const by = useData(pathOf("jobs", job.id, "events?page_size=1")).data?.events[0]?.by;
-  const work = specs.length === 1 && (specs[0].work.argv?.join(" ") ?? specs[0].work.function);
+  const work = specs.length === 1 && (specs[0].work.argv?.join(" ") ?? job.function);
+  const app = job.function.includes("/") && job.function.split("/")[0];
+  const code = html`<code title=${work}>${app ? html`<a href=${href("functions", work)}>${work}</a>` : work}</code>`;
+  const version = app ? html`<a href=${href("apps", app)}>${job.version}</a>` : job.version;
   const labels = Object.entries(job.labels).map((pair) => pair.join("="));
   const secrets = [...new Set(specs.flatMap((one) => Object.values(one.secrets ?? {})))].join(", ");
   return html`<p class="byline">
-    ${work ? html`<code title=${work}>${work}</code>` : html`<span>${job.type}</span>`}
+    ${work ? code : html`<span>${job.type}</span>`}
     <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
     <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
+    ${isWorkflow(job) && html`<span>took <${Took} job=${job} /></span>`}
     ${job.scheduled_at && html`<span>scheduled for ${job.scheduled_at.replace("T", " ")}</span>`}
-    ${job.version && html`<span>version <code>${job.version}</code></span>`}
+    ${job.version && html`<span>version <code>${version}</code></span>`}
     ${job.parent && html`<span>a step of <a href=${href("jobs", job.parent)}>${job.parent}</a></span>`}
     ${secrets && html`<span>secrets <code title=${secrets}>${secrets}</code></span>`}
     ${labels.map((label) => html`<a class="tag" href=${href("jobs", "", { label })}>${label}</a>`)}
@@ -127,8 +153,9 @@ export default function Job({ name, query }) {
   useEffect(() => {
     if (job && job.id !== name && name.endsWith(`:${job.id}`)) location.replace(href("jobs", job.id, query));
   }, [job?.id, name]);
+  const hasStyle = useStyle("run");
   const content = ID.test(name)
-    ? loaded(answer, () => html`<${Body} key=${job.uid} job=${job} query=${query} />`)
+    ? loaded(hasStyle ? answer : {}, () => html`<${Body} key=${job.uid} job=${job} query=${query} />`)
     : html`<${Empty} title="Not found">
         The id of a job has up to 128 letters, digits, dots, dashes and underscores.
       <//>`;

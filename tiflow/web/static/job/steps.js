@@ -1,94 +1,153 @@
-// A workflow: what has it done, and what does it wait for?
+// The steps of a workflow as a Gantt chart: what has it done, how long did that take, and what does it wait for?
 import { html } from "../vendor/preact.js";
-import { get, pathOf, send, useData } from "../api.js";
-import { confirm } from "../confirm.js";
-import { Pager } from "../controls.js";
-import { bytes, duration, number } from "../format.js";
-import { href, withQuery } from "../route.js";
-import { Empty, State, Table, Time, loaded } from "../ui.js";
+import { pathOf, useData } from "../api.js";
+import { Chips, Field, Pager } from "../controls.js";
+import { capital, duration, now, number, plural, sum } from "../format.js";
+import { here, withQuery } from "../route.js";
+import { Empty, State, loaded, toneOf } from "../ui.js";
+import { roundTimeStep, useCanvas } from "./canvas.js";
+import { Step, StepName, describeCounts, nameOf, stateOf, stepHref, useSteps } from "./step.js";
 
-const RECENT = 10;
+const ROWS = 100;
+const SERIES_MAX = 20; // a longer series is one row
+const TICK_PIXELS = 80;
+const STATES = ["failed", "running", "waiting", "skipped", "canceled", "succeeded"];
+const CLOSED = { step: "", attempt: "" };
 
-const useSteps = (job, query) =>
-  useData(query && withQuery(pathOf("jobs", job.id, "steps"), query), { topics: [`job:${job.id}`], everyMs: 3000 });
+const endOf = (job, step) => (step.fold ?? step).ended_at_ms ?? job.ended_at_ms ?? now.value;
+const startOf = (step) => Math.min(step.began_at_ms, step.started_at_ms ?? Infinity);
+const isOf = (step) => (bar) =>
+  bar.group === step.group &&
+  step.index >= bar.index &&
+  step.index < bar.index + bar.tasks &&
+  bar.ended_at_ms >= step.began_at_ms &&
+  bar.attempt < step.attempt;
 
-/** A call links to its output, and a job to its page. */
-function What({ job, step: { kind, name, child, group, index, attempt } }) {
-  const hasLog = job.groups.some((one) => one.name === group);
-  const link = child
-    ? href("jobs", child)
-    : hasLog && href("jobs", job.id, { tab: "logs", group, task: index, attempt });
-  return html`<span class="muted">${kind}</span> ${link ? html`<a href=${link}>${child || name}</a>` : name}`;
+/** Return the attempts that were followed by another one. Executors have measured them. */
+function useRetries(job, steps) {
+  const retried = steps.filter((step) => !step.fold && step.attempt > 1 && step.group !== job.groups[0].name);
+  const from_ms = Math.min(...retried.map((step) => step.began_at_ms));
+  const answer = useData(retried.length > 0 && withQuery(pathOf("jobs", job.id, "timeline"), { from_ms }), {
+    topics: [`job:${job.id}`],
+    pauseMs: 3000,
+    keeps: true,
+  });
+  return new Map(retried.map((step) => [step.number, answer.data?.bars.filter(isOf(step)) ?? []]));
 }
 
-function Result({ name, due_at_ms, error, preview, size_bytes }) {
-  if (due_at_ms) return html`${name === "timeout" ? "Times out" : "Ends"} <${Time} ms=${due_at_ms} />`;
-  if (error) return html`<code class="error">${error.slice(0, 300)}</code>`;
-  return preview
-    ? html`<code>${preview}</code>`
-    : size_bytes > 0 && html`<span class="muted">${bytes(size_bytes)}</span>`;
+/** Return the bars of a row as [class, start, end, description]. A thin line lies under them: the wait. */
+function barsOf(job, step, retries) {
+  const end = endOf(job, step);
+  const tone = toneOf(stateOf(step));
+  if (step.fold) return [[`series ${tone}`, startOf(step), end, describeCounts(step.fold.counts)]];
+  if (["sleep", "signal"].includes(step.kind)) return [["pause", step.began_at_ms, end, nameOf(step)]];
+  if (step.child) return [[tone, step.began_at_ms, end, step.child]];
+  const bars = retries.map((one) => [
+    toneOf(one.outcome),
+    one.started_at_ms ?? one.ended_at_ms,
+    one.ended_at_ms,
+    `Attempt ${one.attempt} ${one.outcome} on ${one.executor}. ${one.reason}`,
+  ]);
+  const earlierEnd = Math.max(step.started_at_ms ?? step.began_at_ms, ...retries.map((one) => one.ended_at_ms));
+  if (step.state === "running") bars.push([tone, earlierEnd, end, "Running"]);
+  if (["succeeded", "failed"].includes(step.state)) {
+    bars.push([tone, Math.max(startOf(step), end - (step.ran_ms ?? 0)), end, capital(step.state)]);
+  }
+  return bars;
 }
 
-// a step that was recorded together with its outcome has no duration
-const took = (step) => (step.ended_at_ms > step.began_at_ms ? duration(step.ended_at_ms - step.began_at_ms) : "–");
+function Summary({ job, step, retries }) {
+  if (step.fold?.counts.failed) return html`<span class="error">${number(step.fold.counts.failed)} failed</span>`;
+  if (["skipped", "canceled", "waiting"].includes(stateOf(step))) return stateOf(step);
+  const hasRun = !step.fold && step.ran_ms != null && step.state !== "running";
+  const time = duration(hasRun ? step.ran_ms : endOf(job, step) - startOf(step));
+  return html`${retries.length > 0 && html`<span title="Attempts">${retries.length + 1} × </span>`}${time}`;
+}
 
-function StepTable({ job, page }) {
-  const state = (step) => html`<${State} of=${step.state} />`;
-  const columns = [
-    ["No.", "w1 number muted wide", (step) => step.number],
-    ["Step", "wrap", (step) => html`<${What} job=${job} step=${step} />`],
-    ["State", "w3 shape", state],
-    ["Line", "w3 muted wide wrap", (step) => step.line],
-    ["Began", "w2 number muted wide", (step) => html`<${Time} ms=${step.began_at_ms} />`],
-    ["Took", "w2 number muted wide", took],
-    ["Result", "wrap", (step) => html`<${Result} ...${step} />`],
-  ];
-  const signals = Object.entries(page.signals).map(([name, count]) => `${name} (${number(count)})`);
-  const table = page.steps.length
-    ? html`<${Table} label="Steps" columns=${columns} rows=${page.steps} id=${(step) => step.number} />`
-    : html`<${Empty} title="No step is recorded">A call in the process of the job appears when it has ended.<//>`;
-  return [table, signals.length > 0 && html`<p class="muted">Signals not taken yet: ${signals.join(", ")}</p>`];
+function Row({ job, step, retries, place, query }) {
+  const isOpen = `${step.number}` === query.step && !step.fold;
+  const bar = ([classes, start, end, title]) =>
+    html`<i class=${classes} style=${place(start, end)} title=${title} />`;
+  return html`<li>
+    <a class="row" data-row href=${stepHref(job, step, isOpen)} aria-expanded=${step.fold ? null : isOpen}>
+      <span class="label"><${State} of=${stateOf(step)} /><span><${StepName} step=${step} /></span></span>
+      <span class="track" aria-hidden="true">
+        <i class="line" style=${place(startOf(step), endOf(job, step))} />${barsOf(job, step, retries).map(bar)}
+      </span>
+      <span class="number muted"><${Summary} job=${job} step=${step} retries=${retries} /></span>
+    </a>
+    ${isOpen && html`<${Step} job=${job} query=${query} />`}
+  </li>`;
+}
+
+function Gantt({ job, steps, query }) {
+  const [axis, width] = useCanvas();
+  const retries = useRetries(job, steps);
+  const from = Math.min(...steps.map(startOf));
+  const length = Math.max(1, ...steps.map((step) => endOf(job, step) - from));
+  const share = (ms) => `${(100 * Math.max(0, ms)) / length}%`;
+  const place = (start, end) => ({ left: share(start - from), width: share(end - Math.max(from, start)) });
+  const tickMs = roundTimeStep((length * TICK_PIXELS) / (width || 1));
+  const ticks = Array.from({ length: Math.max(1, Math.floor(length / tickMs + 0.4)) }, (_, at) => at * tickMs);
+  const row = (step) =>
+    html`<${Row} key=${step.number} job=${job} step=${step} retries=${retries.get(step.number) ?? []}
+      place=${place} query=${query} />`;
+  return html`<div class="card gantt" style=${{ "--tick": share(tickMs) }}>
+    <div class="row muted" aria-hidden="true">
+      <span>Step</span>
+      <span class="track" ref=${axis}>
+        ${ticks.map((ms) => html`<span style=${{ left: share(ms) }}>${ms ? duration(ms) : "0"}</span>`)}
+      </span>
+      <span class="number">Ran</span>
+    </div>
+    <ul aria-label="Steps">${steps.map(row)}</ul>
+  </div>`;
+}
+
+function Filters({ query, page }) {
+  const present = STATES.filter((state) => page.counts[state] || state === query.state);
+  const chips = present.map((state) => [state, capital(state), page.counts[state] ?? 0]);
+  const series = query.series && page.steps[0];
+  return html`<div class="toolbar">
+    <${Chips} name="state" label="State" options=${[["", "All steps", sum(Object.values(page.counts))], ...chips]} />
+    ${
+      query.series &&
+      html`<a class="button" href=${here({ ...CLOSED, series: "", page: "" })}>
+      Only ${series ? nameOf(series).slice(0, 24) : "one series"} ×
+    </a>`
+    }
+    <${Field} name="q" label="Find by name, argument or error" class="last find-step" maxlength="128" also=${CLOSED} />
+  </div>`;
+}
+
+const Legend = () =>
+  html`<span class="legend">
+    <span><i class="ok" />ran</span><span><i class="bad" />failed attempt</span>
+    <span><i class="line" />waited to run</span><span><i class="pause" />slept, or waited for a signal</span>
+  </span>`;
+
+function NoSteps({ job, isFiltered }) {
+  if (isFiltered) return html`<${Empty} title="No step matches">Choose another state, or clear the search.<//>`;
+  return html`<${Empty} title="No step is recorded">
+    ${!job.ended_at_ms && "A plain call appears here when it has ended."}
+  <//>`;
 }
 
 export function Steps({ job, query }) {
-  return loaded(
-    useSteps(job, { page_token: query.page }),
-    (page) => html`<${StepTable} job=${job} page=${page} /><${Pager} next=${page.next_page_token} />`,
-  );
-}
-
-export function RecentSteps({ job }) {
-  const first = useSteps(job, { page_size: RECENT });
-  const start = (first.data?.total ?? 0) - RECENT + 1;
-  const last = useSteps(job, start > 1 && { start });
-  return loaded(start > 1 ? last : first, (page) => html`<${StepTable} job=${job} page=${page} />`);
-}
-
-/** As in `tiflow job signal`. */
-function valueOf(text) {
-  try {
-    return JSON.parse(text || "null");
-  } catch (error) {
-    if (/^[{["]/.test(text)) throw new Error(`the value is not valid JSON: ${error.message}`);
-    return text;
-  }
-}
-
-export function sendSignal(job) {
-  const awaited = job.explanations?.find((one) => one.signal)?.signal;
-  confirm({
-    title: `Send a signal to ${job.id}?`,
-    text: "The job gets the value when it waits for a signal with this name, now or later.",
-    verb: "Send signal",
-    fields: [
-      { label: "Name", name: "name", defaultValue: awaited ?? "", required: true, maxlength: 128 },
-      { label: "Value: JSON or text (optional)", name: "value" },
-    ],
-    async run({ name, value }, key) {
-      const { uid } = await get(pathOf("jobs", job.id));
-      if (uid !== job.uid) throw new Error(`this no longer applies: ${job.id} is another job by now`);
-      await send("POST", pathOf("jobs", job.id, "signal"), { name, value: valueOf(value) }, key);
-      return `Sent ${name} to ${job.id}`;
-    },
-  });
+  const { state, series, q, page: page_token } = query;
+  const isFiltered = Boolean(state || series || q);
+  const answer = useSteps(job, { state, series, q, page_token, page_size: ROWS, fold: isFiltered ? "" : SERIES_MAX });
+  const show = (page) => {
+    const isElsewhere = query.step && !page.steps.some((step) => `${step.number}` === query.step && !step.fold);
+    const signals = Object.entries(page.signals).map(([name, count]) => `${name} (${number(count)})`);
+    const chart = page.steps.length
+      ? html`<${Gantt} job=${job} steps=${page.steps} query=${query} />`
+      : html`<${NoSteps} job=${job} isFiltered=${isFiltered} />`;
+    return html`${isElsewhere && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}
+      ${chart}
+      <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
+      ${signals.length > 0 && html`<p class="muted">${plural(signals.length, "signal")} not taken: ${signals.join(", ")}</p>`}`;
+  };
+  return html`${answer.data?.total > 0 && html`<${Filters} query=${query} page=${answer.data} />`}
+    ${loaded(answer, show)}`;
 }

@@ -17,11 +17,12 @@ import {
   isLongRunning,
 } from "../ui.js";
 import { paged } from "../controls.js";
+import { Call } from "./call.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
 import { Panel } from "./panel.js";
 import { JobStatus, textOf } from "./status.js";
-import { RecentSteps } from "./steps.js";
+import { Steps } from "./steps.js";
 import { useGroup, executorLink } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
 import { Explanation } from "./waiting.js";
@@ -123,19 +124,18 @@ function FollowUp({ id, state, reason }) {
 }
 
 /** The numbers of tasks say nothing about a workflow, and to wait for a step is no problem. */
-function WorkflowSummary({ job }) {
+function WorkflowSummary({ job, query }) {
   const [reason] = job.waiting ?? [];
   const awaitsStep = job.explanations?.[0]?.cause === "step";
-  const all = html`<a href=${href("jobs", job.id, { tab: "steps" })}>All steps</a>`;
   const warning = (text) => html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(text)}</p></div>`;
   return html`
-    ${job.error && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
+    <${Call} job=${job} />
     ${job.warnings?.map(warning)}
     <${JobStatus} job=${job} />
     ${awaitsStep && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
     ${reason && !awaitsStep && html`<${Section} title="Why tasks wait"><${Explanation} job=${job} /><//>`}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
-    <${Section} title="Latest steps" aside=${all}><${RecentSteps} job=${job} /><//>`;
+    <${Steps} job=${job} query=${query} />`;
 }
 
 export const Summary = (props) => html`<${isWorkflow(props.job) ? WorkflowSummary : TaskSummary} ...${props} />`;
@@ -145,7 +145,8 @@ function TaskSummary({ job, query, specs }) {
   const group = useGroup(job, query);
   const hasMembers = isLongRunning(job);
   const isBatch = !hasMembers && job.type !== "calls";
-  const showsError = job.error && (!counts.failed || counts.canceled > 0);
+  const isCall = job.type === "python" && counts.total === 1 && !job.is_map;
+  const showsError = !isCall && job.error && (!counts.failed || counts.canceled > 0);
   const error = showsError && html`<p class="lines">${capital(job.error.message)}</p>`;
   const why = job.waiting
     ? html`<${Explanation} job=${job} group=${group} />`
@@ -153,14 +154,15 @@ function TaskSummary({ job, query, specs }) {
   const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks wait">${why}<//>`;
   return html`
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
+    ${isCall && html`<${Call} job=${job} />`}
     <${JobStatus} job=${job} />
     <${Panel} job=${job} />
     <${Stats} job=${job} counts=${counts} />
     ${!job.started_at_ms && waits}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
-    ${counts.failed > 0 && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
+    ${counts.failed > 0 && !isCall && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
     ${hasMembers && html`<${Section} title="Members"><${Members} job=${job} /><//>`}
-    ${isBatch && group && html`<${TaskSection} job=${job} group=${group} query=${query} specs=${specs} />`}
+    ${isBatch && !isCall && group && html`<${TaskSection} job=${job} group=${group} query=${query} specs=${specs} />`}
     ${isBatch && job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;
 }

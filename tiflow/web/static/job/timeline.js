@@ -5,7 +5,7 @@ import { paged } from "../controls.js";
 import { absolute, capital, duration, now, plural, timeOfDay } from "../format.js";
 import { countIn, href, taskHref, withQuery } from "../route.js";
 import { Bar, Empty, Name, Note, Section, State, Table, loaded, shortReason, toneOf } from "../ui.js";
-import { Zoom, keyHandler, roundStep, showRange, useCanvas, useDrawing, zoomKeys } from "./canvas.js";
+import { Zoom, keyHandler, roundTimeStep, showRange, useCanvas, useDrawing, zoomKeys } from "./canvas.js";
 import { executorLink } from "./tasks.js";
 
 const NAME_CHARS = 16;
@@ -14,7 +14,6 @@ const HEIGHT = 360;
 const LANES_MAX = 16;
 const DRAG_MIN = 4;
 const TICK_PIXELS = 90; // smallest distance between the marks of the axis
-const TICK_UNITS_MS = [86400000, 3600000, 60000];
 const COLORS = { ok: "ok-soft", run: "run", bad: "bad", off: "off-soft" };
 
 const lengthOf = (job) => Math.max(1, (job.ended_at_ms ?? now.value) - job.submitted_at_ms);
@@ -126,13 +125,6 @@ function layOut(bars) {
   return { names: byName.map(([name]) => name), rowHeight, boxes };
 }
 
-/** Return a round time between the marks of the axis. `scale` is in pixels per ms. */
-function tickMs(scale) {
-  const leastMs = TICK_PIXELS / scale;
-  const unit = TICK_UNITS_MS.find((one) => leastMs > one / 3) ?? 1;
-  return unit * roundStep(leastMs / unit);
-}
-
 function Chart({ job, bars, length, from, to }) {
   const [canvas, width] = useCanvas();
   const [{ pointed, drag }, setPointer] = useState({}); // a bar, and [first x, current x]
@@ -151,7 +143,7 @@ function Chart({ job, bars, length, from, to }) {
       context.fillStyle = colorOf(color);
       context.fillText(text, x, y);
     };
-    for (let ms = 0; xOf(from + ms) < width - 48; ms += tickMs(scale)) {
+    for (let ms = 0; xOf(from + ms) < width - 48; ms += roundTimeStep(TICK_PIXELS / scale)) {
       fill("line", Math.round(xOf(from + ms)), 0, 1, height);
       write(ms ? `+${duration(ms)}` : "0", xOf(from + ms) + 6, 8);
     }
@@ -164,7 +156,10 @@ function Chart({ job, bars, length, from, to }) {
       const size = Math.max(2, xOf(bar.stop) - x - 1);
       fill(COLORS[toneOf(bar.outcome)] ?? "off-soft", x, y, size, Math.max(1, height - 1));
       const hasLetter = size > 12 && height > 10 && bar.outcome !== "succeeded";
-      if (hasLetter) write(capital(bar.outcome)[0], x + 3, y + height / 2, "surface");
+      const name = bar.outcome === "succeeded" ? nameOf(bar) : `${nameOf(bar)} ${bar.outcome}`;
+      const color = ["bad", "run"].includes(toneOf(bar.outcome)) ? "surface" : "text";
+      if (height > 10 && context.measureText(name).width + 6 < size) write(name, x + 3, y + height / 2, color);
+      else if (hasLetter) write(capital(bar.outcome)[0], x + 3, y + height / 2, color);
     }
     context.globalAlpha = 0.2;
     if (drag) fill("run", drag[0], 0, drag[1] - drag[0], height);

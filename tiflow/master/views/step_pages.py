@@ -1,0 +1,104 @@
+"""Pages of the steps of a workflow, for clients: selected by a filter, and folded where many steps are alike.
+
+A series is all steps with the same kind and name that one line of the function has begun, such as the calls of a
+`map` or of a loop. In a folded page, the first step of a long series stands for the whole series.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+
+from tiflow.base.parts import in_parts
+from tiflow.master.leader.steps import PAGE_BYTES, PAGE_STEPS
+from tiflow.master.views.jobs import open_steps
+from tiflow.sched.state.model import Job
+from tiflow.sched.state.step_table import size_of
+from tiflow.sched.state.tables import Tables
+from tiflow.spec.steps import CALL, END, JOB, START, Fold, Step, StepFilter, StepPage
+from tiflow.views.steps import state_of
+
+SIGNAL_NAMES_MAX = 100
+LINKS_MAX = 200  #: of one entry of a folded page
+
+
+def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: int) -> StepPage:
+    """Return the steps from the number `start` on. This reads all steps of the job, so call it in a thread."""
+    table = state.steps.of(job.uid)
+    steps = [table.steps[number] for number in sorted(table.steps)]
+    pending = open_steps(state, job, steps)
+    states = {step.spec.number: state_of(step, pending) for step in steps}
+    if wanted != StepFilter():
+        steps = [step for step in steps if _is_work(step, states)]
+    if wanted.series:
+        example = table.steps.get(wanted.series)
+        steps = [step for step in steps if example and _series(step) == _series(example)]
+    if wanted.text:
+        steps = [step for step in steps if wanted.text.casefold() in _searched(step)]
+    counts = Counter(states[step.spec.number] for step in steps if _is_work(step, states))
+    if wanted.state:
+        steps = [step for step in steps if states[step.spec.number] == wanted.state]
+
+    entries = _entries(steps, wanted.fold)
+    remaining = [members[0] for number, members in entries.items() if number >= start]
+    page = next(in_parts(remaining[:limit], size_of, PAGE_BYTES, PAGE_STEPS), [])
+    shown = {step.spec.number: entries[step.spec.number] for step in page}
+    return StepPage(
+        steps=tuple(page),
+        next=remaining[len(page)].spec.number if len(page) < len(remaining) else 0,
+        total=len(table.steps),
+        signals=dict(table.unreceived().most_common(SIGNAL_NAMES_MAX)),
+        states={number: pending[number] for number in shown if number in pending},
+        counts=dict(counts),
+        folds={number: _fold(members, states) for number, members in shown.items() if len(members) > 1},
+        links=_links(shown, entries) if wanted.fold else {},
+    )
+
+
+def _is_work(step: Step, states: Mapping[int, str]) -> bool:
+    """Only the complete list has the records that are of use just for a replay: the outcome of the function, and
+    timeouts that were never reached."""
+    is_unused_timeout = step.spec.is_timeout and states[step.spec.number] == "canceled"
+    return step.spec.kind != END and not is_unused_timeout
+
+
+def _series(step: Step) -> tuple[str, str, str]:
+    return step.spec.kind, step.spec.name, step.spec.line
+
+
+def _searched(step: Step) -> str:
+    error = step.outcome.error if step.outcome else ""
+    return f"{step.spec.name} {step.child_id} {error}".casefold()
+
+
+def _entries(steps: Sequence[Step], longest: int) -> dict[int, list[Step]]:
+    """Return the steps that each entry of the list stands for, by the number of the first one."""
+    lengths = Counter(map(_series, steps))
+    firsts: dict[tuple[str, str, str], int] = {}
+    entries = defaultdict(list)
+    for step in steps:
+        number = step.spec.number
+        if 0 < longest < lengths[_series(step)]:
+            number = firsts.setdefault(_series(step), number)
+        entries[number].append(step)
+    return entries
+
+
+def _fold(members: Sequence[Step], states: Mapping[int, str]) -> Fold:
+    counts = Counter(states[step.spec.number] for step in members)
+    ended_at_ms = None
+    if not (counts["waiting"] or counts["running"]):
+        ended_at_ms = max(step.ended_at_ms for step in members) or None
+    return Fold(dict(counts), ended_at_ms)
+
+
+def _links(shown: Mapping[int, list[Step]], entries: Mapping[int, list[Step]]) -> dict[int, tuple[int, ...]]:
+    """Return for each shown entry the other entries whose futures it takes."""
+    entry_of = {step.spec.number: number for number, members in entries.items() for step in members}
+    links = {}
+    for number, members in shown.items():
+        needed: set[int] = set()
+        for step in members:
+            if step.spec.kind in (CALL, JOB, START):
+                needed.update(step.spec.needs)
+        others = {entry_of[one] for one in needed if one in entry_of} - {number}
+        links[number] = tuple(sorted(others)[:LINKS_MAX])
+    return links
