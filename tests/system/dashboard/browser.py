@@ -12,6 +12,24 @@ from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 from tests.support.cluster import SLOWDOWN
 
 DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 390, "height": 844}
+#: a phone, the narrowest windows of the two wider layouts, and common screens
+WIDTHS = (390, 861, 900, 1141, 1280, 1920)
+#: Long text may end in an ellipsis if enough of it is left. Headings, numbers, states and buttons must fit.
+_CLIPPED = """async () => {
+    for (let frame = 0; frame < 3; frame++) await new Promise(requestAnimationFrame);
+    const isCut = (one) => one.scrollWidth > one.clientWidth + 1 && getComputedStyle(one).overflowX === "hidden";
+    const found = [];
+    for (const cell of document.querySelectorAll("main :is(th, td)")) {
+        if (!cell.checkVisibility() || !cell.innerText.trim() || cell.matches(".shape, .check")) continue;
+        const mustFit = cell.matches("th, .number, :has(.state, .button)");
+        const parts = [cell, ...cell.querySelectorAll("a, code")].filter(isCut);
+        if (cell.clientWidth < 40 || parts.some((one) => mustFit || one.clientWidth < 80)) {
+            found.push(`${cell.closest("table").ariaLabel}, column ${cell.cellIndex + 1}: ${cell.innerText}`);
+        }
+    }
+    if (document.documentElement.scrollWidth > innerWidth) found.push("the page scrolls sideways");
+    return found;
+}"""
 TIMEOUT_MS = 20_000 * SLOWDOWN
 PROGRAM = shutil.which("chromium") or shutil.which("chromium-browser")
 #: the last one keeps the browser on the loopback interface; `plain.test` is a name without the APIs of secure pages
@@ -76,9 +94,18 @@ class Person:
         expect(self.page.locator("h1")).to_be_visible()
         expect(self.page.locator("[aria-busy]")).to_have_count(0)
 
+    def finds_clipped_columns(self) -> dict[int, list[str]]:
+        """Return the cells that cannot be read, by the width of the window."""
+        found = {}
+        for width in WIDTHS:
+            self.page.set_viewport_size({"width": width, "height": DESKTOP["height"]})
+            found[width] = self.page.evaluate(_CLIPPED)
+        return {width: cells for width, cells in found.items() if cells}
+
     def finds_it_accessible(self) -> None:
-        """Check the dark theme on a phone, and the light one on a desktop."""
+        """Check the columns at all widths, the dark theme on a phone, and the light one on a desktop."""
         self.waits_for_data()
+        assert not self.finds_clipped_columns(), self.page.url
         if not self.page.evaluate("() => Boolean(window.axe)"):
             self.page.evaluate(Axe().axe_script)
         for size, theme in ((PHONE, "dark"), (DESKTOP, "light")):
@@ -89,4 +116,3 @@ class Person:
                     .map((one) => `${one.id}: ${one.nodes[0].html} ${one.nodes[0].failureSummary}`)"""
             )
             assert not found, (self.page.url, theme, found)
-            assert self.page.evaluate("() => document.documentElement.scrollWidth") == size["width"], self.page.url

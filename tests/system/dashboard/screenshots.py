@@ -3,6 +3,7 @@
 python -m tests.system.dashboard.screenshots DIRECTORY [SECONDS of work before the busy ones]
 """
 
+import datetime
 import math
 import sys
 import time
@@ -11,7 +12,7 @@ from pathlib import Path
 
 from tests.support.cluster import Cluster
 from tests.support.rest import Http
-from tests.system.dashboard.browser import DESKTOP, PHONE, Person, chromium
+from tests.system.dashboard.browser import Person, chromium
 
 BUSY = {
     "overview": "",
@@ -21,11 +22,37 @@ BUSY = {
     "running": "jobs/media:render",
     "waiting": "jobs/research:train-9",
     "members": "jobs/replicate",
+    "run": "jobs/orders-17",
+    "step": "jobs/orders-17?step=8",
+    "graph": "jobs/orders-17?tab=graph",
+    "large-run": "jobs/catalog-spring",
+    "large-graph": "jobs/catalog-spring?tab=graph",
+    "waiting-run": "jobs/catalog-sample",
+    "call": "jobs/invoice-5",
+    "app": "apps/shop",
+    "function": "functions/shop%2Fsend_invoice",
+    "schedule": "schedules/nightly",
     "executor": "executors/e1",
-    **{page: page for page in ("jobs", "executors", "masters", "schedules", "projects", "api")},
+    **{page: page for page in ("jobs", "apps", "schedules", "limits", "executors", "masters", "projects", "api")},
 }
+SIZES = ((390, 844), (900, 900), (1280, 800), (1920, 1080))
+SHOP = Path(__file__).with_name("shop")
+CUSTOMERS = ("acme", "globex", "acme", "initech", "acme", "umbrella", "globex")
 CONVERT = r"""printf '\033[1mconvert\033[0m part {index}\n'; seq -f 'page %g written' 12; sleep 0.$(({index} % 9 + 1))
 [ $(({index} % 23)) != 7 ] || { printf '\033[31mno space left on device\033[0m\n' >&2; exit 3; }"""
+
+
+def run_app(cluster: Cluster) -> None:
+    """Leave a month of nightly runs, a workflow of almost 50,000 steps, and a queue behind a rate limit."""
+    client = cluster.client()
+    client.apps.deploy(SHOP)
+    client.function("shop/catalog").options(id="catalog-spring").start(49_000).wait()
+    cluster.cli("backfill", "nightly", "--from", "2026-11-01", "--to", "2026-11-30", "--concurrency", "3")
+    client.function("shop/catalog").options(id="catalog-sample").start(40)
+    for order in range(400):
+        customer = CUSTOMERS[order % len(CUSTOMERS)]
+        client.function("shop/send_invoice").options(id=f"invoice-{order}").start(customer, order)
+    client.function("shop/nightly").options(id="orders-17").start(datetime.date(2026, 12, 17)).wait()
 
 
 def make_busy(http: Http, seconds: float) -> None:
@@ -61,11 +88,13 @@ def take(person: Person, directory: Path, views: dict[str, str]) -> None:
         person.opens(view)
         person.page.wait_for_timeout(600)
         person.waits_for_data()
-        for size, theme in product((PHONE, DESKTOP), ("dark", "light")):
-            person.page.set_viewport_size(size)
+        if clipped := person.finds_clipped_columns():
+            print(f"{name} has clipped columns: {clipped}")
+        for (width, height), theme in product(SIZES, ("dark", "light")):
+            person.page.set_viewport_size({"width": width, "height": height})
             person.page.emulate_media(color_scheme=theme)
             person.page.wait_for_timeout(100)
-            person.page.screenshot(path=directory / f"{name}-{size['width']}-{theme}.png")
+            person.page.screenshot(path=directory / f"{name}-{width}-{theme}.png")
 
 
 def main(directory: Path, seconds: float) -> None:
@@ -78,6 +107,7 @@ def main(directory: Path, seconds: float) -> None:
         person.page.goto("about:blank")
         take(person, directory, {"empty": ""})
         make_busy(Http.of(cluster), seconds)
+        run_app(cluster)
         take(person, directory, BUSY)
         for name in ("m2", "m3"):
             cluster.kill(name)

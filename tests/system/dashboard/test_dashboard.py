@@ -370,13 +370,13 @@ def test_a_workflow_shows_its_steps_and_takes_a_signal(person: Person, cluster: 
 
     client = cluster.client()
     job = submit(client, approval, (), {})
-    person.opens(f"jobs/{job.id}", "Waits for step 1", "signal <b>approved*Waiting")
+    person.opens(f"jobs/{job.id}", "Waits for step 1", "Waiting wait for <b>approved")
     person.finds_it_accessible()
     person.chooses("Signal…")
     person.page.get_by_label("Value").fill('{"by": "ada"}')
     person.presses("Enter")
 
-    person.sees("Succeeded", """call repr*Succeeded*{'by': 'ada'}""")
+    person.sees("Succeeded", "Succeeded repr")
     job.delete()
 
 

@@ -2,8 +2,8 @@
 import { html, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 import uPlot from "./vendor/uplot.js";
 import { number, timeOfDay, timeParts, zone } from "./format.js";
-import { colorScheme, resolveColor, useCanvas } from "./job/canvas.js";
-import { useStyle } from "./ui.js";
+import { colorScheme, resolveColor } from "./job/canvas.js";
+import { useStyle, useWidth } from "./ui.js";
 
 function optionsOf(box, { series, format, bars }, onPoint) {
   const axis = {
@@ -60,7 +60,7 @@ function dataOf({ fromMs, periodMs, series, bars }) {
  */
 export function TimeChart({ label, fromMs, periodMs, series, format = number, bars = false }) {
   const chart = { fromMs, periodMs, series, format, bars };
-  const [box, width] = useCanvas();
+  const [box, width] = useWidth();
   const plot = useRef();
   const [pointed, setPointed] = useState(null);
   const hasStyle = useStyle("vendor/uplot");

@@ -1,5 +1,5 @@
 // The parts that all pages are made of.
-import { html, signal, useEffect, useState } from "./vendor/preact.js";
+import { html, signal, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 import { overview } from "./api.js";
 import { absolute, capital, duration, now, percent, relative, sum } from "./format.js";
 
@@ -147,11 +147,38 @@ export const Stat = ({ label, value, children }) =>
     <dd>${children}</dd>
   </div>`;
 
+/** Return a ref for an element, and its width in CSS pixels. */
+export function useWidth() {
+  const element = useRef();
+  const [width, setWidth] = useState(0);
+  useLayoutEffect(() => {
+    const measure = () => setWidth(element.current?.clientWidth);
+    const observer = new ResizeObserver(() => requestAnimationFrame(measure));
+    observer.observe(element.current);
+    measure();
+    return () => observer.disconnect();
+  }, []);
+  return [element, width];
+}
+
+const COLUMN_PIXELS = { check: 38, w1: 72, w2: 104, w3: 116, w4: 160, w5: 184, w6: 224 }; // as in parts.css
+const FLEXIBLE_PIXELS = 168; // the least that a column without such a class gets
+
+/** Leave out columns with the class "wide", the last one first, until the others have room. */
+function fitting(columns, width) {
+  const pixelsOf = ([, classes]) => COLUMN_PIXELS[classes.match(/\bw\d\b|check/)?.[0]] ?? FLEXIBLE_PIXELS;
+  const optional = columns.findLastIndex(([, classes]) => classes.includes("wide"));
+  if (!width || optional < 0 || sum(columns, pixelsOf) <= width) return columns;
+  return fitting(columns.toSpliced(optional, 1), width);
+}
+
 /** A column is [heading, classes, function that returns the cell of a row]. Small screens omit the class "wide". */
-export function Table({ label, columns, rows, id = undefined }) {
+export function Table({ label, columns: all, rows, id = undefined }) {
+  const [card, width] = useWidth();
+  const columns = fitting(all, width);
   const headings = columns.map(([heading, classes]) => html`<th scope="col" class=${classes}>${heading}</th>`);
   const cellsOf = (row) => columns.map(([, classes, cell]) => html`<td class=${classes}>${cell(row)}</td>`);
-  return html`<div class="card">
+  return html`<div class="card" ref=${card}>
     <table aria-label=${label}>
       <thead><tr>${headings}</tr></thead>
       <tbody>${rows.map((row) => html`<tr key=${id?.(row)}>${cellsOf(row)}</tr>`)}</tbody>

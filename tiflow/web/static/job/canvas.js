@@ -1,5 +1,5 @@
 // What the grid and the timeline have in common.
-import { computed, html, signal, useLayoutEffect, useRef, useState } from "../vendor/preact.js";
+import { computed, html, signal, useLayoutEffect } from "../vendor/preact.js";
 import { theme, zone } from "../format.js";
 import { setQuery } from "../route.js";
 
@@ -7,20 +7,6 @@ const prefersDark = signal(null);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", (event) => (prefersDark.value = event.matches));
 /** Changes whenever the colors do. */
 export const colorScheme = computed(() => `${theme.value} ${prefersDark.value}`);
-
-/** Return a ref for a canvas, and its width in CSS pixels. */
-export function useCanvas() {
-  const canvas = useRef();
-  const [width, setWidth] = useState(0);
-  useLayoutEffect(() => {
-    const measure = () => setWidth(canvas.current?.clientWidth);
-    const observer = new ResizeObserver(() => requestAnimationFrame(measure));
-    observer.observe(canvas.current);
-    measure();
-    return () => observer.disconnect();
-  }, []);
-  return [canvas, width];
-}
 
 /** A canvas cannot draw with CSS variables, so the browser resolves them as the color of an element. */
 export function resolveColor(element, name) {

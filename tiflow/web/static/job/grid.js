@@ -3,8 +3,8 @@ import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js"
 import { pathOf, useData } from "../api.js";
 import { duration, number, plural } from "../format.js";
 import { countIn, taskHref, withQuery } from "../route.js";
-import { loaded } from "../ui.js";
-import { Zoom, keyHandler, roundStep, showRange, useCanvas, useDrawing, zoomKeys } from "./canvas.js";
+import { loaded, useWidth } from "../ui.js";
+import { Zoom, keyHandler, roundStep, showRange, useDrawing, zoomKeys } from "./canvas.js";
 
 /** By the code of the API. The highest rank wins a cell. */
 const STATES = [
@@ -78,7 +78,7 @@ const LegendEntry = ({ state: { name, color, letter, isMarked }, count }) =>
   </span>`;
 
 function Cells({ job, group, query, data }) {
-  const [canvas, width] = useCanvas();
+  const [canvas, width] = useWidth();
   const [pointed, point] = useState(null); // index of a task
   const wheeledMs = useRef(0);
   const from = countIn(query.from, group.total - 1);

@@ -4,8 +4,8 @@ import { pathOf, useData } from "../api.js";
 import { Chips, Field, Pager } from "../controls.js";
 import { capital, duration, now, number, plural, sum } from "../format.js";
 import { here, withQuery } from "../route.js";
-import { Empty, State, loaded, toneOf } from "../ui.js";
-import { roundTimeStep, useCanvas } from "./canvas.js";
+import { Empty, State, loaded, toneOf, useWidth } from "../ui.js";
+import { roundTimeStep } from "./canvas.js";
 import { Step, StepName, describeCounts, nameOf, stateOf, stepHref, useSteps } from "./step.js";
 
 const ROWS = 100;
@@ -81,7 +81,7 @@ function Row({ job, step, retries, place, query }) {
 }
 
 function Gantt({ job, steps, query }) {
-  const [axis, width] = useCanvas();
+  const [axis, width] = useWidth();
   const retries = useRetries(job, steps);
   const from = Math.min(...steps.map(startOf));
   const length = Math.max(1, ...steps.map((step) => endOf(job, step) - from));

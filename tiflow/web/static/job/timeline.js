@@ -4,8 +4,8 @@ import { pathOf, useData } from "../api.js";
 import { paged } from "../controls.js";
 import { absolute, capital, duration, now, plural, timeOfDay } from "../format.js";
 import { countIn, href, taskHref, withQuery } from "../route.js";
-import { Bar, Empty, Name, Note, Section, State, Table, loaded, shortReason, toneOf } from "../ui.js";
-import { Zoom, keyHandler, roundTimeStep, showRange, useCanvas, useDrawing, zoomKeys } from "./canvas.js";
+import { Bar, Empty, Name, Note, Section, State, Table, loaded, shortReason, toneOf, useWidth } from "../ui.js";
+import { Zoom, keyHandler, roundTimeStep, showRange, useDrawing, zoomKeys } from "./canvas.js";
 import { executorLink } from "./tasks.js";
 
 const NAME_CHARS = 16;
@@ -126,7 +126,7 @@ function layOut(bars) {
 }
 
 function Chart({ job, bars, length, from, to }) {
-  const [canvas, width] = useCanvas();
+  const [canvas, width] = useWidth();
   const [{ pointed, drag }, setPointer] = useState({}); // a bar, and [first x, current x]
   const { names, rowHeight, boxes } = useMemo(() => layOut(bars), [bars]);
   const height = TOP + Math.max(1, names.length) * rowHeight;
