@@ -17,7 +17,7 @@ function Chip({ name, keepsPage, option: [value, text, count] }) {
 /** An option is [value, text, count]. */
 export const Chips = ({ name, label, options, keepsPage = false }) =>
   html`<nav class="chips" aria-label=${label}>
-    ${options.map((option) => html`<${Chip} key=${option[0]} name=${name} option=${option} keepsPage=${keepsPage} />`)}
+    ${options.map((option) => html`<${Chip} key=${option[0]} ...${{ name, option, keepsPage }} />`)}
   </nav>`;
 
 /** An option is [value, text]. `also` has further parameters that a change sets. */

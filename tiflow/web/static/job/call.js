@@ -10,11 +10,10 @@ const FAILED_MAX = 3;
 function FailedSteps({ job }) {
   const page = useSteps(job, { state: "failed", page_size: FAILED_MAX }).data;
   const count = page?.counts.failed ?? 0;
+  const to = (query) => href("jobs", job.id, query);
   const link = (step) =>
-    html`<li>
-      Step ${step.number} failed: <a href=${href("jobs", job.id, { step: step.number })}><${StepName} step=${step} /></a>
-    </li>`;
-  const all = html`<li><a href=${href("jobs", job.id, { state: "failed" })}>All ${number(count)} failed steps</a></li>`;
+    html`<li>Step ${step.number} failed: <a href=${to({ step: step.number })}><${StepName} step=${step} /></a></li>`;
+  const all = html`<li><a href=${to({ state: "failed" })}>All ${number(count)} failed steps</a></li>`;
   return count > 0 && html`<ul>${page.steps.map(link)}${count > FAILED_MAX && all}</ul>`;
 }
 

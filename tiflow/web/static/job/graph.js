@@ -94,7 +94,7 @@ function Drawing({ job, page, query }) {
     <p class="legend muted">
       <span><i class="line" />takes the result as a future</span><span><i class="line after" />began afterwards</span>
     </p>
-    <${Note}>${page.next_page_token && `These are the first ${numbers.length} nodes. The overview lists all steps.`}<//>
+    <${Note}>${page.next_page_token && `These are the first ${numbers.length} nodes. The overview lists all.`}<//>
     <${Note}>${all.length > edges.length && `Only ${EDGES_MAX} of ${number(all.length)} edges are drawn.`}<//>`;
 }
 

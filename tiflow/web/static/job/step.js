@@ -133,6 +133,8 @@ export function Step({ job, query }) {
       : html`<p>${capital(`the job has no step ${query.step.slice(0, 20)}`)}. A retry may have removed it.</p>`;
   return html`<div class="step">
     ${loaded(answer, show)}
-    <a class="copy close" href=${here({ step: "", attempt: "" })} aria-label="Close the step"><${Icon} name="close" /></a>
+    <a class="copy close" href=${here({ step: "", attempt: "" })} aria-label="Close the step">
+      <${Icon} name="close" />
+    </a>
   </div>`;
 }

@@ -2,7 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { pathOf, useData } from "../api.js";
 import { Chips, Field, Pager } from "../controls.js";
-import { capital, duration, now, number, plural, sum } from "../format.js";
+import { capital, duration, now, number, sum } from "../format.js";
 import { here, withQuery } from "../route.js";
 import { Empty, State, loaded, toneOf, useWidth } from "../ui.js";
 import { roundTimeStep } from "./canvas.js";
@@ -116,7 +116,8 @@ function Filters({ query, page }) {
       Only ${series ? nameOf(series).slice(0, 24) : "one series"} ×
     </a>`
     }
-    <${Field} name="q" label="Find by name, argument or error" class="last find-step" maxlength="128" also=${CLOSED} />
+    <${Field} name="q" label="Find by name, argument or error" class="last find-step" maxlength="128"
+      also=${CLOSED} />
   </div>`;
 }
 
@@ -146,7 +147,7 @@ export function Steps({ job, query }) {
     return html`${isElsewhere && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}
       ${chart}
       <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
-      ${signals.length > 0 && html`<p class="muted">${plural(signals.length, "signal")} not taken: ${signals.join(", ")}</p>`}`;
+      ${signals.length > 0 && html`<p class="muted">Signals not taken yet: ${signals.join(", ")}</p>`}`;
   };
   return html`${answer.data?.total > 0 && html`<${Filters} query=${query} page=${answer.data} />`}
     ${loaded(answer, show)}`;
