@@ -46,9 +46,8 @@ from tiflow.spec.model import (
     Millis,
 )
 from tiflow.spec.record import Record, share_defaults
-from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
 from tiflow.spec.steps import StepFilter, StepPage
-from tiflow.views.apps import AppInfo, Deployment
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.views.diagnosis import HostInfo
 from tiflow.views.events import EventBatch
