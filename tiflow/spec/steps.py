@@ -37,6 +37,7 @@ ERROR_CHARS_MAX = 1_000
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
 BEGIN_MAX = 1_000  #: steps in one request
 REQUEST_BYTES_MAX = 2 << 20
+PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000  #: of one reply
 LINGER_MS_MIN = 50  #: for workflows whose replay is short
 LINGER_MS_MAX = 2_000
 GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up

@@ -45,13 +45,14 @@ from tiflow.spec.steps import (
     END,
     LINGER_MS_MIN,
     NAME_CHARS_MAX,
+    PAGE_BYTES,
+    PAGE_STEPS,
     Step,
     StepReply,
     StepRequest,
     StepSpec,
 )
 
-PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
 NO_SPACE_PAUSE_S = 1.0
 
 _EXIT = StepReply(must_exit=True)

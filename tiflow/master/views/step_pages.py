@@ -8,12 +8,11 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 from tiflow.base.parts import in_parts
-from tiflow.master.leader.steps import PAGE_BYTES, PAGE_STEPS
 from tiflow.master.views.jobs import open_steps
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.step_table import size_of
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.steps import CALL, END, JOB, START, Fold, Step, StepFilter, StepPage
+from tiflow.spec.steps import CALL, END, JOB, PAGE_BYTES, PAGE_STEPS, START, Fold, Step, StepFilter, StepPage
 from tiflow.views.steps import state_of
 
 SIGNAL_NAMES_MAX = 100
