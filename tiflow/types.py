@@ -26,6 +26,7 @@ from tiflow.views.diagnosis import Diagnosis, Finding
 from tiflow.views.events import ClusterEvent
 from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Problem
 from tiflow.views.records import (
+    Acknowledged,
     BackfillInfo,
     CheckpointInfo,
     ExecutorInfo,
@@ -50,11 +51,13 @@ from tiflow.views.records import (
     TaskInfo,
     TaskStep,
 )
+from tiflow.views.schedule_grid import GridCell, GridColumn, ScheduleGrid
 from tiflow.views.stacks import Stack, StackFrame, TaskStack
 from tiflow.views.steps import JobSteps, StepInfo
 from tiflow.views.usage import Usage
 
 __all__ = [
+    "Acknowledged",
     "Alert",
     "AppInfo",
     "Attempt",
@@ -78,6 +81,8 @@ __all__ = [
     "FunctionDetails",
     "FunctionError",
     "FunctionInfo",
+    "GridCell",
+    "GridColumn",
     "GroupProgress",
     "HoldInfo",
     "JobChange",
@@ -105,6 +110,7 @@ __all__ = [
     "Repair",
     "Result",
     "RunInfo",
+    "ScheduleGrid",
     "ScheduleInfo",
     "SecretInfo",
     "Stack",

@@ -79,6 +79,7 @@ LINES = (
     Line("job signal asked answer 42 --key first", SentSignal),
     Line("job get asked long", list[attempts.JobDetails]),
     Line("status", overview.ClusterOverview),
+    Line("acknowledge bad", list[overview.Problem]),
     Line("events --tail 20", list[ClusterEvent]),
     Line("ui --no-browser", overview.Dashboard),
     Line("job cancel --all --search stuck --dry-run", list[_Job]),

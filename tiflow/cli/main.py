@@ -36,6 +36,7 @@ COMMANDS = {
     },
     "Watch the cluster": {
         "status": ("admin.status:status", "Show the state of the cluster, and what needs attention."),
+        "acknowledge": ("admin.acknowledge:acknowledge", "Mark failures as seen, so that they need no attention."),
         "events": ("admin.events:events", "Show recent events."),
         "ui": ("admin.ui:ui", "Open the dashboard in a browser."),
         "doctor": ("admin.doctor:doctor", "Check the cluster and its machines; write a bug report."),

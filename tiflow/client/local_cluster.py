@@ -22,8 +22,8 @@ QUIET_S = 1.0  #: time after which a wait says what it waits for
 REMIND_S = 60.0
 STUCK_S = 5.0  #: time for which no job can continue before the jobs are given up
 NAMED_MAX = 5  #: jobs that a message names
-_UNFINISHED = JobFilter(state=("waiting", "running", "pausing", "paused", "canceling"))
-_FAILED = JobFilter(state=("failed",))
+_UNFINISHED = JobFilter(state=("waiting", "running", "pausing", "paused", "canceling"), notifications=True)
+_FAILED = JobFilter(state=("failed",), notifications=True)
 _NAME_ONE = "name a cluster with TIFLOW_MASTER_ADDRS or a context"
 
 

@@ -18,6 +18,7 @@ from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FollowUp
 from tiflow.views.records import ScheduleInfo
+from tiflow.views.schedule_grid import ScheduleGrid
 
 if TYPE_CHECKING:
     from tiflow.client.shipping import ship as shipping
@@ -122,6 +123,24 @@ class Schedules:
     def get(self, name: str, *, times: int = 1) -> ScheduleInfo:
         """Return a schedule with its next `times` runs, at most 100. Raises NotFound."""
         return self._masters.call(api.GetSchedule(name=name, times=times))
+
+    def grid(self, name: str, *, columns: int = 30, before_ms: int = 0) -> ScheduleGrid:
+        """Return the latest times of a schedule, with the states of the steps of their runs.
+
+        Args:
+            name: Name of the schedule.
+            columns: Number of times, at most 100.
+            before_ms: The `next_before_ms` of the previous page, to get older times.
+
+        Raises:
+            NotFound: There is no such schedule.
+        """
+        request = api.GetScheduleGrid(name, columns, before_ms)
+        grid = self._masters.call(request)
+        for _ in range(columns):  # each request reads at least one more run
+            if grid.is_partial:
+                grid = self._masters.call(request)
+        return grid
 
     def list(self) -> tuple[ScheduleInfo, ...]:
         """List all schedules, sorted by name."""

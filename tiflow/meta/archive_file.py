@@ -31,7 +31,7 @@ from tiflow.meta.writer import chunks, delete_rows
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import ArchivedJob, JobState
 from tiflow.spec.data.blobs import Key
-from tiflow.spec.model import Blob, Millis
+from tiflow.spec.model import NOTIFICATION, Blob, Millis
 
 FILE_NAME: Final = "archive.db"
 #: The horizon stays at least this many changes behind the position. It moves in steps of this size, so that it rarely
@@ -209,7 +209,14 @@ class ArchiveFile:
                 rows.append(row)
                 sizes[project] -= row.archived_bytes
         return {
-            ArchivedJob(row.id, row.uid, row.state, row.submitted_at_ms, row.ended_at_ms): row.mod_revision
+            ArchivedJob(
+                row.id,
+                row.uid,
+                row.state,
+                row.submitted_at_ms,
+                row.ended_at_ms,
+                is_notification=row.type == NOTIFICATION,
+            ): row.mod_revision
             for row in rows
         }
 
@@ -282,7 +289,7 @@ def _in_order(
     connection: sa.Connection, kept: Container[int], order: Sequence[Any], *conditions: Any
 ) -> Generator[Any, None, None]:
     """Yield the jobs that meet the first condition in this order, then the jobs that meet the next condition."""
-    names = ("id", "uid", "state", "submitted_at_ms", "ended_at_ms", "mod_revision", "archived_bytes")
+    names = ("id", "uid", "state", "type", "submitted_at_ms", "ended_at_ms", "mod_revision", "archived_bytes")
     query = sa.select(_PROJECT.label("project"), *(JOBS.c[name] for name in names)).order_by(*order)
     for condition in conditions:
         with connection.execute(query.where(condition)) as rows:

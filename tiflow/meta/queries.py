@@ -27,6 +27,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ArchivedJob, Saved
 from tiflow.sched.state.snapshot import decode_state
 from tiflow.spec import names
+from tiflow.spec.model import NOTIFICATION
 from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import Checkpoint
 
@@ -111,9 +112,21 @@ class History:
 
     def ended(self, id: str) -> dict[ArchivedJob, str]:
         """Return the ended jobs with this id, and their tokens."""
-        query = sa.select(JOBS.c.uid, JOBS.c.state, JOBS.c.token).where(JOBS.c.id == id, HAS_ENDED)
+        query = sa.select(JOBS.c.uid, JOBS.c.state, JOBS.c.type, JOBS.c.token).where(JOBS.c.id == id, HAS_ENDED)
         rows = self._read(lambda connection: connection.execute(query).all())
-        return {ArchivedJob(id, row.uid, row.state): row.token for row in rows}
+        return {
+            ArchivedJob(id, row.uid, row.state, is_notification=row.type == NOTIFICATION): row.token for row in rows
+        }
+
+    def runs(self, schedule: str, before_id: str) -> list[tuple[str, int, int]]:
+        """Return id, uid and `mod_revision` of the ended jobs whose ids look like runs of a schedule, the latest
+        time first. Check the ids with `cron.schedule_of`."""
+        # the "T" after the date tells them from the runs of a schedule such as NAME-2
+        is_run = sa.func.substr(JOBS.c.id, len(f"{schedule}-YYYYMMDDT"), 1) == "T"
+        query = sa.select(JOBS.c.id, JOBS.c.uid, JOBS.c.mod_revision).where(HAS_ENDED, is_run)
+        query = query.where(JOBS.c.id > f"{schedule}-1", JOBS.c.id < before_id)
+        query = query.order_by(JOBS.c.id.desc()).limit(LIMIT_MAX)
+        return self._read(lambda connection: [tuple(row) for row in connection.execute(query)])
 
     def ended_in(self, project: str, after: tuple[str, int]) -> list[tuple[str, int]]:
         """Return the next ids and uids of the ended jobs of a project other than the default one."""
@@ -238,6 +251,8 @@ def _conditions(wanted: JobFilter) -> Iterator[sa.ColumnElement[bool]]:
         yield JOBS.c.state.not_in([name for name in STATES if name not in wanted.state])  # see HAS_ENDED
     if wanted.type:
         yield JOBS.c.type.in_(list(map(as_ascii, wanted.type)))
+    if wanted.hides_notifications:
+        yield JOBS.c.type != NOTIFICATION
     if wanted.project:
         yield sa.or_(*(has_pair("project", name) for name in wanted.project))
     yield from (has_pair(key, value) for key, value in wanted.labels().items())

@@ -52,7 +52,7 @@ from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttem
 from tiflow.views.diagnosis import HostInfo
 from tiflow.views.events import EventBatch
 from tiflow.views.job_filter import JobFilter
-from tiflow.views.overview import ClusterOverview, Overview
+from tiflow.views.overview import ClusterOverview, Overview, Problem
 from tiflow.views.records import (
     Checkpoint,
     EventPage,
@@ -71,6 +71,7 @@ from tiflow.views.records import (
     SecretInfo,
     TaskInfo,
 )
+from tiflow.views.schedule_grid import ScheduleGrid
 from tiflow.views.stacks import TaskStack
 
 SERVICE = "tiflow.internal.Tiflow"  #: name of the gRPC service
@@ -619,6 +620,14 @@ class GetSchedule(Request[ScheduleInfo], frozen=True):
     times: Count = 0  #: number of next runs whose times are returned
 
 
+class GetScheduleGrid(Request[ScheduleGrid], frozen=True):
+    right = Right(VIEWER, schedule="name")
+    reads = True
+    name: Text
+    columns: Annotated[int, Meta(ge=1, le=100)] = 30
+    before_ms: AtMs = 0  #: `next_before_ms` of the previous page; 0: the latest times
+
+
 class ListSchedules(Request[tuple[ScheduleInfo, ...]], frozen=True):
     right = Right(VIEWER)
     reads = True
@@ -852,6 +861,28 @@ class RaftSnapshot(Request[int], frozen=True):
 class GetOverview(Request[Overview], frozen=True):
     right = Right(VIEWER)
     reads = True
+
+
+class Acknowledge(Request[tuple[Problem, ...]], frozen=True):
+    """Take the failures of a job or a schedule out of the overview, and return them."""
+
+    right = Right(SUBMITTER, job="name")  # the names of schedules are resolved like those of jobs
+    name: Annotated[str, Meta(min_length=1, max_length=4_096)]
+    state: Text = ""  #: only the problem with this state; "": all
+    revision: Count = 0  #: of the overview that the caller has seen; later failures stay. 0: now
+
+
+class AcknowledgeExecutor(Request[tuple[Problem, ...]], frozen=True):
+    right = Right(OPERATOR)
+    name: Text
+    revision: Count = 0  #: see `Acknowledge`
+
+
+class AcknowledgeAll(Request[None], frozen=True):
+    """Acknowledge all failures in the projects of the caller. For an operator, that includes lost executors."""
+
+    right = Right(SUBMITTER)
+    revision: Count = 0  #: see `Acknowledge`
 
 
 class GetStatus(Request[ClusterOverview], frozen=True):

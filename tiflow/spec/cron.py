@@ -105,6 +105,15 @@ def run_id(schedule: str, at_ms: Millis) -> str:
     return f"{schedule}-{at:%Y%m%dT%H%M%S}{fraction}Z"
 
 
+def time_in(job_id: str) -> Millis | None:
+    """Return the time in an id for which `schedule_of` finds a name; None if it is not a valid time."""
+    try:
+        at = datetime.fromisoformat(job_id.rpartition("-")[2].partition("_")[0])
+    except ValueError:
+        return None
+    return round(at.timestamp() * 1_000)
+
+
 def show_local(at_ms: Millis, timezone: str) -> str:
     """Format a time in a time zone: `2026-11-25 02:30:00 CET`."""
     return f"{datetime.fromtimestamp(at_ms / 1_000, _zone(timezone)):%Y-%m-%d %H:%M:%S %Z}"

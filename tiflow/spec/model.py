@@ -49,6 +49,8 @@ TOKEN_CHARS_MAX = 128  #: length of submission tokens, executor uids and boot id
 
 AFTER_PER_JOB_MAX = 1_000  #: entries in all `GroupSpec.after` of a job together
 RETRY_ON_MAX = 100  #: exit codes or exception types in `RetryPolicy.retry_on`
+WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
+NOTIFICATION = "notification"  #: the type of the job that delivers an event to a URL
 DEFAULT_PROJECT = "default"
 CRON_CHARS_MAX = 256
 POOL_GROUPS_MAX = 1_000  #: groups of an open job, apart from those that were dropped after their results were read
@@ -560,6 +562,13 @@ class JobSpec(Record, frozen=True):
             return True
         group = self.groups[0]
         return group.count != 1 or bool(group.items) or group.has_pages
+
+    @property
+    def is_notification(self) -> bool:
+        """Whether the job delivers an event to a URL. Lists and counts of jobs leave these out."""
+        if len(self.groups) != 1 or self.groups[0].cause is None:
+            return False
+        return getattr(self.groups[0].work, "function", "") == WEBHOOK
 
     @property
     def is_pool(self) -> bool:

@@ -7,11 +7,10 @@ from urllib.parse import urlsplit
 from msgspec.structs import asdict
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.model import URL_CHARS_MAX, Cause, Command, JobSpec
+from tiflow.spec.model import URL_CHARS_MAX, WEBHOOK, Cause, Command, JobSpec
 from tiflow.spec.names import bare
 
 SECRET = "secret:"  #: prefix of a URL that is the value of a secret
-WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
 URL_VARIABLE, EVENT_VARIABLE = "WEBHOOK_URL", "TIFLOW_EVENT"
 _COMMAND = {"retries": 9}
 _URL = {"name": "webhook", "retries": 299, "timeout": "20s"}  #: about a day

@@ -274,6 +274,7 @@ class StepFilter(Record, frozen=True):
     series: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: only the series of the step with this number
     text: Name = ""  #: a part of the name, the arguments or the error, in any case
     fold: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: a series with more steps is one entry; 0 folds nothing
+    row: Annotated[str, Meta(max_length=2 * NAME_CHARS_MAX)] = ""  #: only the steps in this row of a schedule's grid
 
 
 class Fold(Record, frozen=True):

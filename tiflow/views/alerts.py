@@ -17,6 +17,7 @@ _PROBLEMS = {
     "blocked": ("cannot start", "schedule get", "schedule list"),
     "stopped": ("cannot continue after the restore", "job get", "job list --state paused"),
     "failed": ("failed", "job get", "job list --state failed"),
+    "undelivered": ("needs attention", "job get", "job list --type notification --state failed"),
     "failing": ("is failing", "job get", "job list --state running"),
     "waiting": ("waits", "job get", "job list"),
 }
@@ -29,6 +30,8 @@ def alerts_of(overview: ClusterOverview) -> tuple[Alert, ...]:
     found += (_problem(one, stale) for one in overview.problems)
     for state in filter(_PROBLEMS.__contains__, overview.more):
         kind = next(one.kind for one in overview.problems if one.state == state)
+        if state == "undelivered":
+            kind = "notification"
         found.append(Alert(WARNING, state, f"there are more {state} {kind}s", f"tiflow {_PROBLEMS[state][2]}{stale}"))
     for state in filter(overview.more.__contains__, ("lost", "degraded")):
         found.append(Alert(WARNING, state, f"more projects have {state} data", "tiflow project list"))
@@ -101,7 +104,8 @@ def _problem(problem: Problem, option: str) -> Alert:
         return Alert(WARNING, problem.state, text, "tiflow executor list -o wide")
     verb, command, _ = _PROBLEMS.get(problem.state, (f"is {problem.state}", f"{problem.kind} get", ""))
     text = f"{problem.kind} {problem.name} {verb}: {problem.reason}"
-    return Alert(WARNING, problem.state, text, f"tiflow {command} {quote(problem.name)}{option}", problem.at_ms)
+    name = problem.notification or problem.name
+    return Alert(WARNING, problem.state, text, f"tiflow {command} {quote(name)}{option}", problem.at_ms)
 
 
 def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:

@@ -6,6 +6,7 @@ from typing import Annotated, Literal, TypeAlias, get_args
 from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.names import bare, project_in
 
 State: TypeAlias = Literal["waiting", "running", "pausing", "paused", "canceling", "canceled", "succeeded", "failed"]
@@ -30,6 +31,11 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
     submitted_after_ms: _AtMs = 0
     submitted_before_ms: _AtMs = 0
     function: Annotated[_Text, Meta(description="`app/f`, `module:f`, `module.f`, or `f` in any app or module")] = ""
+    notifications: Annotated[bool, Meta(description="also list the deliveries to URLs, without a `type`")] = False
+
+    @property
+    def hides_notifications(self) -> bool:
+        return not (self.notifications or self.type)
 
     @property
     def has_only_states(self) -> bool:
@@ -47,12 +53,14 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
         from tiflow.spec.cron import schedule_of  # slow to import
 
         types, projects, wanted_labels = set(self.type), set(self.project), self.labels().items()
+        hidden_type = NOTIFICATION if self.hides_notifications else None
         searched, part = project_in(self.q, ""), bare(self.q)
         before_ms = self.submitted_before_ms or float("inf")
         return lambda id, type, project, labels, submitted_at_ms, function: (
             part in bare(id)
             and searched in ("", project)
             and (not types or type in types)
+            and type != hidden_type
             and (not projects or project in projects)
             and wanted_labels <= labels.items()
             and (not self.schedule or (id.startswith(self.schedule) and schedule_of(id) == self.schedule))

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.views.records import Explanation, HoldInfo, MasterInfo, MetadataInfo
+from tiflow.views.records import Acknowledged, Explanation, HoldInfo, MasterInfo, MetadataInfo
 
 
 class Problem(Struct, frozen=True):
@@ -13,12 +13,17 @@ class Problem(Struct, frozen=True):
     name: str  #: id of the job, or name of the executor, the schedule or the project
     #: failed, failing, waiting, unhealthy or gone; stopped for a job that cannot continue after a restore from the
     #: metadata database; blocked for a schedule that could not start; for data, degraded (too few copies) or lost
-    #: (none)
+    #: (none); undelivered for a job or a schedule whose notification has finally failed
     state: str
     reason: str  #: details
     #: end of a failed job or gone executor; submission or newest step of another job; time of the run
     at_ms: Millis | None = None
     explanation: Explanation | None = None  #: of a waiting job: `reason` as data
+    #: revision of the newest failure. 0 for a condition that lasts until its cause is removed, and so cannot be
+    #: acknowledged
+    revision: int = 0
+    notification: str = ""  #: of the state undelivered: id of the job that has the log of the delivery
+    acknowledged: Acknowledged | None = None  #: None while it needs attention
 
 
 class Throughput(Struct, frozen=True):
@@ -71,6 +76,7 @@ class Overview(Struct, frozen=True):
     open_join: OpenJoinInfo | None = None  #: None if joining without a token was never open
     #: a few, the earliest first. Only administrators see the tokens of others
     expiring_tokens: tuple[ExpiringToken, ...] = ()
+    acknowledged: tuple[Problem, ...] = ()  #: the few problems that were acknowledged last
 
 
 class Alert(Struct, frozen=True):

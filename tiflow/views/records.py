@@ -9,7 +9,8 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct, msgpack
 
 from tiflow.base.terminal import span
-from tiflow.spec.model import JobSpec, Millis
+from tiflow.spec.model import NOTIFICATION, JobSpec, Millis
+from tiflow.views.schedule_grid import ScheduleGrid
 from tiflow.views.usage import Usage
 
 ENDED = ("succeeded", "failed", "canceled")
@@ -113,6 +114,16 @@ class FollowUpInfo(Struct, frozen=True):
     id: str  #: job id; "" if it could not be started
     state: str  #: as in `JobInfo.state`; not-started; or Unknown, for example because it was deleted
     reason: str = ""  #: why it has not finished: its latest error, and what it waits for
+    is_notification: bool = False  #: whether it delivers the event to a URL; lists of jobs leave these out
+    attempts: int = 0  #: of a notification: the attempts that have started
+    group: str = ""  #: of a notification: the group whose only task has its log
+
+
+class Acknowledged(Struct, frozen=True):
+    """Who has acknowledged a failure, and when."""
+
+    by: str  #: name of the caller
+    at_ms: Millis  #: time of the acknowledgement
 
 
 class Filter(Struct, frozen=True):
@@ -159,6 +170,7 @@ class Repair(Struct, frozen=True):
     from_step: int = 0  #: number of the step from which all steps are repeated; 0 if none was given
     new_keys: int = 0  #: number of repeated steps that get new idempotency keys
     signals: tuple[str, ...] = ()  #: names of the signals that repeated steps had received, and wait for again
+    repeated: dict[str, int] = {}  #: number of the recorded steps that a retry repeats, for up to 50 names
 
 
 class JobInfo(Struct, frozen=True):
@@ -167,7 +179,7 @@ class JobInfo(Struct, frozen=True):
     id: str = ""  #: id that the user chose, or a generated one
     uid: int = 0  #: unique number of the submission; a later job with the same id has another one
     state: str = ""  #: waiting, running, pausing, paused, canceling, canceled, succeeded or failed
-    type: str = ""  #: command, python, calls, workflow, or the job type of a long-running job
+    type: str = ""  #: command, python, calls, workflow, notification, or the job type of a long-running job
     project: str = ""  #: project whose quotas the job uses
     groups: tuple[GroupProgress, ...] = ()  #: progress of each group of tasks
     submitted_at_ms: Millis = 0  #: time of the submission
@@ -201,6 +213,9 @@ class JobInfo(Struct, frozen=True):
     scheduled_at: str = ""  #: the time that a run of a schedule is for, in ISO 8601 with the schedule's offset
     #: the sum over its running tasks that were measured; None if there are none. Only from `Job.info`
     usage: Usage | None = None
+    follows: str = ""  #: of a follow-up: id of the job whose end has started it; "" if a schedule has
+    failed_revision: int = 0  #: revision at which a task or the whole job has last failed; 0 if none has
+    acknowledged: Acknowledged | None = None  #: of its newest failure; only from `Job.info`
 
     @property
     def durable(self) -> bool:
@@ -210,12 +225,12 @@ class JobInfo(Struct, frozen=True):
     @property
     def long_running(self) -> bool:
         """Whether the job has a job master."""
-        return self.type not in ("python", "command", "calls", "workflow", "")
+        return self.type not in ("python", "command", "calls", "workflow", NOTIFICATION, "")
 
     @property
     def has_members(self) -> bool:
         """Whether the job adds tasks while it runs, as workflows and long-running jobs do."""
-        return self.type not in ("command", "python", "calls")
+        return self.type not in ("command", "python", "calls", NOTIFICATION)
 
     @property
     def ended(self) -> bool:
@@ -387,6 +402,7 @@ class ScheduleInfo(Struct, frozen=True):
     backfill: BackfillInfo | None = None  #: the newest backfill
     history: tuple[PeriodInfo, ...] = ()  #: how its times have ended, oldest first; left out in lists of schedules
     function: str = ""  #: the function that its runs call, as in `JobInfo.function`
+    grid: ScheduleGrid | None = None  #: only from `tiflow schedule get`; see `Schedules.grid`
 
 
 class TaskInfo(Struct, frozen=True):

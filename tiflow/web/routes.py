@@ -1,6 +1,7 @@
 """The table of the REST API. A method of `rpc.api` needs one row here, and each route one in `security.rights`."""
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from msgspec import NODEFAULT, defstruct
@@ -37,6 +38,12 @@ _VIEWS: dict[Any, tuple[Any, Callable[[Any], Any]]] = {
 }
 
 
+@cache
+def _under_key(key: str, reply: Any) -> Any:
+    """Routes with the same answer share its type, because the OpenAPI document has one schema for each name."""
+    return defstruct(key.title(), [(key, reply)])
+
+
 def direct(
     method: str,
     path: str,
@@ -57,7 +64,7 @@ def direct(
     parameters = defstruct(kind.__name__, given, bases=(Parameters,), frozen=True) if given else None
     answer, view = _VIEWS.get(api.reply_type(kind), (api.reply_type(kind), lambda reply: reply))
     if key:
-        answer = view = defstruct(key.title(), [(key, answer)])
+        answer = view = _under_key(key, answer)
 
     async def handler(call: Call) -> Any:
         drawn = {"token": call.token(), "token_at_ms": SystemClock().now_ms()}
@@ -125,6 +132,7 @@ ROUTES = (
     RestRoute("POST", "schedules", "Create a schedule", jobs.put_schedule, ScheduleInfo,
               body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),
     direct("GET", "schedules/{name}", "Get a schedule and its next times", api.GetSchedule),
+    direct("GET", "schedules/{name}/grid", "Get the states of the steps of its runs", api.GetScheduleGrid),
     RestRoute("PUT", "schedules/{name}", "Create or replace a schedule, keeping its runs", jobs.put_schedule,
               ScheduleInfo, body=jobs.ScheduleSettings, errors=(409, 429), converts_body=True),
     direct("DELETE", "schedules/{name}", "Delete a schedule, but not its runs", api.DeleteSchedule),
@@ -153,6 +161,8 @@ ROUTES = (
               (downloads.TEXT,), errors=(409, 410)),
     direct("POST", "executors/{name}/drain", "Place no more tasks there", api.DrainExecutor, (429,)),
     direct("POST", "executors/{name}/undrain", "End a drain", api.UndrainExecutor),
+    direct("POST", "executors/{name}/acknowledge", "Acknowledge its loss", api.AcknowledgeExecutor, (409,),
+           key="problems"),
 
     RestRoute("GET", "masters", "List masters; needs no leader", cluster.list_masters, cluster.Masters),
     RestRoute("GET", "leader", "Get the leader", cluster.get_leader, cluster.Leader),
@@ -161,6 +171,9 @@ ROUTES = (
     RestRoute("GET", "raft", "Get the health of the masters; needs no leader", cluster.get_raft, cluster.Raft),
     direct("POST", "raft/snapshot", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
     RestRoute("GET", "overview", "Get health, work and problems", overview.get_overview, overview.Summary),
+    direct("POST", "overview/acknowledge", "Acknowledge the failure of a job or a schedule", api.Acknowledge,
+           (404, 409), key="problems"),
+    direct("POST", "overview/acknowledge-all", "Acknowledge all failures", api.AcknowledgeAll),
     RestRoute("GET", "search", "Find jobs, tasks, executors and schedules", overview.search, overview.Hits,
               overview.Search),
     RestRoute("GET", "cluster/backup", "Download a backup", downloads.backup, (downloads.ZIP,)),

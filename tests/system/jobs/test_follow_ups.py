@@ -65,7 +65,7 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
     eventually(lambda: (found := run.info().follow_up) and "HTTP status 302" in found.reason)
     receiver.status, follow_up = 503, run.info().follow_up.id
     shown = cluster.cli("job", "get", run.id, check=True).stdout
-    assert f"{follow_up} is running" in shown
+    assert f"tiflow job logs {follow_up}" in shown
     assert "failed: NotDelivered: the receiver answered with HTTP status" in shown
     assert " failed " in cluster.cli("schedule", "list", check=True).stdout
     run.delete()

@@ -37,8 +37,8 @@ OPEN = r"GET /(healthz|readyz|docs|static/.*)?|POST /logout"
 #: Written independently of the table, so that a slip in it fails. Each role also has the routes of those before it.
 ALLOWED = {
     "viewer": r"POST /login|GET /(metrics.*|openapi.json|(?!.*/(checkpoints|log|backup|tokens|secrets|audit)$).*/.*)",
-    "submitter": r"\w+ /api/v1/(jobs|schedules).*|POST /api/v1/(limits|apps/.*/(start|rollback))",
-    "operator": r"PUT /api/v1/projects/.*|\w+ /api/v1/(executors/.*drain|leader/resign)",
+    "submitter": r"\w+ /api/v1/(jobs|schedules).*|POST /api/v1/(limits|overview/.*|apps/.*/(start|rollback))",
+    "operator": r"PUT /api/v1/projects/.*|\w+ /api/v1/(executors/.*(drain|acknowledge)|leader/resign)",
     "admin": r"\w+ /(?!forgotten).*",
     "metrics": r"GET /(metrics.*|api/v1/whoami)",
     "join": r"GET /api/v1/whoami",

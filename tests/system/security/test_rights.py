@@ -44,13 +44,14 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Stack|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
-    "|GetApp|GetFunction|ListApps"
+    "|GetScheduleGrid|GetApp|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Backfill|Checkpoints?)"
+    "|Acknowledge(All)?"
     "|RerunLost|AddGroups|AppendCalls|CloseGroups|CancelTasks|RenewClient"
     "|(Deploy|Rollback|Delete)App|WatchCalls|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|PostToMember|SetLimit|StartCall",
-    "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
+    "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"

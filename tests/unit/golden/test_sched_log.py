@@ -30,6 +30,7 @@ from tiflow.sched.query.invariants import check
 from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
     FORMAT,
+    Acknowledge,
     AddGroup,
     AddToken,
     AdmitExecutor,
@@ -342,6 +343,7 @@ class Recorder:
         self.use_durable_jobs()
         self.use_apps()
         self.use_gangs()
+        self.propose(Acknowledge(("job", "lost", "failed"), 7, "löwe"), Acknowledge(("job", "lost", "failed"), 6))
         self.propose(SetProject("large", data_bytes_max=1 << 40, memory_bytes_max=1 << 30))
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
@@ -687,7 +689,12 @@ class Recorder:
         parts = unarchive_commands(archive_of(state, state.jobs["rows"]), [Saved("small", 1, 2, 3, b"v")])
         archived = ArchivedJob("rows", uid, "failed", 1, 2)
         expiry = ExpireArchived(state.expired_total, (archived,))
-        removal = [expiry, expiry, ExpireArchived(9, ()), DeleteArchived(replace(archived, expired=True))]
+        removal = [
+            expiry,
+            expiry,
+            ExpireArchived(9, ()),
+            DeleteArchived(replace(archived, expired=True, is_notification=True)),
+        ]
         for commands in (parts, removal):
             if "rows" in state.jobs:
                 self.propose(PruneJobs(state.revision, ((uid, state.jobs["rows"].mod_revision),)), *commands)

@@ -23,6 +23,9 @@ from tiflow.security.principal import Caller, Principal
 WRITES = {
     "AddGroups",
     "AppendCalls",
+    "Acknowledge",
+    "AcknowledgeAll",
+    "AcknowledgeExecutor",
     "DeployApp",
     "RollbackApp",
     "DeleteApp",

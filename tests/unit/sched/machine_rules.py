@@ -32,6 +32,7 @@ from tiflow.sched.plan.planner import first_places
 from tiflow.sched.query.tasks import job_state
 from tiflow.sched.state.commands import (
     FORMAT,
+    Acknowledge,
     AddGroup,
     AppendCalls,
     AskOnce,
@@ -152,6 +153,12 @@ class Rules(Base):
         self.apply(SetHold(left_ms, counts_down=0 if old is None or older is None else old.revision - older))
         new = self.machine.state.hold
         assert (new.left_ms if new else 0) == self.reference.hold_ms
+
+    @rule(name=st.sampled_from("ab"), revision=st.integers(1, 100))
+    def acknowledge(self, name: str, revision: int) -> None:
+        self.apply(Acknowledge(("job", name, "failed"), revision))
+        rows = self.machine.state.acknowledgements
+        assert {subject: row.revision for subject, row in rows.items()} == self.reference.acknowledged
 
     @rule()
     def drain_an_unknown_executor(self) -> None:

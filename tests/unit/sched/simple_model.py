@@ -17,6 +17,7 @@ from tiflow.sched.query.tasks import Tasks, job_state, results, task_state
 from tiflow.sched.query.tasks import tasks as show_tasks
 from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commands import (
+    Acknowledge,
     AddGroup,
     AnyCommand,
     AppendCalls,
@@ -98,6 +99,7 @@ class ReferenceModel:
         self.executors: dict[str, Executor] = {}  #: executors that are alive
         self.hold_ms = self.hold_revision = 0
         self.drained: dict[str, int] = {}  #: by name of the executor: deadline of the drain; 0: none
+        self.acknowledged: dict[tuple[str, str, str], int] = {}  #: the revision by subject
         self.wall_ms = 0
         self.limits = ModelLimits()
         self.rounds: dict[tuple[int, str], list[End]] = {}  #: the ends so far of each running gang
@@ -232,6 +234,8 @@ class ReferenceModel:
                 self.hold_ms, self.hold_revision = max(self.hold_ms, command.left_ms), reply.revision
             case SetHold() if command.counts_down == self.hold_revision:
                 self.hold_ms = min(self.hold_ms, command.left_ms)
+            case Acknowledge(subject, revision):
+                self.acknowledged[subject] = max(self.acknowledged.get(subject, 0), min(revision, reply.revision))
             case SetLimit():
                 self.limits.set(command)
             case SetProject():

@@ -24,6 +24,7 @@ def a_row(table: str, number: int) -> Any:
     record = PLAIN_TABLES[table].record
     samples = {int: number, str: f"name-{number}", JobSpec: JobSpec("", ())}
     samples |= {LimitSpec: LimitSpec("a"), Bucket: ("p:a", str(number)), tuple[int, str]: (number, "g")}
+    samples[tuple[str, str, str]] = ("job", str(number), "failed")
     required = [one for one in structs.fields(record) if one.default is NODEFAULT is one.default_factory]
     return record(**{one.name: samples.get(one.type, ()) for one in required})
 

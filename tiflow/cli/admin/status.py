@@ -25,6 +25,7 @@ from tiflow.cli.common.output import (
     when,
 )
 from tiflow.cli.job.listing import print_jobs
+from tiflow.cli.job.text import acknowledged_by
 from tiflow.views.health import leader_of, role_of
 from tiflow.views.records import ENDED
 from tiflow.views.upgrade import pending_upgrade
@@ -43,7 +44,8 @@ JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", 
 def status() -> int:
     """Show the state of the cluster, and what needs attention.
 
-    Each alert comes with the command to run next. --watch also lists the jobs that have not ended. `-o wide` adds
+    Each alert comes with the command to run next, and `tiflow acknowledge` removes the alerts of failures. --watch
+    also lists the jobs that have not ended. `-o wide` adds
     all alerts, the details of the masters, the archive, the metadata database and backups. `-o name` prints the
     topics of the alerts.
 
@@ -72,6 +74,7 @@ def status() -> int:
             _show_joining(overview.open_join)
         _show_work(overview)
         if is_wide():
+            _show_acknowledged(overview)
             _show_storage(overview)
         if given().watch and not overview.stale:
             _show_active_jobs()
@@ -102,6 +105,11 @@ def _show_alerts(alerts: Sequence["Alert"]) -> None:
         echo_parts("    ", (alert.command, "bold"), since)
     if hidden := len(alerts) - len(shown):
         echo_parts(f"  and {hidden} more: ", ("tiflow status -o wide", "bold"))
+
+
+def _show_acknowledged(overview: "ClusterOverview") -> None:
+    for one in overview.acknowledged:
+        _field("Acknowledged", f"{one.kind} {one.name} ({one.state}) {acknowledged_by(one.acknowledged)}")
 
 
 def _show_masters(overview: "ClusterOverview") -> None:

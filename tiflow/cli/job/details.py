@@ -11,10 +11,20 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, is_wide, note, print_fields, print_table, shows_live_values, span, when
+from tiflow.cli.common.output import (
+    echo,
+    is_wide,
+    note,
+    plural,
+    print_fields,
+    print_table,
+    shows_live_values,
+    span,
+    when,
+)
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
-from tiflow.cli.job.text import cell, cell_text, task_name, took
+from tiflow.cli.job.text import acknowledged_by, cell, cell_text, task_name, took
 from tiflow.views.attempts import ErrorGroup, JobDetails
 from tiflow.views.records import FollowUpInfo, JobInfo
 from tiflow.views.steps import JobSteps, StepInfo
@@ -99,8 +109,10 @@ def _show_job(info: JobDetails) -> None:
         ("error", "" if repeats_task else info.error.strip()),
         ("warning", "\n".join(info.warnings)),
         ("skipped" if info.ended else "waiting", "\n".join(info.waiting)),
-        ("follow-up", _follow_up(info.follow_up) if info.follow_up else ""),
+        ("acknowledged", acknowledged_by(info.acknowledged)),
     ]
+    if info.follow_up:
+        fields.append(_follow_up(info.follow_up))
     if given().is_stale and not info.ended:
         fields.append(("waiting", "unknown without a leader"))
     if given().is_stale and info.long_running:
@@ -267,8 +279,11 @@ def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
             yield prefix + key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _follow_up(info: FollowUpInfo) -> str:
-    return f"{info.id or 'it'} is {info.state}\n{info.reason}".strip()
+def _follow_up(info: FollowUpInfo) -> tuple[str, str]:
+    if not info.is_notification:
+        return "follow-up", f"{info.id or 'it'} is {info.state}\n{info.reason}".strip()
+    lines = f"{info.state}, {plural(info.attempts, 'attempt')}", info.reason, f"tiflow job logs {info.id}"
+    return "notification", "\n".join(filter(None, lines))
 
 
 def _status_cell(status: dict[str, Any]) -> str:

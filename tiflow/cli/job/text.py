@@ -1,11 +1,11 @@
 """Text that several job commands print."""
 
-from tiflow.cli.common.output import plural, span
+from tiflow.cli.common.output import plural, span, when
 from tiflow.cli.common.tasks import Task
 from tiflow.client.results import Result
 from tiflow.errors import escape
 from tiflow.views.attempts import Attempt, ErrorGroup
-from tiflow.views.records import JobInfo, Progress, RunInfo, TaskInfo
+from tiflow.views.records import Acknowledged, JobInfo, Progress, RunInfo, TaskInfo
 from tiflow.views.stacks import TaskStack
 from tiflow.views.steps import StepInfo
 
@@ -66,3 +66,7 @@ def cell_text(text: str) -> str:
     """Shorten text to one line of at most CELL_CHARS characters."""
     text = escape(" ".join(text.split()))
     return text if len(text) <= CELL_CHARS else f"{text[: CELL_CHARS - 1]}…"
+
+
+def acknowledged_by(info: Acknowledged | None) -> str:
+    return f"by {info.by}, {when(info.at_ms)}" if info else ""

@@ -1,6 +1,7 @@
 """`tiflow schedule`: jobs on a cron schedule."""
 
 import click
+from msgspec.structs import replace
 
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
@@ -12,6 +13,7 @@ from tiflow.cli.schedules.schedule_output import (
     print_schedule,
     print_schedules,
 )
+from tiflow.views.records import ScheduleInfo
 
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
 
@@ -47,13 +49,21 @@ def list_() -> None:
 @click.option(
     "--next", "times", default=5, type=click.IntRange(1, 100), metavar="N", help="Times to show. Default: 5."
 )
-def get(names: tuple[str, ...], times: int) -> int:
-    """Show schedules with their next times and their latest runs.
+@click.option(
+    "--last", "columns", default=30, type=click.IntRange(1, 100), metavar="N", help="Times in the grid. Default: 30."
+)
+def get(names: tuple[str, ...], times: int, columns: int) -> int:
+    """Show schedules with their next times, their latest runs, and a grid of the runs by their steps.
 
     \b
     Example: tiflow schedule get nightly --next 10
     """
-    return for_each(names, lambda name: connect().schedules.get(name, times=times), print_schedule, spaced=True)
+    schedules = connect().schedules
+
+    def with_grid(name: str) -> ScheduleInfo:
+        return replace(schedules.get(name, times=times), grid=schedules.grid(name, columns=columns))
+
+    return for_each(names, with_grid, print_schedule, spaced=True)
 
 
 @schedule.command()

@@ -7,8 +7,21 @@ from tiflow.cli.common.output import echo, note, print_fields, print_table, when
 from tiflow.cli.job.text import took
 from tiflow.errors import InvalidArgument
 from tiflow.views.records import ScheduleInfo
+from tiflow.views.schedule_grid import ScheduleGrid
 
 _WIDE = ("OVERLAP", "MISSED", "APP")
+_SIGNS = {
+    "succeeded": "+",
+    "failed": "X",
+    "running": ">",
+    "waiting": "w",
+    "canceled": "c",
+    "skipped": "s",
+    "paused": "p",
+    "planned": "b",
+    "missing": "_",
+    "": ".",
+}
 
 
 def print_schedules(schedules: Iterable[ScheduleInfo]) -> None:
@@ -52,6 +65,9 @@ def print_schedule(info: ScheduleInfo) -> None:
             ("backfill", backfill_progress(info)),
         ]
     )
+    if info.grid and info.grid.columns:
+        echo()
+        _print_grid(info.grid, info)
     if info.history:
         echo()
         periods = [(in_zone(one.start_at_ms, info), in_zone(one.stop_at_ms, info), one.state) for one in info.history]
@@ -63,6 +79,24 @@ def print_schedule(info: ScheduleInfo) -> None:
     print_table(("RUN", "STATE", "STARTED", "ENDED", "TOOK"), rows)
     if failed := next((run for run in info.runs if run.state == "failed"), None):
         note(f"to see why a run failed: tiflow job get {failed.id}")
+
+
+def _print_grid(grid: ScheduleGrid, info: ScheduleInfo) -> None:
+    """Print one character for each time and step, with a space after every tenth time."""
+
+    def signs(states: Iterable[str]) -> str:
+        line = "".join(_SIGNS.get(state, "?") for state in states)
+        return " ".join(line[at : at + 10] for at in range(0, len(line), 10))
+
+    lines = [("(run)", [one.state for one in grid.columns])]
+    lines += [(row, [one.cells[row].state if row in one.cells else "" for one in grid.columns]) for row in grid.rows]
+    first, last = grid.columns[0], grid.columns[-1]
+    period = f"{in_zone(first.at_ms, info)} TO {in_zone(last.until_ms or last.at_ms, info)}"
+    print_table(("STEP", period), [(name, signs(states)) for name, states in lines])
+    used = {state for _, states in lines for state in states}
+    echo("  ".join(f"{sign} {state or 'no step'}" for state, sign in _SIGNS.items() if state in used))
+    if grid.has_more_rows:
+        note(f"only {len(grid.rows)} names of steps are shown")
 
 
 def backfill_progress(info: ScheduleInfo) -> str:

@@ -22,7 +22,7 @@ from tiflow.views.diagnosis import Diagnosis
 from tiflow.views.events import ClusterEvent
 from tiflow.views.executors import STATES, matches
 from tiflow.views.health import leader_of
-from tiflow.views.overview import ClusterOverview, Dashboard
+from tiflow.views.overview import ClusterOverview, Dashboard, Problem
 from tiflow.views.records import ExecutorInfo, HoldInfo, MasterInfo
 
 OVERVIEW_S_MAX = 2.5  #: a master waits 1 s for others that hang
@@ -141,6 +141,26 @@ class Admin:
         """
         found = race(self._masters, api.GetStatus(), lambda found: not found.stale, OVERVIEW_S_MAX)
         return replace(found, alerts=alerts_of(found))
+
+    def acknowledge(self, name: str) -> tuple[Problem, ...]:
+        """Take the failures of a job or a schedule out of the overview, for everybody, and return them.
+
+        For a run of a schedule, that includes the runs that failed before it. Later failures show again. The job
+        itself does not change.
+
+        Raises:
+            NotFound: There is no such job or schedule.
+            FailedPrecondition: It has no failure. A job that waits, for example, needs attention until it runs.
+        """
+        return self._masters.call(api.Acknowledge(name))
+
+    def acknowledge_executor(self, name: str) -> tuple[Problem, ...]:
+        """Like `acknowledge`, for an executor that was lost. This needs the role operator."""
+        return self._masters.call(api.AcknowledgeExecutor(name))
+
+    def acknowledge_all(self) -> None:
+        """Acknowledge all failures so far in your projects. With the role operator, that includes lost executors."""
+        self._masters.call(api.AcknowledgeAll(self._masters.call(api.GetOverview()).revision or 0))
 
     def cluster_events(
         self, *, job: str | Sequence[str] = "", tail: int = 100, follow: bool = False

@@ -26,6 +26,7 @@ from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views import usage
 from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure
+from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.step_pages import step_page
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
@@ -50,6 +51,7 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job, Submission, new_groups
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
+from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.rules import is_generated_id
 from tiflow.spec.steps import RunInput, StepPage
 from tiflow.views.records import (
@@ -176,8 +178,10 @@ class JobService:
             waiting.append(f"the restore from the metadata database has paused it: {job.restore_note}")
         used = await usage.of_job(state, leader.sessions, job) if leader and info.running else None
         self._context.record_wait(request.waiter, job.uid)
+        failure = failure_of(info)
         return replace(
             info,
+            acknowledged=with_acknowledgement(self._context.state, failure).acknowledged if failure else None,
             error=error,
             waiting=tuple(waiting),
             explanations=tuple(explanations),
@@ -214,7 +218,11 @@ class JobService:
         if not info.ended:
             reasons = [last_failure(state, job)]
             reasons += [one.summary for one in await self._explain(job)][:1] if self._context.reading_leader else []
-        return FollowUpInfo(job.id, info.state, "; ".join(filter(None, reasons)))
+        shown = FollowUpInfo(job.id, info.state, "; ".join(filter(None, reasons)))
+        if info.type != NOTIFICATION:
+            return shown
+        (group,) = state.groups_of(job)
+        return replace(shown, is_notification=True, attempts=group.attempts, group=group.name)
 
     async def _explain(self, job: Job) -> list[Explanation]:
         reasons = []

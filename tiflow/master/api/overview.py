@@ -3,10 +3,14 @@
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
+from operator import attrgetter
+
+from msgspec.structs import replace
 
 from tiflow.base import terminal
 from tiflow.daemon.pacing import in_slices
+from tiflow.errors import FailedPrecondition
 from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.jobs import JobService
@@ -18,19 +22,28 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_info, trouble_of
+from tiflow.master.views.problems import (
+    ALL_EXECUTORS,
+    ALL_PROJECTS,
+    failure_of,
+    subject_of,
+    under_its_cause,
+    with_acknowledgement,
+)
 from tiflow.rpc import api
 from tiflow.sched.apply.schedules import problem_of
+from tiflow.sched.state.commands import Acknowledge
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import AccessToken
-from tiflow.security.principal import ADMIN, JOIN, Caller, Principal
+from tiflow.sched.state.model import AccessToken, Schedule
+from tiflow.security.principal import ADMIN, JOIN, OPERATOR, Caller, Principal
 from tiflow.security.tokens import EXPIRY_WARNING_MS
-from tiflow.spec.cron import schedule_of
-from tiflow.spec.model import DAY_MS
+from tiflow.spec import names
+from tiflow.spec.model import DAY_MS, NOTIFICATION
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, MetadataInfo
 
-STATES = (*RISKS, "gone", "unhealthy", "blocked", "stopped", "failed", "failing", "waiting")
+STATES = (*RISKS, "gone", "unhealthy", "blocked", "stopped", "failed", "undelivered", "failing", "waiting")
 EACH_MAX = 5  #: problems of one state
 JOBS_MAX = 100  #: jobs of one state that are looked at
 WALKED_MAX = 20_000  #: jobs of one state among which these are chosen, which takes 2 ms
@@ -62,17 +75,10 @@ class OverviewService:
         )
         sessions = leader.sessions if leader else {}
         principal = caller.principal
-        failed, warning = await self._failed_jobs(state, now_ms, principal)
-        risks = leader.blobs.census.overdue if leader else ()
-        problems = (
-            *(_data_problem(one) for one in risks if principal.sees(one.project)),
-            *_stopped_jobs(state, principal),
-            *failed,
-            *await self._active_jobs(state, now_ms, principal),
-            *await _executors(state, leader, now_ms),
-            *await _schedules(state, principal, now_ms),
-        )
-        by_state = {name: [one for one in problems if one.state == name] for name in STATES}
+        problems, warning = await self._problems(state, now_ms, principal)
+        unseen = [one for one in problems if one.acknowledged is None]
+        by_state = {name: [one for one in unseen if one.state == name] for name in STATES}
+        seen = sorted((one for one in problems if one.acknowledged), key=_acknowledged_ms, reverse=True)
         executors, slots = count_executors(state, sessions)
         return Overview(
             now_ms=now_ms,
@@ -95,10 +101,67 @@ class OverviewService:
             hold=leader.leases.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
             open_join=self._open_join.info(),
             expiring_tokens=expiring_tokens(state.access.tokens, principal, now_ms),
+            acknowledged=tuple(seen[:EACH_MAX]),
         )
 
+    async def acknowledge(self, request: api.Acknowledge, caller: Caller) -> tuple[Problem, ...]:
+        state, name = await self._context.read(), request.name
+        problems, _ = await self._problems(state, self._context.clocks.own.now_ms(), caller.principal)
+        named = [one for one in problems if one.kind in ("job", "schedule") and one.name == name]
+        if not named and name not in state.schedules:  # the overview has only recent jobs
+            failure = failure_of(job_info(*await self._context.find(state, name)))
+            named = [failure] if failure else []
+        chosen = [one for one in named if request.state in ("", one.state)]
+        return await self._acknowledge(names.shown(name), chosen, request.revision, caller)
+
+    async def acknowledge_executor(self, request: api.AcknowledgeExecutor, caller: Caller) -> tuple[Problem, ...]:
+        state = await self._context.read()
+        problems = await _executors(state, self._context.leader, self._context.clocks.own.now_ms())
+        chosen = [one for one in problems if one.name == request.name]
+        return await self._acknowledge(f"executor {request.name}", chosen, request.revision, caller)
+
+    async def acknowledge_all(self, request: api.AcknowledgeAll, caller: Caller) -> None:
+        state, principal = await self._context.read(), caller.principal
+        subjects = [("project", name, "") for name in principal.projects] or [ALL_PROJECTS]
+        if principal.has_role(OPERATOR) and not principal.projects:
+            subjects.append(ALL_EXECUTORS)
+        revision = request.revision or state.revision
+        for subject in subjects:
+            await self._context.proposer.propose(Acknowledge(subject, revision, caller.name))
+
+    async def _acknowledge(
+        self, name: str, problems: list[Problem], seen_revision: int, caller: Caller
+    ) -> tuple[Problem, ...]:
+        failures = [one for one in problems if one.revision]
+        if not failures:
+            lasting = "".join(f"; it is {one.state} until the cause is removed: {one.reason}" for one in problems)
+            raise FailedPrecondition(f"{name[:260]} has no failure to acknowledge{lasting}")
+        for one in failures:
+            revision = min(one.revision, seen_revision or one.revision)
+            await self._context.proposer.propose(Acknowledge(subject_of(one), revision, caller.name))
+        return tuple(with_acknowledgement(self._context.state, one) for one in failures)
+
+    async def _problems(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
+        """Return the problems, including acknowledged ones, and why some may be missing."""
+        leader = self._context.reading_leader
+        failed, warning = await self._failed_jobs(state, now_ms, principal)
+        risks = leader.blobs.census.overdue if leader else ()
+        problems = (
+            *(_data_problem(one) for one in risks if principal.sees(one.project)),
+            *_stopped_jobs(state, principal),
+            *failed,
+            *await self._active_jobs(state, now_ms, principal),
+            *await _executors(state, leader, now_ms),
+            *await _schedules(state, principal, now_ms),
+        )
+        return [with_acknowledgement(state, one) async for one in in_slices(problems)], warning
+
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
-        request, warning = api.ListJobs(JOBS_MAX, filter=JobFilter(state=("failed",))), ""
+        # jobs that were acknowledged one by one must not push the others off the page
+        recent_rows = takewhile(lambda row: now_ms - row.at_ms < DAY_MS, reversed(state.acknowledgements.values()))
+        seen = sum(row.subject[0] == "job" for row in recent_rows)
+        request = api.ListJobs(JOBS_MAX + seen, filter=JobFilter(state=("failed",), notifications=True))
+        warning = ""
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):
                 page = await list_jobs(state, self._context.archive, request, principal.projects)
@@ -106,10 +169,11 @@ class OverviewService:
             page = await list_jobs(state, None, request, principal.projects)
             warning = "archived jobs are missing: the archive is slow"
         recent = (job for job in self._failed.by_id.values() if principal.sees(job.project))
-        jobs = sorted([*page.jobs, *recent], key=_end_ms)  # `recent` wins, because it has errors of tasks
-        newest = sorted({schedule_of(job.id) or job.uid: job for job in jobs}.values(), key=_end_ms, reverse=True)
-        problems = [Problem("job", job.id, "failed", job.error or _failures(job), job.ended_at_ms) for job in newest]
-        return [one for one in problems if now_ms - (one.at_ms or 0) < DAY_MS], warning or page.warning
+        # `recent` wins, because it has errors of tasks
+        jobs = sorted([*page.jobs, *recent], key=attrgetter("failed_revision"))
+        jobs = [job for job in jobs if now_ms - _end_ms(job) < DAY_MS]
+        newest = {subject_of(problem): problem async for job in in_slices(jobs) if (problem := failure_of(job))}
+        return sorted(newest.values(), key=attrgetter("revision"), reverse=True), warning or page.warning
 
     async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
         own = state.summaries(principal.projects)
@@ -119,20 +183,21 @@ class OverviewService:
         awake = ((uid for uid in uids[:WALKED_MAX] if not _is_suspended(state, uid)) for uids in lists)
         oldest = {uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own))}
         uids = [*sorted(short := self._without_room(state, principal)), *sorted(oldest - short)]
-        jobs = [job_info(state, job) async for uid in in_slices(uids) if (job := state.job_of(uid))]
+        jobs = [job_info(state, one) async for uid in in_slices(uids) if (one := state.job_of(uid))]
         reasons = await self._jobs.wait_reasons(jobs)
-        failing = [
-            Problem("job", job.id, "failing", _failures(job), job.submitted_at_ms)
-            for job in jobs
-            if job.failed and not job.durable  # its function handles the failures of its steps
-        ]
-        waiting = [
-            Problem("job", job.id, "waiting", reason.text, since_ms, reason.explanation)
-            for job in jobs
-            if (reason := reasons.get(job.uid)) and reason.explanation and not reason.explanation.awaits_step
-            if now_ms - (since_ms := _progress_ms(state, job)) > LONG_WAIT_MS or reason.is_urgent
-        ]
-        return failing + waiting
+        problems = list(filter(None, map(failure_of, jobs)))
+        for job in jobs:
+            reason = reasons.get(job.uid)
+            if not (reason and reason.explanation) or reason.explanation.awaits_step:
+                continue
+            since_ms = _progress_ms(state, job)
+            if now_ms - since_ms > LONG_WAIT_MS or reason.is_urgent:
+                problem = Problem("job", job.id, "waiting", reason.text, since_ms, reason.explanation)
+                if job.type == NOTIFICATION:
+                    problem = replace(problem, reason=f"its notification: {reason.text}", explanation=None)
+                    problem = under_its_cause(problem, job)
+                problems.append(problem)
+        return problems
 
     def _without_room(self, state: State, principal: Principal) -> set[int]:
         """Return the uids of some jobs that wait for room although they run or are suspended."""
@@ -186,8 +251,8 @@ def _end_ms(job: JobInfo) -> int:
     return job.ended_at_ms or 0
 
 
-def _failures(job: JobInfo) -> str:
-    return "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
+def _acknowledged_ms(problem: Problem) -> int:
+    return problem.acknowledged.at_ms if problem.acknowledged else 0
 
 
 def _data_problem(risk: Risk) -> Problem:
@@ -203,10 +268,18 @@ def _data_problem(risk: Risk) -> Problem:
 
 async def _schedules(state: State, principal: Principal, now_ms: int) -> list[Problem]:
     return [
-        Problem("schedule", one.name, "blocked", problem, one.last_at_ms or None)
+        Problem("schedule", one.name, "blocked", problem, one.last_at_ms or None, revision=_blocked_revision(one))
         async for one in in_slices(list(state.schedules.values()))
         if (problem := problem_of(state, one, now_ms)) and principal.sees(one.spec.project)
     ]
+
+
+def _blocked_revision(schedule: Schedule) -> int:
+    """Return `Problem.revision`. The trouble of a backfill lasts until the backfill continues or is stopped."""
+    backfill = schedule.backfill
+    if not schedule.is_blocked or (backfill and backfill.pending and backfill.error):
+        return 0
+    return schedule.outcome_revision
 
 
 async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:
@@ -217,5 +290,7 @@ async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[P
             unhealthy.append(Problem("executor", one.name, "unhealthy", reason))
         # an executor that was stopped in order has no failure
         elif failures and one.name not in state.names and now_ms - one.ended_at_ms < GONE_MS:
-            gone[one.name] = Problem("executor", one.name, "gone", failures.reason, one.ended_at_ms)
+            gone[one.name] = Problem(
+                "executor", one.name, "gone", failures.reason, one.ended_at_ms, revision=one.mod_revision
+            )
     return unhealthy + sorted(gone.values(), key=lambda one: one.at_ms or 0, reverse=True)

@@ -5,6 +5,7 @@ compares, so a repeated request finds it again, also with another leader.
 """
 
 import time
+from collections import Counter
 from contextlib import suppress
 
 from msgspec import msgpack
@@ -26,6 +27,7 @@ from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.model import MASTER_GROUP, Blob, CheckedRun, JobSpec, Python
 from tiflow.spec.steps import CONTINUE, END, Verdict
 from tiflow.views.records import JobInfo, Repair
+from tiflow.views.schedule_grid import ROWS_MAX, row_of
 
 CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install packages
 WAIT_S_MAX = 30.0  #: for callers that do not wait for the checks themselves
@@ -50,7 +52,9 @@ class RepairService:
         command = replace(command, checked=plan_digest(state, plan))
         new_keys = sum(one.stop - one.start for one in renewed_keys(state, job.uid, from_step))
         signals = _consumed_signals(state, job, from_step)
-        repair = Repair(version_of(plan[0].spec), version_of(job.spec), from_step, new_keys, signals)
+        steps = repeated_steps(state, job.uid, from_step)
+        repeated = Counter(row_of(step.spec) for step in steps if row_of(step.spec)).most_common(ROWS_MAX)
+        repair = Repair(version_of(plan[0].spec), version_of(job.spec), from_step, new_keys, signals, dict(repeated))
         self._check_stored(plan)
         if command.checked or _repeats_no_step(state, plan):
             verdicts = await self._check(plan, request, caller)

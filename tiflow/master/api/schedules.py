@@ -10,6 +10,7 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.master.api.calls import scheduled_call
 from tiflow.master.api.jobs import JobService
+from tiflow.master.api.schedule_grid import Grids
 from tiflow.master.context import Context
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.views.schedules import orphaned_runs, schedule_info
@@ -33,6 +34,7 @@ from tiflow.views.records import (
     JobInfo,
     ScheduleInfo,
 )
+from tiflow.views.schedule_grid import ScheduleGrid
 
 TIMES_MAX, DRY_RUN_TIMES = 100, 5
 BACKFILL_TIMES_MAX = 10_000
@@ -43,6 +45,7 @@ class ScheduleService:
         self._context = context
         self._proposer = context.proposer
         self._jobs = jobs
+        self._grids = Grids(context.machine)
 
     async def create_schedule(self, request: api.CreateSchedule, caller: Caller) -> ScheduleInfo:
         leader = self._context.leader
@@ -81,6 +84,10 @@ class ScheduleService:
         if schedule.paused or not schedule.next_at_ms:
             return schedule_info(state, schedule)
         return schedule_info(state, schedule, await _times(schedule, schedule.next_at_ms, request.times))
+
+    async def get_schedule_grid(self, request: api.GetScheduleGrid, caller: Caller) -> ScheduleGrid:
+        schedule = find_schedule(await self._context.read(), request.name)
+        return await self._grids.page(schedule, self._context.archive, request.before_ms, request.columns)
 
     async def list_schedules(self, request: api.ListSchedules, caller: Caller) -> list[ScheduleInfo]:
         """Return all schedules, ordered by name."""

@@ -30,6 +30,7 @@ def job_info(state: Tables, job: Job) -> JobInfo:
 
 def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
     status = job_state(job, groups)
+    cause = job.spec.groups[0].cause if job.spec.groups else None
     return JobInfo(
         id=job.id,
         uid=job.uid,
@@ -56,6 +57,8 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         version=job.version,
         start_at_ms=job.start_at_ms or None,
         unique=job.spec.unique,
+        follows=cause.job_id if cause else "",
+        failed_revision=job.failed_revision,
         scheduled_at=job.spec.scheduled.local if job.spec.scheduled else "",
         warnings=workflow_warnings(job.uncompared, job.unreceived if job.ended_at_ms else ()),
     )

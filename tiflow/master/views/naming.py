@@ -19,6 +19,7 @@ from tiflow.views.attempts import PlacedTask
 from tiflow.views.events import ClusterEvent, EventBatch
 from tiflow.views.overview import Overview, Problem
 from tiflow.views.records import FollowUpInfo, JobChange, JobInfo, JobPage, JobUpdate, RunInfo, ScheduleInfo
+from tiflow.views.schedule_grid import GridColumn, ScheduleGrid
 
 T = TypeVar("T")
 
@@ -32,12 +33,14 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     FunctionDetails: ("app", "errors"),
     FunctionError: ("examples",),
     JobChange: ("id",),
-    JobInfo: ("id", "parent", "follow_up"),
+    JobInfo: ("id", "parent", "follow_up", "follows"),
     JobPage: ("jobs",),
     JobUpdate: ("job",),
-    Overview: ("problems",),
+    Overview: ("problems", "acknowledged"),
     PlacedTask: ("job_id",),
-    Problem: ("name",),
+    Problem: ("name", "notification"),
+    GridColumn: ("id",),
+    ScheduleGrid: ("columns",),
     RunInfo: ("id",),
     ScheduleInfo: ("name", "runs", "follow_up", "app"),
     Step: ("child_id",),

@@ -13,6 +13,7 @@ from tiflow.sched.state.model import Job
 from tiflow.sched.state.step_table import size_of
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.steps import CALL, END, JOB, PAGE_BYTES, PAGE_STEPS, START, Fold, Step, StepFilter, StepPage
+from tiflow.views.schedule_grid import row_of
 from tiflow.views.steps import state_of
 
 SIGNAL_NAMES_MAX = 100
@@ -30,6 +31,8 @@ def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: in
     if wanted.series:
         example = table.steps.get(wanted.series)
         steps = [step for step in steps if example and _series(step) == _series(example)]
+    if wanted.row:
+        steps = [step for step in steps if row_of(step.spec) == wanted.row]
     if wanted.text:
         steps = [step for step in steps if wanted.text.casefold() in _searched(step)]
     counts = Counter(states[step.spec.number] for step in steps if _is_work(step, states))

@@ -1,13 +1,14 @@
-"""Appends the events that handlers have reported (`Draft.add_event`) to the histories of their jobs."""
+"""Appends the events that handlers have reported (`Draft.add_event`) to the histories of their jobs, and records
+which failures were acknowledged."""
 
 from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from tiflow.sched.state.commands import AnyCommand, FireSchedule, NoteBuild, TriggerSchedule
+from tiflow.sched.state.commands import Acknowledge, AnyCommand, FireSchedule, NoteBuild, TriggerSchedule
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
-from tiflow.sched.state.model import Group, Job, JobEvents, progress
+from tiflow.sched.state.model import Acknowledgement, Group, Job, JobEvents, JobState, progress
 
 
 def note_build(draft: Draft, command: NoteBuild) -> None:
@@ -15,6 +16,15 @@ def note_build(draft: Draft, command: NoteBuild) -> None:
     if job is not None and not job.ended_at_ms:
         draft.jobs[job.id] = job  # only changed jobs are copied to the database
         draft.add_event(job.uid, JobEvent("building", command.executor))
+
+
+def acknowledge(draft: Draft, command: Acknowledge) -> None:
+    state, subject = draft.state, command.subject
+    known = state.acknowledgements.get(subject)
+    revision = min(command.revision, state.revision)  # nobody has seen future failures
+    if known is None or known.revision < revision:
+        by = command.by[: state.bounds.event_by_chars_max]
+        draft.acknowledgements[subject] = Acknowledgement(subject, revision, by, state.wall_ms)
 
 
 def append_events(draft: Draft, command: AnyCommand) -> None:
@@ -26,6 +36,8 @@ def append_events(draft: Draft, command: AnyCommand) -> None:
             continue
         events = []
         for reported in draft.new_events[job.uid].values():
+            if reported.kind == "failures" or reported.state == JobState.FAILED:
+                draft.jobs[job.id] = replace(job, failed_revision=state.revision)
             event = _with_totals(draft, job, reported)
             if event is not None:
                 detail = event.detail[: bounds.event_chars_max]

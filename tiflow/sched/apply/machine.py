@@ -40,7 +40,7 @@ from tiflow.sched.apply.executors import (
     undrain_executor,
 )
 from tiflow.sched.apply.gangs.starts import join_gang, place_with_gangs
-from tiflow.sched.apply.job_events import append_events, note_build
+from tiflow.sched.apply.job_events import acknowledge, append_events, note_build
 from tiflow.sched.apply.jobs import (
     cancel_job,
     delete_job,
@@ -72,6 +72,7 @@ from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, susp
 from tiflow.sched.apply.tasks import block_tasks, preempt_tasks, task_events
 from tiflow.sched.state.commands import (
     FORMAT,
+    Acknowledge,
     AddGroup,
     AddToken,
     AdmitExecutor,
@@ -352,6 +353,7 @@ HANDLERS: dict[type, Handler] = {
     RebindJobs: rebind_jobs,
     RewindSchedule: rewind_schedule,
     NoteBuild: note_build,
+    Acknowledge: acknowledge,
     RecordSteps: record_steps,
     SuspendJob: suspend_job,
     SendSignal: send_signal,

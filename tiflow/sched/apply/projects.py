@@ -56,7 +56,7 @@ def _begin_deletion(draft: Draft, name: str) -> None:
     if live := state.usage_of(name).jobs:
         raise FailedPrecondition(
             f"project {name} has {live} jobs that have not ended; cancel them first, with "
-            f"`tiflow job cancel --all --project {name}`"
+            f"`tiflow job cancel --all --project {name}`, and notifications with `--type notification` as well"
         )
     if name not in access.deleted_projects and len(access.deleted_projects) >= state.bounds.revoked_names_max:
         raise ResourceExhausted(f"at most {state.bounds.revoked_names_max} names of projects can be deleted")
@@ -67,6 +67,8 @@ def _begin_deletion(draft: Draft, name: str) -> None:
     draft.apps.update((key, None) for key, app in state.apps.items() if app.project == name)
     draft.submissions.update((client, None) for client in state.submissions if project_in(client) == name)
     draft.joins.update((job_id, None) for job_id in state.joins if project_in(job_id) == name)
+    draft.acknowledgements[("project", name, "")] = None
+    draft.acknowledgements.update((key, None) for key in state.acknowledgements if project_in(key[1]) == name)
     draft.access = replace(
         access,
         tokens=tuple(_without_project(token, name, state.wall_ms) for token in access.tokens),

@@ -92,6 +92,8 @@ def write_schedule(draft: Draft, command: PutSchedule, app: str = "") -> Schedul
             "created_at_ms",
             "last_at_ms",
             "outcome",
+            "outcome_revision",
+            "cron_since_ms",
             "runs",
             "archived_runs",
             "follow_up",
@@ -105,6 +107,7 @@ def write_schedule(draft: Draft, command: PutSchedule, app: str = "") -> Schedul
             schedule = replace(schedule, next_at_ms=known.next_at_ms, handled_ms=known.handled_ms)
         if (known.cron, known.timezone) != (command.cron, command.timezone):
             schedule = _without_pending_times(schedule, "the times of the schedule were changed")
+            schedule = replace(schedule, cron_since_ms=state.wall_ms)
     draft.schedules[command.name] = schedule
     return schedule
 
@@ -223,6 +226,7 @@ def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
         last_at_ms=command.at_ms,
         next_at_ms=first_unhandled(schedule, command.next_at_ms),
         outcome=outcome,
+        outcome_revision=state.revision,
         handled_ms=_handled_after(schedule, command),
     )
     if (outcome.is_blocked and not was_reported) or outcome.kind == "missed":

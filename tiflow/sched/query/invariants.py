@@ -341,6 +341,7 @@ def _check_indexes(state: State) -> None:
         "deadlines",
         "summary",
         "summary_of",
+        "notifications",
         "in_need",
         "schedule_of",
         "with_client",

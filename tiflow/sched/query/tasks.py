@@ -11,7 +11,7 @@ from tiflow.sched.state import bitsets, model
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, Progress, ResultRow, Retry, TaskState
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.model import Command, Framework, JobSpec, Millis, Python
+from tiflow.spec.model import NOTIFICATION, Command, Framework, JobSpec, Millis, Python
 
 ROWS_SEARCHED_MAX = 10_000  #: result rows that `newest_rows` reads, which takes some milliseconds
 
@@ -39,12 +39,15 @@ def progress(state: Tables, job: Job) -> Progress:
 
 
 def job_type(job: Job) -> str:
-    """Return the type of a framework job; for other jobs "workflow", "calls", "command" or "python"."""
+    """Return the type of a framework job; for other jobs "workflow", "calls", "notification", "command" or
+    "python"."""
     work = job.spec.groups[0].work if job.spec.groups else None
     if isinstance(work, Framework):
         return work.type
     if job.spec.open:
         return "workflow" if job.spec.durable else "calls"
+    if job.spec.is_notification:
+        return NOTIFICATION
     return "command" if isinstance(work, Command) else "python"
 
 

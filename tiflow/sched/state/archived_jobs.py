@@ -8,7 +8,7 @@ from tiflow.spec.rules import is_generated_id
 class ArchivedJobs(Struct):
     """Only `State.commit` writes to it."""
 
-    counts: dict[str, int] = {}  #: by state
+    counts: dict[str, int] = {}  #: by state; notifications are counted together, under their type
     uids: dict[str, int] = {}  #: by id, oldest first: the newest jobs whose id a user has chosen
     lacks_ids: bool = False  #: whether older ones were dropped from `uids`
 

@@ -95,6 +95,7 @@ class Bounds(Record, frozen=True):
     attempt_log_chars_max: int = 256 << 10  #: approximate size of the older steps of a job (`attempt_log.size`)
     attempt_logs_chars_max: int = 64 << 20  #: the same for all jobs; the least recently written are dropped first
     reason_chars_max: int = 200  #: length of the reason of a step
+    acknowledgements_max: int = 10_000  #: the oldest are dropped first, so that their failures show again
 
     @property
     def stalled_ceiling(self) -> int:

@@ -28,6 +28,7 @@ from tiflow.sched.state.model import (
     Saved,
     Secret,
     Signal,
+    Subject,
 )
 from tiflow.spec.deployed.apps import APP_NAME_CHARS_MAX, AppVersion
 from tiflow.spec.limits import CONCURRENCY_MAX, Rate
@@ -359,6 +360,15 @@ class StopBackfill(Record, frozen=True, tag=132):
     """Start no more runs for the backfill of a schedule. Idempotent."""
 
     name: str
+
+
+class Acknowledge(Record, frozen=True, tag=170):
+    """Record that the failures of a subject up to a revision were seen. Idempotent, because the higher revision
+    stays. The leader chooses the subject among those that exist."""
+
+    subject: Subject
+    revision: int
+    by: str = ""
 
 
 class RewindSchedule(Record, frozen=True, tag=35):
@@ -842,6 +852,7 @@ AnyCommand: TypeAlias = (
     | RewindSchedule
     | StartBackfill
     | StopBackfill
+    | Acknowledge
     | NoteBuild
     | RecordSteps
     | SuspendJob

@@ -32,6 +32,7 @@ from tiflow.sched.state.draft import AttemptEvent, Draft
 from tiflow.sched.state.grants import Grants
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
+    Acknowledgement,
     App,
     AttemptLog,
     Bucket,
@@ -58,7 +59,7 @@ from tiflow.sched.state.shared_workers import SharedWorker, sharing_key
 from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
 from tiflow.spec.deployed.calls import app_key, name_and_version
-from tiflow.spec.model import MASTER_GROUP, GroupSpec, Millis
+from tiflow.spec.model import MASTER_GROUP, NOTIFICATION, GroupSpec, Millis
 from tiflow.spec.names import project_in
 from tiflow.spec.record import Record
 
@@ -130,10 +131,10 @@ class State(Tables):
             self._note_deletion(job.id, job.uid)
         for archived in draft.deleted_archived:
             if not archived.expired:
-                self.archived_jobs.remove(archived.id, archived.uid, archived.state)
+                self.archived_jobs.remove(archived.id, archived.uid, archived.counted_as)
             self._note_deletion(archived.id, archived.uid)
         for archived in draft.expired:
-            self.archived_jobs.remove(archived.id, archived.uid, archived.state)
+            self.archived_jobs.remove(archived.id, archived.uid, archived.counted_as)
             self.expired_total += 1
         self.archived += len(draft.archived)
         for change in draft.checkpoints:
@@ -208,7 +209,8 @@ class State(Tables):
         self._charge(template.project, sign * size_bytes)
         self._index_unfinished(uid, template.project, row.unique, _deadlines(row), sign)
         if sign > 0:  # otherwise the job is written again at once
-            self._summarize(uid, template.project, JobState.PAUSED if template.is_paused else JobState.WAITING)
+            status = JobState.PAUSED if template.is_paused else JobState.WAITING
+            self._summarize(uid, template.project, status, template.is_notification)
 
     def _index_unfinished(self, uid: int, project: str, unique: str, deadlines: set[Millis], sign: int) -> None:
         """Add (1) or remove (-1) the key and the deadlines of a job that has not ended."""
@@ -252,6 +254,10 @@ class State(Tables):
         if len(self.joins) > self.bounds.joins_max:
             del self.joins[next(iter(self.joins))]
 
+    def _limit_acknowledgements(self, _old: Acknowledgement | None, _new: Acknowledgement | None) -> None:
+        if len(self.acknowledgements) > self.bounds.acknowledgements_max:
+            del self.acknowledgements[next(iter(self.acknowledgements))]
+
     def _write_unarchived(self, draft: Draft, job: Job) -> None:
         self._charge_checkpoints(job.uid, 1)  # those in files have stayed in the state
         for part in draft.unarchived:
@@ -260,7 +266,7 @@ class State(Tables):
                 self._charge_job(job.uid, packed.size_bytes)
             if part.attempt_log is not None:
                 self._write_attempt_log(part.attempt_log)
-        self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
+        self.archived_jobs.remove(job.id, job.uid, _counted_as(job, job_state(job, draft.groups.values())))
 
     def _write_job(self, job: Job) -> None:
         old = self.jobs.pop(job.id, None)  # moves it to the end
@@ -315,7 +321,7 @@ class State(Tables):
 
     def _index_state(self, job: Job) -> None:
         groups = (self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
-        self._summarize(job.uid, job.spec.project, job_state(job, groups))
+        self._summarize(job.uid, job.spec.project, job_state(job, groups), job.spec.is_notification)
         if job.spec.client_ttl_ms:
             self.with_client[job.uid] = None
 
@@ -381,7 +387,7 @@ class State(Tables):
     def _account(self, project: str) -> Usage:
         return self.usage.get(project) or self.usage.setdefault(project, Usage())
 
-    def _summarize(self, uid: int, project: str, state: JobState | None) -> None:
+    def _summarize(self, uid: int, project: str, state: JobState | None, notifies: bool) -> None:
         """Record the state of a job; None removes it."""
         old = self.job_states.get(uid)
         if old == state:
@@ -392,10 +398,9 @@ class State(Tables):
         else:
             new = self.job_states[uid] = state.value  # the garbage collector skips a dict of plain strings
         self.summary.move(uid, old, new)
-        own = self.summary_of.pop(project, None) or Summary()
-        own.move(uid, old, new)
-        if own.uids:
-            self.summary_of[project] = own
+        _move_in_project(self.summary_of, project, uid, old, new)
+        if notifies:
+            _move_in_project(self.notifications, project, uid, old, new)
 
     def _write_group(self, key: GroupKey, group: Group) -> None:
         old = self.groups.get(key)
@@ -746,7 +751,7 @@ class State(Tables):
         self._charge_checkpoints(job.uid, -1)
         self._charge_job(job.uid, self.steps.remove(job.uid) - quota.job_bytes(self.jobs[job.id]))
         del self.jobs[job.id], self.job_ids[job.uid]
-        self._summarize(job.uid, job.spec.project, None)
+        self._summarize(job.uid, job.spec.project, None, job.spec.is_notification)
         if job.ended_at_ms:
             self._unindex_end(job)
         self._write_row("attempt_logs", job.uid, None)
@@ -761,7 +766,8 @@ class State(Tables):
             self.restored_from, self.restored_at_ms = draft.restored_from, self.now_ms
         self.persisted = max(self.persisted, draft.persisted)
         for job in draft.pruned:
-            self.archived_jobs.add(job.id, job.uid, self.job_states[job.uid], self.bounds.archived_ids_max)
+            counted_as = _counted_as(job, self.job_states[job.uid])
+            self.archived_jobs.add(job.id, job.uid, counted_as, self.bounds.archived_ids_max)
             self._remove_job(job)
             self.pruned_total += 1
         _trim(self.deleted, lambda gone: gone.mod_revision <= self.persisted)
@@ -833,6 +839,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "joins": State._limit_joins,
     "events": State._charge_events,
     "attempt_logs": State._count_attempt_log,
+    "acknowledgements": State._limit_acknowledgements,
 }
 
 _Key = TypeVar("_Key", int, str, tuple[str, str], GroupKey, tuple[Bucket, ...])
@@ -850,6 +857,18 @@ def _remove(index: dict[_Key, dict[_Id, Any]], key: _Key, id: _Id) -> None:
     del ids[id]
     if not ids:
         del index[key]
+
+
+def _move_in_project(summaries: dict[str, Summary], project: str, uid: int, old: str | None, new: str | None) -> None:
+    own = summaries.pop(project, None) or Summary()
+    own.move(uid, old, new)
+    if own.uids:
+        summaries[project] = own
+
+
+def _counted_as(job: Job, state: str) -> str:
+    """See `ArchivedJobs.counts`."""
+    return NOTIFICATION if job.spec.is_notification else state
 
 
 def _is_active(job: Job | None) -> bool:

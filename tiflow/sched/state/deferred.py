@@ -69,6 +69,7 @@ class Template(Struct, gc=False):
     limits: tuple[str, ...]  #: ids of the named limits that the jobs use
     is_paused: bool
     is_follow_up: bool
+    is_notification: bool
     app_version: tuple[str, str] | None  #: see `app_version_of`
     jobs: int = 0  #: number of rows that use it
     newest_uid: int = 0  #: of these rows, for messages. That job may have left, so masters can differ here
@@ -357,7 +358,7 @@ def _template(data: bytes, job: Job) -> Template:
     names = {use.limit.name for group in job.spec.groups for use in group.limits if use.limit.name}
     limits = tuple(limit_id(project, name) for name in sorted(names))
     is_follow_up = job.spec.groups[0].cause is not None
-    return Template(data, project, limits, job.paused, is_follow_up, app_version_of(job))
+    return Template(data, project, limits, job.paused, is_follow_up, job.spec.is_notification, app_version_of(job))
 
 
 def _with_arguments(

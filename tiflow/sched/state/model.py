@@ -22,7 +22,7 @@ from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import AppVersion, deployed_work
 from tiflow.spec.limits import LimitSpec, Rate
-from tiflow.spec.model import GroupSpec, JobSpec, Millis
+from tiflow.spec.model import NOTIFICATION, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 from tiflow.spec.steps import Crash, Need, Renewal
 
@@ -38,6 +38,9 @@ WEIGHT_MAX = 1_000
 SCHEDULE_NAME_CHARS_MAX = 100  #: shorter than an id, because the ids of its runs are longer
 SCHEDULE_SPEC_BYTES_MAX = 256 << 10
 ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
+#: what is acknowledged: the kind, the key and the state of a problem. ("project", NAME, "") stands for all jobs and
+#: schedules of a project. With the name "", "project" and "executor" stand for all of them
+Subject: TypeAlias = tuple[str, str, str]
 Bucket: TypeAlias = tuple[str, str]  #: one counter of a limit: the id of the limit, and a key or ""
 
 
@@ -174,6 +177,7 @@ class Job(Record, frozen=True):
     #: of a workflow that was canceled without force: the first `Step.order` after that. The job is not closed until
     #: its function has cleaned up, or `deadline_at_ms` has ended its grace period
     cancel_order: int = 0
+    failed_revision: int = 0  #: revision at which a task or the whole job has last failed; see `Acknowledgement`
 
     @property
     def follows_app(self) -> bool:
@@ -415,6 +419,12 @@ class ArchivedJob(Record, frozen=True):
     submitted_at_ms: Millis = 0
     ended_at_ms: Millis = 0
     expired: bool = False  #: whether the job has left the masters; the metadata database may still have it
+    is_notification: bool = False
+
+    @property
+    def counted_as(self) -> str:
+        """See `ArchivedJobs.counts`."""
+        return NOTIFICATION if self.is_notification else self.state
 
 
 class Backfill(Record, frozen=True):
@@ -467,6 +477,8 @@ class Schedule(Record, frozen=True):
     #: sorted periods (start, stop, state): whether the last runs for their times have "succeeded" or "failed". This
     #: outlives the runs. When there are too many periods, the oldest become one with the state "unknown"
     history: tuple[tuple[Millis, Millis, str], ...] = ()
+    outcome_revision: int = 0  #: revision at which `outcome` was decided
+    cron_since_ms: Millis = 0  #: when `cron` or `timezone` was last changed; 0: never
 
     @property
     def note(self) -> str:
@@ -643,6 +655,16 @@ class Drain(Record, frozen=True):
     since_ms: Millis  #: wall clock, for display
     deadline_at_ms: Millis = 0  #: log time at which tasks that still run there are moved to other executors; 0: never
     mod_revision: int = 0
+
+
+class Acknowledgement(Record, frozen=True):
+    """Somebody has seen the failures of a subject up to a revision. Clocks can go back, but a failure that comes
+    later always has a higher revision. The state machine only stores these rows; see `master.views.problems`."""
+
+    subject: Subject
+    revision: int
+    by: str
+    at_ms: Millis  #: wall clock, for display
 
 
 class Hold(Record, frozen=True):

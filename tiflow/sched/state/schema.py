@@ -21,6 +21,7 @@ from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.model import (
     NO_ACCESS,
     Access,
+    Acknowledgement,
     App,
     AttemptLog,
     Bucket,
@@ -36,6 +37,7 @@ from tiflow.sched.state.model import (
     Project,
     Schedule,
     Starts,
+    Subject,
     Submission,
 )
 from tiflow.sched.state.rounds import Round
@@ -128,6 +130,9 @@ class Schema(Values, Generic[_Gone]):
     #: the gangs that are running, by job uid and name of the group
     rounds: dict[tuple[int, str], Round | _Gone] = _table(
         Round, key="key", size=lambda row: row.size_bytes, digest=("attempt", "ended")
+    )
+    acknowledgements: dict[Subject, Acknowledgement | _Gone] = _table(
+        Acknowledgement, key="subject", newest_last=True, digest=("revision",)
     )
 
 

@@ -38,7 +38,7 @@ from tiflow.sched.state.schema import StateSchema
 from tiflow.sched.state.shared_workers import SharedWorker
 from tiflow.sched.state.sorted_rows import SortedRows
 from tiflow.sched.state.step_table import StepTable
-from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.model import NOTIFICATION, GroupSpec, Millis
 
 GroupKey: TypeAlias = tuple[int, str]  #: job uid, group name
 QueueKey: TypeAlias = tuple[int, str]  #: priority, project
@@ -216,14 +216,16 @@ class Tables(StateSchema):
 
     def job_counts(self, projects: tuple[str, ...] = ()) -> dict[str, int]:
         """Return the number of jobs, with archived ones, in each state that has any, ordered by its name. Archived
-        jobs are not counted by project, so with `projects` the states of ended jobs are missing."""
-        if projects:
-            counts: Counter[str] = Counter()
-            for summary in self.summaries(projects):
-                counts.update({name: len(uids) for name, uids in summary.uids.items() if name not in JOB_TERMINAL})
-            return dict(sorted(counts.items()))
-        uids, archived = self.summary.uids, self.archived_jobs.counts
-        return {name: len(uids.get(name, ())) + archived.get(name, 0) for name in sorted({*uids, *archived})}
+        jobs are not counted by project, so with `projects` the states of ended jobs are missing. Notifications
+        are not counted."""
+        counts: Counter[str] = Counter()
+        for summary in self.summaries(projects):
+            counts.update({name: len(uids) for name, uids in summary.uids.items()})
+        for project in self.notifications.keys() & (projects or self.notifications):
+            counts.subtract({name: len(uids) for name, uids in self.notifications[project].uids.items()})
+        counts.update(self.archived_jobs.counts)
+        left_out = {NOTIFICATION, *JOB_TERMINAL} if projects else {NOTIFICATION}
+        return {name: count for name, count in sorted(counts.items()) if count and name not in left_out}
 
     def copy_of(self, job: Job, from_row: int = 0) -> Self:
         """Return a state with only the records of one job, which other threads can read. Result rows before
@@ -272,6 +274,7 @@ class Tables(StateSchema):
         self.job_states: dict[int, str] = {}  #: by uid, also of deferred jobs
         self.summary = Summary()
         self.summary_of: dict[str, Summary] = {}  #: by project; none is empty
+        self.notifications: dict[str, Summary] = {}  #: the part of `summary_of` that job counts leave out
         self.memory_bytes = 0  #: the sum of `Usage.memory_bytes`
         self.in_need: dict[str, dict[int, None]] = {}  #: by project: uids of the workflows that wait for room
         self.attempt_log_chars = 0  #: size of the older steps of all jobs

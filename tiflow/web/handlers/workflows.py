@@ -22,6 +22,7 @@ class StepQuery(Paging, frozen=True):
     start: Annotated[api.Count, Meta(description="the first step")] = 1
     state: StepState = ""
     q: Annotated[str, Meta(max_length=NAME_CHARS_MAX, description="a part of the name, arguments or error")] = ""
+    row: Annotated[str, Meta(max_length=2 * NAME_CHARS_MAX, description="a row of the grid of a schedule")] = ""
     series: Annotated[
         int, Meta(ge=0, le=1 << 32, description="only steps with the same name and line as the step with this number")
     ] = 0
@@ -58,7 +59,7 @@ def _encode(key: str, value: Any) -> bytes:
 
 async def list_steps(call: Call) -> Steps:
     first = call.position(api.Count, call.query.start)
-    wanted = StepFilter(call.query.state, call.query.series, call.query.q, call.query.fold)
+    wanted = StepFilter(call.query.state, call.query.series, call.query.q, call.query.fold, call.query.row)
     page = await call.ask(api.ListSteps(call.path["id"], start=first, limit=call.query.size, filter=wanted))
     shown = await call.master.compute(lambda: job_steps(page), call.by)
     next_token = call.page_token(page.next) if page.next else ""

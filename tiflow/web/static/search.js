@@ -13,7 +13,7 @@ function go({ kind, name }) {
   const [job, group, index] = name.split("/");
   const special = {
     task: taskHref(job, group, index),
-    schedule: href("schedules", "", { q: name }),
+    schedule: href("schedules", name),
     more: href("jobs", "", { q: name }),
   };
   location.hash = special[kind] ?? href(`${kind}s`, name);

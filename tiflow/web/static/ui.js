@@ -28,7 +28,7 @@ const ICONS = {
 };
 const STATES = {
   ok: "succeeded alive healthy active follower leader",
-  bad: "failed lost unreachable down gone result-lost blocked stopped",
+  bad: "failed lost unreachable down gone result-lost blocked stopped undelivered",
   warn: "unhealthy failing stuck degraded unknown retry candidate",
   run: "running placed",
   pause: "paused pausing draining drained",
@@ -69,7 +69,7 @@ export function countsOf(job) {
   return Object.fromEntries(keys.map((key) => [key, sum([...job.groups, job.dropped], (group) => group[key])]));
 }
 
-export const isLongRunning = (job) => !["command", "python", "calls", "workflow"].includes(job.type);
+export const isLongRunning = (job) => !["command", "python", "calls", "workflow", "notification"].includes(job.type);
 export const isWorkflow = (job) => job.type === "workflow";
 
 /** Return the main reason why the tasks of a job wait, without their number. */

@@ -19,6 +19,7 @@ import {
 import { paged } from "../controls.js";
 import { Call } from "./call.js";
 import { Errors } from "./errors.js";
+import { FollowUp } from "./follow-up.js";
 import { Grid } from "./grid.js";
 import { Panel } from "./panel.js";
 import { JobStatus, textOf } from "./status.js";
@@ -113,13 +114,6 @@ function TaskSection({ job, group, query, specs }) {
   return html`<${Section} title="Tasks" aside=${tableLink}>
     ${job.groups.length > 1 && html`<${Groups} job=${job} chosen=${group} specs=${specs} />`}
     <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
-  <//>`;
-}
-
-function FollowUp({ id, state, reason }) {
-  return html`<${Section} title="Follow-up">
-    <p>${id && html`<a href=${href("jobs", id)}>${id}</a>`} <${State} of=${state} /></p>
-    ${reason && html`<p class="muted">${capital(reason)}</p>`}
   <//>`;
 }
 

@@ -45,6 +45,8 @@ function useJobs({ state, page, q, project, type, label, schedule, since, until,
       for (const { job } of changes.filter((one) => one.job)) {
         const isOlder = job.uid < list.jobs[0]?.uid;
         if (rows.has(job.uid)) rows.set(job.uid, merged(rows.get(job.uid), job));
+        else if (job.type === "notification")
+          continue; // it is listed with its job
         else if (showsNewest && rows.size < ROWS + ADDED_MAX && !isOlder) rows.set(job.uid, job);
       }
       const deleted = new Set(changes.map((one) => one.deleted_job));
@@ -70,7 +72,7 @@ function Filters({ query, list }) {
     ["", "All", count([...STATES.values()].flat())],
     ...[...STATES].map(([key, states]) => [key, capital(key), count(states)]),
   ];
-  const types = new Set(["command", "python", "calls", ...(list?.jobs ?? []).map((job) => job.type)]);
+  const types = new Set(["command", "python", "calls", "notification", ...(list?.jobs ?? []).map((job) => job.type)]);
   const minuteMs = now.peek() - (now.peek() % 60000);
   const times = new Map(Object.entries(HOURS).map(([text, hours]) => [`${minuteMs - hours * 3600000}`, text]));
   if (query.since) times.set(query.since, `Since ${absolute(countIn(query.since, minuteMs))}`);

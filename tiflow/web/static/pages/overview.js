@@ -37,35 +37,64 @@ function Reason({ kind, reason, explanation, error }) {
   </p>`;
 }
 
-function Problem({ kind, name, state, reason, explanation, at_ms }) {
+/** The dialogs are loaded on demand, so that the first page stays small. */
+const acknowledge = async (problem) => (await import("./acknowledge.js")).acknowledge(problem);
+const mayAcknowledge = ({ kind, revision }) =>
+  revision > 0 && hasRole(kind === "executor" ? "operator" : "submitter");
+
+function Problem(problem) {
+  const { kind, name, state, reason, explanation, at_ms, notification } = problem;
   const hasErrors = state.startsWith("fail");
-  const answer = useData(hasErrors && pathOf("jobs", name, "errors"), state === "failing" ? { everyMs: 5000 } : {});
-  const verb = kind === "job" ? "Explain" : "Inspect";
-  const tab = hasErrors ? "errors" : "";
-  const lists = { schedule: href("schedules", "", { q: name }), data: href("projects") };
-  const target = lists[kind] ?? href(`${kind}s`, name, { tab });
+  const errorsOf = notification || (hasErrors && name);
+  const answer = useData(
+    errorsOf && pathOf("jobs", errorsOf, "errors"),
+    state === "failing" ? { everyMs: 5000 } : {},
+  );
+  const verb = notification ? "Log" : ({ job: "Explain" }[kind] ?? "Inspect");
+  const target = kind === "data" ? href("projects") : href(`${kind}s`, name, { tab: hasErrors ? "errors" : "" });
+  const button = html`<button class="copy" title="Acknowledge" aria-label="Acknowledge ${name}, ${state}"
+    onClick=${() => acknowledge(problem)}><${Icon} name="ok" /></button>`;
   return html`<li>
     <${State} of=${state} /><${Name} href=${target} text=${name} />
     <${Reason} kind=${kind} reason=${reason} explanation=${explanation} error=${answer.data?.errors[0]} />
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
-    <a href=${target}>${hasErrors ? "Errors" : verb}<${Icon} name="next" /></a>
+    <a href=${notification ? href("jobs", notification, { tab: "logs" }) : target}>
+      ${hasErrors ? "Errors" : verb}<${Icon} name="next" />
+    </a>
+    <span class="seen">${mayAcknowledge(problem) && button}</span>
   </li>`;
 }
 
 /** A link to all that have a problem of this state. */
 function More({ state }) {
+  if (state === "undelivered") {
+    const failed = href("jobs", "", { type: "notification", state: "failed" });
+    return html` <a class="tag" href=${failed}>More undelivered notifications</a>`;
+  }
   const ofData = { lost: "projects", degraded: "projects" };
   const page = { gone: "executors", unhealthy: "executors", blocked: "schedules", ...ofData }[state] ?? "jobs";
   const target = href(page, "", { state: { failing: "running", stopped: "paused", blocked: "" }[state] ?? state });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
 }
 
-function Problems({ problems, more, warning }) {
+const Acknowledged = ({ kind, name, state, acknowledged: { by, at_ms } }) =>
+  html`<p>
+    <a href=${href(`${kind}s`, name)}>${name}</a> (${state}): acknowledged by ${by}, <${Time} ms=${at_ms} />
+  </p>`;
+
+function Problems({ problems, more, warning, acknowledged, revision }) {
   const rows = problems.map((one) => html`<${Problem} key="${one.state}/${one.name}/${one.at_ms}" ...${one} />`);
   const isFine = !problems.length && !warning;
-  return html`<${Section} title="Needs attention" aside=${more.map((state) => html`<${More} state=${state} />`)}>
+  const all = html` <button class="tag" onClick=${() => acknowledge({ revision })}>Acknowledge all…</button>`;
+  const aside = [more.map((state) => html`<${More} state=${state} />`), problems.some(mayAcknowledge) && all];
+  const seen = html`<details class="muted">
+    <summary>Acknowledged last</summary>
+    ${acknowledged.map((one) => html`<${Acknowledged} ...${one} />`)}
+  </details>`;
+  return html`<${Section} title="Needs attention" aside=${aside}>
     ${rows.length > 0 && html`<ul class="card problems">${rows}</ul>`}
     ${isFine && html`<p class="card padded"><${State} of="healthy">No job or executor needs attention.<//></p>`}
+    ${acknowledged.length > 0 && seen}
     <${Note}>${warning && `This may be incomplete: ${warning}.`}<//>
   <//>`;
 }

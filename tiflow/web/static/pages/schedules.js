@@ -50,13 +50,17 @@ const LastRun = ({ last }) =>
 const Backfill = ({ started, total, error }) =>
   html`<p><${State} of="running">Backfill: ${started} of ${plural(total, "run")} started. ${error}<//></p>`;
 
+export const Orders = ({ name, paused }) =>
+  ["trigger", paused ? "resume" : "pause"].map(
+    (verb) =>
+      html`<${Action} needs="submitter" text=${capital(verb)} of=${name} onClick=${() => order(verb, name)} />`,
+  );
+
 function Schedule(one) {
   const [last] = one.runs;
-  const button = (verb) =>
-    html`<${Action} needs="submitter" text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`;
   return html`<li>
     <div>
-      <${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} />
+      <${Name} href=${href("schedules", one.name)} text=${one.name} />
       <p class="muted"><code>${one.cron}</code> · ${one.timezone}</p>
       ${one.function && !one.app && html`<p class="muted"><code>${one.function}</code></p>`}
     </div>
@@ -66,7 +70,7 @@ function Schedule(one) {
       ${one.paused ? html`<${State} of="paused" />` : html`<${Time} ms=${one.next_at_ms} />`}
     </div>
     <div><${LastRun} last=${last} /></div>
-    <div class="actions">${button("trigger")}${button(one.paused ? "resume" : "pause")}</div>
+    <div class="actions"><${Orders} ...${one} /></div>
     ${one.backfill?.state === "running" && html`<${Backfill} ...${one.backfill} />`}
     ${one.note && one.outcome !== "started" && html`<p><${State} of="degraded">${capital(one.note)}<//></p>`}
   </li>`;

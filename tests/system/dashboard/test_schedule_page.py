@@ -1,0 +1,129 @@
+"""The grid of a schedule, and how "Needs attention" reaches zero. Ended runs are archived at once."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster
+from tests.support.rest import Http
+from tests.system.dashboard.browser import Person
+
+NIGHTLY = """
+import datetime, pathlib
+
+@tiflow.task
+def extract(day):
+    with open("{folder}/extracted", "a") as file:
+        print(day, file=file)
+
+@tiflow.task
+def transform(day, part):
+    if (day, part) == ("2025-03-02", "eu") and not pathlib.Path("{folder}/mended").exists():
+        raise ValueError("<img src=x> is broken")
+
+@tiflow.workflow(cron="30 2 * * *", timezone="Europe/Berlin")
+def nightly(day: datetime.date = tiflow.SCHEDULED):
+    extract(str(day))
+    tiflow.gather([transform.submit(str(day), part) for part in ("us", "eu")])
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=1, executors=1, slots=3, master_config={"metadata": {"retention": "0s"}}) as one:
+        yield one
+
+
+def backfills(person: Person, start: str, end: str, preview: str) -> None:
+    person.chooses("Backfill…")
+    person.main.get_by_label("First day or time").fill(start)
+    person.main.get_by_label("Last day or time").fill(end)
+    person.sees(preview)
+    person.chooses("Start backfill")
+    expect(person.page.get_by_role("dialog")).to_have_count(0)
+
+
+def cell(person: Person, label: str):
+    return person.main.get_by_role("button", name=label)
+
+
+def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path / "app", NIGHTLY.format(folder=tmp_path), app="etl"))
+    person.opens("schedules")
+    person.chooses("etl.nightly", "link")
+    person.sees("30 2 * * *", "There are no runs yet")
+    backfills(person, "2025-03-01", "2025-03-02", "This starts 2 runs, for 2025-03-01 02:30 to 2025-03-02 02:30")
+    expect(cell(person, "2025-03-02 02:30, run: failed")).to_be_visible()
+    backfills(person, "2025-03-04", "2025-03-04", "This starts 1 run,")
+    expect(cell(person, "2025-03-03 02:30, run: no run")).to_be_visible()
+
+    person.tabs_to(cell(person, "2025-03-04 02:30, run: succeeded"))
+    person.presses("ArrowLeft", "ArrowLeft", "ArrowDown", "Enter")
+    person.chooses("Retry from here…")
+    person.sees("Step 1 and all later steps run again*transform (2 steps), extract (1 step)")
+    person.presses("Escape")
+    person.tabs_to(cell(person, "2025-03-02 02:30, extract: 1 succeeded"))
+    person.presses("ArrowDown", "Enter")
+    person.sees("transform of 2025-03-02 02:30*1 failed, 1 succeeded*Failed Step 3*<img src=x> is broken")
+    person.finds_it_accessible()
+    shown = cluster.cli("schedule", "get", "etl.nightly", check=True).stdout.split()
+    assert "(run) +X_+ extract ++.+ transform +X.+" in " ".join(shown)
+
+    (tmp_path / "mended").touch()
+    person.chooses("Retry…")
+    person.sees("This repeats transform (1 step).")
+    person.chooses("Retry")
+    expect(cell(person, "2025-03-02 02:30, transform: 2 succeeded")).to_be_visible()
+    assert (tmp_path / "extracted").read_text().split() == ["2025-03-01", "2025-03-02", "2025-03-04"]
+
+    newest = client.schedules.grid("etl.nightly", columns=3)
+    oldest = client.schedules.grid("etl.nightly", before_ms=newest.next_before_ms)
+    assert ([one.local for one in oldest.columns], oldest.next_before_ms) == (["2025-03-01T02:30:00+01:00"], None)
+
+
+def test_a_group_is_retried_and_a_backfill_is_stopped(person: Person, http: Http, tmp_path: Path):
+    script = f"[ -e {tmp_path}/mended ] || exit 3; sleep 600"
+    groups = [{"name": "load", "argv": ["sh", "-c", script]}, {"name": "pack", "argv": ["true"], "after": ["load"]}]
+    http("POST", "schedules", {"name": "files", "cron": "0 3 * * *", "job": {"group": groups}})
+    http("POST", "schedules/files/backfill", {"start": "2025-01-01", "end": "2025-01-01"})
+    person.opens("schedules/files")
+    expect(cell(person, "pack: 1 skipped")).to_be_visible()
+    cell(person, "load: 1 failed").click()
+    person.sees("Task 0*exit code 3")
+    (tmp_path / "mended").touch()
+    person.chooses("Retry…")
+    person.chooses("Retry")
+    expect(cell(person, "load: 1 running")).to_be_visible()
+
+    backfills(person, "2025-02-01", "2025-02-28", "This starts 28 runs")
+    person.sees("0 of 28 runs started")
+    person.chooses("Stop…")
+    person.chooses("Stop backfill")
+    person.sees("The last backfill was stopped with 0 of 28 runs started")
+    http("POST", "jobs/files-20250101T030000Z/cancel")
+
+
+def test_needs_attention_reaches_zero(person: Person, http: Http):
+    for number in range(8):
+        http("POST", "jobs", {"id": f"bad{number}", "argv": ["false"]})
+        http("GET", f"jobs/bad{number}?wait=30s")
+    hook = {"url": "http://127.0.0.1:1/", "retries": 0}
+    http("POST", "jobs", {"id": "told", "argv": ["true"], "on-success": hook})
+    person.opens("jobs/told", "Notification Not delivered · 1 attempt", "Log of the delivery")
+    person.opens("", "Failed bad7", "Undelivered told", "More failed jobs")
+
+    person.chooses("Acknowledge bad7, failed")
+    person.chooses("Acknowledge")
+    person.sees("bad7 (failed): acknowledged by")
+    expect(person.main.locator(".problems")).not_to_contain_text("bad7")
+    person.finds_it_accessible()
+    person.chooses("Acknowledge all…")
+    person.chooses("Acknowledge all")
+    person.sees("No job or executor needs attention")
+
+    http("POST", "jobs/bad0/retry")
+    person.sees("Needs attention*Failed bad0")

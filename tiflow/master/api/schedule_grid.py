@@ -1,0 +1,223 @@
+"""Builds the grid of the runs of a schedule by their steps.
+
+The id of a run contains its time, so the runs are found by their ids, in the state and in the archive. The column of
+a run is cached until the run changes, because a run can have 50,000 steps.
+"""
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice, takewhile
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.base.parts import in_parts
+from tiflow.daemon.offload import offload
+from tiflow.daemon.pacing import in_slices
+from tiflow.master.archive.archive import Archive
+from tiflow.master.views.jobs import first_error, job_info, open_steps
+from tiflow.meta.queries import History
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.schedules import state_at
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job, Schedule
+from tiflow.spec.cron import fire_times, iso_local, last_fire_ms, run_id, schedule_of, time_in
+from tiflow.spec.model import Millis
+from tiflow.views.schedule_grid import ROWS_MAX, WORST_FIRST, GridCell, GridColumn, ScheduleGrid, row_of
+from tiflow.views.steps import state_of
+
+CACHED_MAX = 500  #: columns
+READ_S_MAX = 0.5  #: after this time, a request reads no further runs
+SLICE_STEPS = 500
+GAP_TIMES_MAX = 7  #: more times in a row without a run share one column
+END_OF_TIME_MS = 4_102_444_800_000
+
+
+class _Run(Struct, frozen=True):
+    id: str
+    uid: int
+    revision: int  #: of an archived run; 0 if the run is in the state
+
+
+class Grids:
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._cached: dict[int, tuple[object, GridColumn]] = {}  #: by uid, with the version of the run
+
+    async def page(self, schedule: Schedule, archive: Archive | None, before_ms: Millis, count: int) -> ScheduleGrid:
+        """Return the last `count` columns before a time; 0 means the latest columns. Raises Unavailable."""
+        before_ms = before_ms or END_OF_TIME_MS
+        runs = await self._runs(schedule.name, archive, before_ms)
+        times = await offload(lambda: list(islice(_times(schedule, sorted(runs), before_ms), count + 1)))
+        until_s = time.monotonic() + READ_S_MAX
+        columns = []
+        for column in times[:count]:
+            if own := runs.get(column.at_ms):
+                newest = max(own, key=lambda run: run.uid)
+                read = await self._column(newest, archive, may_read=time.monotonic() < until_s)
+                column = replace(read, at_ms=column.at_ms, local=column.local, runs=len(own))
+            columns.append(column)
+        rows = _row_names(columns)
+        shown = _worst_rows(rows, {name for one in columns for name in _failed_rows(one.cells)})
+        return ScheduleGrid(
+            rows=tuple(shown),
+            columns=tuple(replace(one, cells=_only(one.cells, shown)) for one in reversed(columns)),
+            next_before_ms=columns[-1].at_ms if len(times) > count else None,
+            has_more_rows=len(rows) > len(shown),
+            is_partial=any(one.state == "loading" for one in columns),
+        )
+
+    async def _runs(self, name: str, archive: Archive | None, before_ms: Millis) -> dict[Millis, list[_Run]]:
+        """Return the runs by their time. The state is read first, because jobs move from there to the archive."""
+        state, prefix = self._machine.state, f"{name}-"
+        current = [state.jobs[id] for id in state.jobs if id.startswith(prefix)]
+        current += filter(None, map(state.job_of, state.schedules[name].runs))  # iteration omits delayed jobs
+        found = {job.uid: _Run(job.id, job.uid, 0) for job in current}
+        if archive is not None and archive.has_jobs:
+            # the ids within a second are not in the order of their times
+            query = partial(History.runs, schedule=name, before_id=run_id(name, before_ms // 1_000 * 1_000 + 1_000))
+            for id, uid, revision in await archive.read(query):
+                if uid not in state.deleted:
+                    found.setdefault(uid, _Run(id, uid, revision))
+        runs = defaultdict(list)
+        async for run in in_slices(found.values()):
+            at_ms = time_in(run.id) if schedule_of(run.id) == name else None
+            if at_ms is not None and 0 <= at_ms < before_ms:
+                runs[at_ms].append(run)
+        return runs
+
+    async def _column(self, run: _Run, archive: Archive | None, *, may_read: bool) -> GridColumn:
+        """Return the column of a run, without its time."""
+        state: State | None = self._machine.state
+        version: object = run.revision
+        if job := self._machine.state.job_of(run.uid):
+            version = job_info(self._machine.state, job).revision, self._machine.state.steps.of(run.uid).order
+        known_version, column = self._cached.get(run.uid, (None, GridColumn(0, "", "loading", run.id)))
+        if known_version == version:
+            return column
+        if not may_read:
+            return GridColumn(0, "", "loading", run.id)
+        if job is None:
+            state = await archive.job(run.id, run.uid) if archive else None
+        if state is None:  # it has just been retried or deleted
+            return GridColumn(0, "", "loading", run.id)
+        column = await _read_column(state, state.jobs[run.id])
+        self._cached.pop(run.uid, None)  # moves it to the end
+        self._cached[run.uid] = version, column
+        if len(self._cached) > CACHED_MAX:
+            del self._cached[next(iter(self._cached))]
+        return column
+
+
+def _times(schedule: Schedule, run_times: list[Millis], before_ms: Millis) -> Iterator[GridColumn]:
+    """Yield a column for each time of the schedule and of a run, the latest first. `run_times` are ascending."""
+    since_ms = schedule.cron_since_ms  # the earlier times are unknown
+    if not since_ms:
+        since_ms = min([schedule.created_at_ms + 1, *(start_ms for start_ms, _, _ in schedule.history[:1])])
+    # a backfill may have covered later times than the schedule itself, for example while it was paused
+    last_ms = max([schedule.last_at_ms, *(stop_ms - 1 for _, stop_ms, _ in schedule.history[-1:])])
+    while True:
+        run_ms = run_times[-1] if run_times else -1
+        at_ms = last_fire_ms(schedule.cron, schedule.timezone, min(before_ms - 1, last_ms))
+        if at_ms is not None and at_ms >= max(since_ms, run_ms + 1):
+            column = _without_run(schedule, at_ms, max(since_ms, run_ms + 1))
+        elif run_times:
+            column = GridColumn(run_times.pop(), "", "")
+        else:
+            return
+        before_ms = column.at_ms
+        yield replace(column, local=iso_local(column.at_ms, schedule.timezone))
+
+
+def _without_run(schedule: Schedule, at_ms: Millis, since_ms: Millis) -> GridColumn:
+    """Return the column of a time that has no job. No time from `since_ms` up to it has one."""
+    pending = schedule.backfill.pending if schedule.backfill else ()
+    if any(start_ms <= at_ms < stop_ms for start_ms, stop_ms in pending):
+        return GridColumn(at_ms, "", "planned")
+    column = GridColumn(at_ms, "", state_at(schedule, at_ms))
+    if column.state != "missing":
+        return column
+    if at_ms == schedule.last_at_ms:
+        column = replace(column, error=schedule.note)
+    periods = [*pending, *(period[:2] for period in schedule.history)]
+    stops = (stop_ms for _, stop_ms in periods if stop_ms <= at_ms)
+    following = fire_times(schedule.cron, schedule.timezone, max([since_ms, *stops]) - 1)
+    gap = list(islice(takewhile(lambda one: one <= at_ms, following), GAP_TIMES_MAX + 1))
+    if len(gap) > GAP_TIMES_MAX:
+        return replace(column, at_ms=gap[0], until_ms=at_ms)
+    return column
+
+
+async def _read_column(state: State, job: Job) -> GridColumn:
+    info = job_info(state, job)
+    error = info.error
+    if job.spec.durable:
+        cells = await _step_cells(state, job)
+    else:
+        error = error or first_error(state, job)
+        cells = {one.name: _cell({name: getattr(one, name) for name in WORST_FIRST}) for one in info.groups}
+    # one row more than is shown tells that some are left out
+    kept = _worst_rows(list(cells), _failed_rows(cells), ROWS_MAX + 1)
+    return GridColumn(
+        at_ms=0,
+        local="",
+        state=info.state,
+        id=job.id,
+        type=info.type,
+        submitted_at_ms=info.submitted_at_ms,
+        ended_at_ms=info.ended_at_ms,
+        error=error,
+        cells=_only(cells, kept),
+        is_triggered=not (job.spec.scheduled and job.spec.scheduled.at_ms),
+    )
+
+
+async def _step_cells(state: State, job: Job) -> dict[str, GridCell]:
+    steps = state.steps.of(job.uid).steps.copy()
+    counts: dict[str, Counter[str]] = defaultdict(Counter)
+    firsts: dict[tuple[str, str], int] = {}  # by row and state
+    async for part in in_slices(in_parts(map(steps.__getitem__, sorted(steps)), lambda _: 1, SLICE_STEPS)):
+        states = open_steps(state, job, part)
+        for step in part:
+            if row := row_of(step.spec):
+                status = state_of(step, states)
+                counts[row][status] += 1
+                firsts.setdefault((row, status), step.spec.number)
+    cells = {row: _cell(counts[row]) async for row in in_slices(counts)}
+    return {row: replace(cell, step=firsts[row, cell.state]) for row, cell in cells.items()}
+
+
+def _cell(counts: dict[str, int]) -> GridCell:
+    """A group without tasks has succeeded."""
+    ordered = {status: counts[status] for status in WORST_FIRST if counts.get(status)}
+    return GridCell(next(iter(ordered), "succeeded"), ordered)
+
+
+def _row_names(columns: list[GridColumn]) -> list[str]:
+    """Merge the rows of the columns. A row that the earlier columns lack follows the row before it in its run."""
+    rows: list[str] = []
+    for column in columns:
+        at = 0
+        for name in column.cells:
+            if name not in rows:
+                rows.insert(at, name)
+            at = rows.index(name) + 1
+        if len(rows) > 4 * ROWS_MAX:  # each run has other names
+            break
+    return rows
+
+
+def _failed_rows(cells: dict[str, GridCell]) -> set[str]:
+    return {name for name, cell in cells.items() if cell.state == "failed"}
+
+
+def _worst_rows(rows: list[str], failed: set[str], most: int = ROWS_MAX) -> list[str]:
+    """Return at most `most` of the rows in their order, and prefer those with failures."""
+    kept = set(sorted(rows, key=lambda name: name not in failed)[:most])
+    return [name for name in rows if name in kept]
+
+
+def _only(cells: dict[str, GridCell], rows: list[str]) -> dict[str, GridCell]:
+    return {name: cells[name] for name in rows if name in cells}

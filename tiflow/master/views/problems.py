@@ -1,0 +1,58 @@
+"""Failures as problems of the overview, and the acknowledgements that hide them. Decision 86 has the reasons."""
+
+from msgspec.structs import replace
+
+from tiflow.sched.state.model import Subject
+from tiflow.sched.state.tables import Tables
+from tiflow.spec import names
+from tiflow.spec.cron import schedule_of
+from tiflow.spec.model import NOTIFICATION
+from tiflow.views.overview import Problem
+from tiflow.views.records import Acknowledged, JobInfo
+
+ALL_PROJECTS: Subject = ("project", "", "")
+ALL_EXECUTORS: Subject = ("executor", "", "")
+
+
+def failure_of(job: JobInfo) -> Problem | None:
+    """Return the problem of a job that has failed, or that runs with failed tasks."""
+    tasks = "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
+    if job.state == "failed":
+        problem = Problem("job", job.id, "failed", job.error or tasks, job.ended_at_ms, revision=job.failed_revision)
+        if job.type == NOTIFICATION:
+            reason = f"the notification was not delivered: {job.error}".removesuffix(": ")
+            return under_its_cause(replace(problem, state="undelivered", reason=reason), job)
+        return problem
+    if job.failed and not (job.ended or job.durable):  # a workflow handles the failures of its steps
+        return Problem("job", job.id, "failing", tasks, job.submitted_at_ms, revision=job.failed_revision)
+    return None
+
+
+def under_its_cause(problem: Problem, notification: JobInfo) -> Problem:
+    """Give the problem of a notification the name of the job or the schedule that it reports on."""
+    problem = replace(problem, notification=notification.id)
+    if notification.follows:
+        return replace(problem, name=notification.follows)
+    return replace(problem, kind="schedule", name=notification.id.rpartition(".on-")[0])
+
+
+def subject_of(problem: Problem) -> Subject:
+    """The ended runs of a schedule share a subject, so that an older failed run never takes the place of one that
+    was acknowledged."""
+    schedule = schedule_of(problem.name)
+    if schedule and problem.state in ("failed", "undelivered"):
+        return "schedule", schedule, problem.state
+    return problem.kind, problem.name, problem.state
+
+
+def with_acknowledgement(state: Tables, problem: Problem) -> Problem:
+    """Add the earliest acknowledgement that covers a problem, if there is one."""
+    subjects = [subject_of(problem), ALL_EXECUTORS]
+    if problem.kind != "executor":
+        subjects[1:] = ALL_PROJECTS, ("project", names.project_in(problem.name), "")
+    rows = filter(None, map(state.acknowledgements.get, subjects))
+    covering = [row for row in rows if 0 < problem.revision <= row.revision]
+    if not covering:
+        return problem
+    first = min(covering, key=lambda row: row.revision)
+    return replace(problem, acknowledged=Acknowledged(first.by, first.at_ms))

@@ -1,0 +1,150 @@
+// The chosen cell of the grid: its steps or tasks, and how to run them again.
+import { html } from "../vendor/preact.js";
+import { pathOf, send, useData } from "../api.js";
+import { Action, confirm } from "../confirm.js";
+import { capital, duration, plural, sum } from "../format.js";
+import { href, taskHref, withQuery } from "../route.js";
+import { Section, State, loaded, toast } from "../ui.js";
+import { describeCounts, inZone, timeOf, tookMs, wordOf } from "./grid.js";
+
+const LINES_MAX = 8;
+const WITHOUT_JOB = {
+  missing: "No run was started: the schedule was paused, an earlier run had not ended, or there was no leader.",
+  planned: "The backfill has yet to start this run.",
+};
+const EXPIRED = "The run has expired or was deleted. The option keep says how long runs are kept.";
+
+const retryOf = (run, body, key) => send("POST", pathOf("jobs", run.id, "retry"), body, key);
+
+function askToRetry(run, row, text, body) {
+  confirm({
+    title: `Retry ${row || "the run"} of ${timeOf(run)}?`,
+    text,
+    verb: "Retry",
+    async run(_, key) {
+      await retryOf(run, body, key);
+      return `Retrying ${run.id}`;
+    },
+  });
+}
+
+function describeRepair({ repeated, from_step, new_keys, signals, version, previous }) {
+  const steps = Object.entries(repeated).map(([name, count]) => `${name} (${plural(count, "step")})`);
+  return [
+    from_step > 0 && `Step ${from_step} and all later steps run again, even if they have succeeded.`,
+    steps.length ? `This repeats ${steps.join(", ")}.` : "No recorded step is repeated.",
+    "The other steps keep their results, and the workflow then continues.",
+    new_keys > 0 && `New idempotency keys are given to ${plural(new_keys, "step")}, so their effects happen again.`,
+    signals.length > 0 && `It waits again for these signals: ${signals.join(", ")}.`,
+    version !== previous && `It moves from version ${previous} of the app to ${version}.`,
+  ]
+    .filter(Boolean)
+    .join(" ");
+}
+
+/** The dry run of the masters decides what the dialog says. */
+async function retryWorkflow(run, row, cell) {
+  const check = async (body) => (await retryOf(run, { ...body, dry_run: true })).repair;
+  toast.value = "Checking what would run again…";
+  try {
+    let body = {};
+    // A plain retry keeps succeeded steps, and also the failures to which the workflow has reacted.
+    let repair =
+      cell?.state === "succeeded" ? null : await check(body).catch((error) => (cell ? null : Promise.reject(error)));
+    if (cell && !repair?.repeated[row]) {
+      body = { from_step: cell.step };
+      repair = await check(body);
+    }
+    toast.value = "";
+    askToRetry(run, row, describeRepair(repair), body);
+  } catch ({ message }) {
+    toast.value = `This cannot be retried: ${message}`;
+  }
+}
+
+function retryGroup(run, row, cell) {
+  const what = cell ? `the tasks of ${row}` : "all tasks";
+  const text = `This runs ${what} that have not succeeded, and then the groups that had to wait or were skipped.
+    No task that has succeeded runs again.`;
+  askToRetry(run, row, text, { group: cell ? row : "" });
+}
+
+function runAgain({ name }, run) {
+  const effect = run.id ? "All steps run again from the beginning, with new idempotency keys." : "";
+  confirm({
+    title: `Start a new run for ${timeOf(run)}?`,
+    text: `This starts a backfill of this one time. ${effect}`,
+    verb: "Start run",
+    async run(_, key) {
+      await send("POST", pathOf("schedules", name, "backfill"), { start: run.local, end: run.local }, key);
+      return `Starting a run for ${timeOf(run)}`;
+    },
+  });
+}
+
+/** A run that has succeeded cannot be retried, nor can a group that has; only a new run repeats them. */
+function Remedy({ schedule, run, row, cell }) {
+  const isWorkflow = run.type === "workflow";
+  const isRetryable = isWorkflow || !["succeeded", "skipped"].includes(cell?.state);
+  if (run.id && ["failed", "canceled"].includes(run.state) && isRetryable) {
+    const text = cell?.state === "succeeded" ? "Retry from here" : "Retry";
+    const retry = isWorkflow ? retryWorkflow : retryGroup;
+    return html`<${Action} needs="submitter" text=${text} onClick=${() => retry(run, cell ? row : "", cell)} />`;
+  }
+  const isOver = run.id ? run.ended_at_ms : run.state !== "planned";
+  if (!isOver || run.is_triggered || run.until_ms) return null;
+  const text = run.state === "missing" ? "Run this time" : "Run this time again";
+  return html`<${Action} needs="submitter" text=${text} onClick=${() => runAgain(schedule, run)} />`;
+}
+
+const Line = ({ state, link, name, input, error, result }) =>
+  html`<li>
+    <${State} of=${state} /><a data-row href=${link}>${name}</a>
+    <div>
+      ${input && html`<code>${input}</code>`}
+      ${error && html`<code class="error">${error.slice(0, 300)}</code>`}
+      ${result && html`<code class="muted">→ ${result}</code>`}
+    </div>
+  </li>`;
+
+/** Of a large cell, only the first steps or tasks in the worst state are listed. */
+function Members({ run, row, cell }) {
+  const isWorkflow = run.type === "workflow";
+  const total = sum(Object.values(cell.counts));
+  const worst = cell.state === "running" && !isWorkflow ? ["placed", "running"] : cell.state;
+  const filter = { [isWorkflow ? "row" : "group"]: row, state: total > LINES_MAX ? worst : "", page_size: LINES_MAX };
+  const path = withQuery(pathOf("jobs", run.id, isWorkflow ? "steps" : "tasks"), filter);
+  const step = ({ number, state, arguments: input, error, result }) =>
+    html`<${Line} state=${state} link=${href("jobs", run.id, { step: number })} name="Step ${number}"
+      input=${input} error=${error} result=${result} />`;
+  const task = ({ index, state, item, reason }) =>
+    html`<${Line} state=${state} link=${taskHref(run.id, row, index)} name="Task ${index}"
+      input=${item} error=${state === "failed" && reason} />`;
+  const all = href("jobs", run.id, isWorkflow ? { series: cell.step } : { tab: "tasks", group: row });
+  return loaded(useData(path, { topics: [`job:${run.id}`], everyMs: run.ended_at_ms ? undefined : 3000 }), (page) => {
+    const lines = page.steps?.map(step) ?? page.tasks.map(task);
+    return html`${lines.length > 0 && html`<ul class="card cell">${lines}</ul>`}
+      ${total > lines.length && html`<a href=${all}>${plural(total - lines.length, "other")} in the run</a>`}`;
+  });
+}
+
+export function Chosen({ schedule, column: run, row }) {
+  const cell = Object.hasOwn(run.cells, row) ? run.cells[row] : null;
+  const until = run.until_ms ? ` to ${inZone(run.until_ms, schedule.timezone)}` : "";
+  const facts = [
+    run.id && html`<a href=${href("jobs", run.id)}>${run.id}</a>`,
+    run.submitted_at_ms && `${run.state}, took ${duration(tookMs(run))}`,
+    run.is_triggered && "started by hand",
+    run.runs > 1 && `the newest of ${run.runs} runs for this time`,
+    !run.id && (capital(run.error) || (WITHOUT_JOB[run.state] ?? EXPIRED)),
+  ];
+  const remedy = html`<${Remedy} schedule=${schedule} run=${run} row=${row} cell=${cell} />`;
+  return html`<${Section} title="${cell ? row : "Run"} of ${timeOf(run)}${until}" aside=${remedy}>
+    <p class="about" aria-live="polite">
+      <${State} of=${(cell ?? run).state}>${capital(cell ? describeCounts(cell) : wordOf(run.state))}<//>
+      ${facts.filter(Boolean).map((fact) => html`<span class="muted">${fact}</span>`)}
+    </p>
+    ${cell && html`<${Members} run=${run} row=${row} cell=${cell} />`}
+    ${!cell && run.id && run.error && html`<code class="card padded error">${run.error}</code>`}
+  <//>`;
+}
