@@ -6,6 +6,8 @@ from contextlib import contextmanager
 from random import Random
 from uuid import UUID
 
+from tiflow.base.values import check_character
+
 _ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"  # Crockford's base32: sorted, without i, l, o, u
 _TIME_CHARS = 7  # 35 bits of seconds: until the year 3058
 _RANDOM_CHARS = 5
@@ -14,19 +16,21 @@ NEW_MS = 10_000
 _idle_clients: list[tuple[int, str, int]] = []  # pid, name, number of the last submission
 
 
-def new_id(rng: Random, now_ms: int) -> str:
-    """Return a job id: `j-` and 12 characters.
+def new_id(prefix: str, rng: Random, now_ms: int) -> str:
+    """Return a job id: the prefix, a dash, 12 characters and their `check_character`.
 
-    Ids sort by time, in seconds. Two ids from the same second are equal with a probability of 1 in 33 million.
+    Ids with the same prefix sort by time, in seconds. Two of them from the same second are equal with a probability
+    of 1 in 33 million.
     """
     number = (now_ms // 1_000) << (5 * _RANDOM_CHARS) | rng.getrandbits(5 * _RANDOM_CHARS)
     shifts = range(5 * (_TIME_CHARS + _RANDOM_CHARS - 1), -1, -5)
-    return "j-" + "".join(_ALPHABET[number >> shift & 31] for shift in shifts)
+    digits = "".join(_ALPHABET[number >> shift & 31] for shift in shifts)
+    return f"{prefix}-{digits}{check_character(digits)}"
 
 
 def is_new_id(job_id: str, now_ms: int) -> bool:
     """Whether an id from `new_id` was generated within NEW_MS of this time."""
-    time_chars = job_id[-_TIME_CHARS - _RANDOM_CHARS : -_RANDOM_CHARS]
+    time_chars = job_id.rpartition("-")[2][:_TIME_CHARS]
     seconds = sum(_ALPHABET.index(char) << 5 * at for at, char in enumerate(reversed(time_chars)))
     return abs(now_ms - seconds * 1_000) < NEW_MS
 

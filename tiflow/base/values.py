@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any
+from zlib import crc32
 
 from tiflow.errors import InvalidArgument, redact
 
@@ -189,6 +190,11 @@ def normal_address(text: str, key: str) -> str:
 def split_commas(value: str | Iterable[str]) -> list[str]:
     texts = [value] if isinstance(value, str) else list(value)
     return [part.strip() for text in texts for part in text.split(",") if part.strip()]
+
+
+def check_character(digits: str) -> str:
+    """Return the letter that ends a generated id. It is no hexadecimal digit, so no number or hash looks like one."""
+    return "ghjkmnpqrstvwxyz"[crc32(digits.encode()) % 16]
 
 
 def elided(text: str, chars_max: int) -> str:

@@ -17,6 +17,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain, json_item
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import APP_VARIABLE, Function, check_iterables, find_by_name, layers, start_in_thread
+from tiflow.python.texts import describe_arguments
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
@@ -151,14 +152,16 @@ class NamedFunction:
         def request(id: str, token: str, at_ms: int) -> api.StartCall:
             return api.StartCall(name, arguments, id, token, at_ms, options, not own_id, self._target, own_task())
 
-        return starting.submit(self._client, own_id, request)
+        return starting.submit(self._client, own_id, request, names.function_name(self.name))
 
 
 def _of_one_call(
     items: tuple[bytes, ...], args: Sequence[Any], kwargs: Mapping[str, Any], attachments: tuple[Attachment, ...]
 ) -> api.EncodedArguments:
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
-    return api.EncodedArguments(items, len(args), tuple(kwargs), attachments, keys=keys)
+    return api.EncodedArguments(
+        items, len(args), tuple(kwargs), attachments, keys=keys, texts=describe_arguments(args, kwargs)
+    )
 
 
 def _noting(items: Iterable[Any], values: list[Any]) -> Iterator[Any]:

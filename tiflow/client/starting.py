@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -17,6 +18,7 @@ from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavailable
+from tiflow.python import texts
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.rpc import api
@@ -28,7 +30,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.limit_option import with_item_keys, with_keys
 from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Python, Work
-from tiflow.spec.names import project_in
+from tiflow.spec.names import id_prefix, name_of_job, project_in
 from tiflow.spec.options import COMMAND, START, check_options, plain
 from tiflow.views.records import JobInfo
 
@@ -41,7 +43,8 @@ def start_call(
     options: Mapping[str, Any],
 ) -> Job[Any]:
     """Start a job that makes one call. The function may be a name, "module:function"."""
-    return _start_python(client, function, [submission.Arguments(tuple(args), dict(kwargs))], options, is_call=True)
+    call = submission.Arguments(tuple(args), dict(kwargs))
+    return _start_python(client, function, [call], options, call=call)
 
 
 def start_map(
@@ -53,7 +56,7 @@ def start_map(
     path: Sequence[str] | None = None,
 ) -> Job[list[Any]]:
     """Start a job that makes a call for each item. Raises ValueError if the iterables differ in length."""
-    return _start_python(client, function, map_items(iterables, kwargs), options, path, is_call=False)
+    return _start_python(client, function, map_items(iterables, kwargs), options, path)
 
 
 def map_items(iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> Iterable[Any]:
@@ -76,8 +79,9 @@ def _start_python(
     options: Mapping[str, Any],
     path: Sequence[str] | None = None,
     *,
-    is_call: bool,
+    call: submission.Arguments | None = None,
 ) -> Job[Any]:
+    """`call` is the only item, unless the job is a map."""
     given = check_options(options, START)
     submission.check_imported()
     if not isinstance(function, str):  # for a name, the worker checks that `concurrency` is among the options
@@ -89,7 +93,12 @@ def _start_python(
     with upload_for(client, given) as upload:
         work, blocks, attachments = submission.python_work(function, items, path, upload)
         group = _group(work, given, count=items_count(blocks), items=blocks, attachments=attachments)
-        return ship_and_submit(client, job_spec((with_keys(group, keys),), given, is_call=is_call), upload)
+        spec = job_spec((with_keys(group, keys),), given, is_call=call is not None)
+        if call is None:
+            spec = replace(spec, parameters=texts.parameter_names(function))
+        elif group.show_values:
+            spec = replace(spec, arguments=texts.arguments_text(function, *call))
+        return ship_and_submit(client, spec, upload)
 
 
 def _noting_keys(items: Iterable[Any], reader: KeyReader, keys: list[tuple[str, ...]]) -> Iterator[Any]:
@@ -159,7 +168,7 @@ def _start_or_check(client: Connection, spec: JobSpec, from_job: str, *, dry_run
     upload = client._new_upload(spec.project, dry_run=dry_run)
     if not dry_run:
         return ship_and_submit(client, spec, upload, from_job)
-    with ship.shipped(replace(spec, id=spec.id or _new_id(client)), upload) as spec:
+    with ship.shipped(replace(spec, id=spec.id or _new_id(client, name_of_job(spec))), upload) as spec:
         return client._masters.call(api.CheckJob(spec))
 
 
@@ -185,7 +194,13 @@ def _clone(client: Connection, from_job: str, options: Mapping[str, Any], *, dry
     for name in refused:
         if name != "id":
             raise InvalidArgument(f"{name}: cannot be set for a copy of a job; remove it, or pass a job file")
-    return submit(client, options.get("id") or "", lambda id, token, at_ms: api.CloneJob(from_job, id, token, at_ms))
+    name = ""
+    if not options.get("id"):
+        original = client._masters.call(api.GetJob(from_job, with_spec=True)).spec
+        assert original is not None
+        name = name_of_job(original)
+    request = partial(api.CloneJob, from_job)
+    return submit(client, options.get("id") or "", request, name)
 
 
 def put(client: Connection, value: Any, project: str) -> refs.Ref[Any]:
@@ -218,23 +233,23 @@ def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload, from_job:
                 return api.ContinueJob(replace(spec, id=id), from_job, token, at_ms)
             return api.SubmitJob(replace(spec, id=id), token, at_ms, own_task())
 
-        return submit(client, spec.id, request)
+        return submit(client, spec.id, request, name_of_job(spec))
 
 
 def submit(
     client: Connection,
     id: str,
     request: Callable[[str, str, int], api.Request[JobInfo]],
-    prefix: str = "",
+    name: str,
     stop: Event | None = None,
 ) -> Job[Any]:
     """Send the request that creates a job. `request` gets the id, generated if `id` is "", a token, and the time.
 
-    A generated id begins with `prefix`, if there is one. For `stop`, see `MasterChannel.call`.
+    A generated id begins with `name`, the function or the command. For `stop`, see `MasterChannel.call`.
     """
     while not id:
         with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
-            return submit(client, _new_id(client, prefix), request, stop=stop)
+            return submit(client, _new_id(client, name), request, name, stop=stop)
     with ids.submission_token() as token:
         try:
             job = client._masters.call(request(id, token, client._clock.now_ms()), stop=stop)
@@ -245,6 +260,5 @@ def submit(
     return Job(client, job.id, job.uid)
 
 
-def _new_id(client: Connection, prefix: str = "") -> str:
-    id = ids.new_id(client._rng, client._clock.now_ms())
-    return prefix + id.removeprefix("j") if prefix else id
+def _new_id(client: Connection, name: str) -> str:
+    return ids.new_id(id_prefix(name), client._rng, client._clock.now_ms())

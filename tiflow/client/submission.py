@@ -17,7 +17,7 @@ from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
-from tiflow.python import calls, running, versions
+from tiflow.python import calls, running, texts, versions
 from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain
 from tiflow.python.pickling import pickler
 from tiflow.python.specs import current_directory
@@ -123,7 +123,7 @@ def encode_items(
         nonlocal by_value
         if (data := _plain_item(item)) is None or len(data) > ITEM_BYTES_MAX:
             by_value, dumped = True, attachments.encode(pickle_item(item, index, pickled, packer), index)
-            data = msgpack.encode(call_item(0, dumped))
+            data = msgpack.encode(call_item(0, dumped, texts.describe_arguments(*_arguments_in(item))))
         return Raw(data)
 
     # Items of a list are encoded in blocks, which is faster. A generator may change an item after it has yielded it.
@@ -142,6 +142,10 @@ def encode_items(
     return tuple(blocks), by_value
 
 
+def _arguments_in(item: object) -> Arguments:
+    return item if type(item) is Arguments else Arguments((item,), {})
+
+
 def _plain_item(item: object) -> bytes | None:
     """Encode the arguments of a call if they are plain."""
     if type(item) is not Arguments:
@@ -155,7 +159,7 @@ def _plain_item(item: object) -> bytes | None:
 def pickle_item(item: object, index: int | None, function: calls.PickledFunction | None, packer: Packer) -> Any:
     """Pickle the arguments of a call. `index` is None unless the call is part of a map. Raises InvalidArgument."""
     name = "the arguments" if index is None else f"items[{index}]"
-    args, kwargs = item if type(item) is Arguments else ((item,), {})
+    args, kwargs = _arguments_in(item)
     parts = item if type(item) is list or type(item) is tuple else (*args, *kwargs.values())
     try:
         if function is None:

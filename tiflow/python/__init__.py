@@ -4,6 +4,7 @@ runner, future, limits, workflows   what tasks and workflows are, and who runs t
 specs, code, versions               the groups that Python code submits, and the modules that travel with them
 calls, encoding, pickling/          how functions, arguments and results become bytes
 json_copy, raised, frames, hints    results for other languages, exceptions, and remedies for common errors
+texts                               short texts for arguments and results, which masters can also derive
 discovery, signatures               the functions of an app, and their parameters
 running, event_loop, progress, django_connections, exiting
                                     what surrounds a call in a worker process

@@ -14,8 +14,9 @@ from typing import Any, Protocol
 
 import cloudpickle
 from msgspec import msgpack
+from msgspec.structs import replace
 
-from tiflow.python import json_copy, versions
+from tiflow.python import json_copy, texts, versions
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
 from tiflow.python.pickling import pickler, singletons
 from tiflow.python.pickling.constant_functions import Snapshot, snapshot_of
@@ -34,7 +35,7 @@ _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _NUMBERS = _SIMPLE - {str, bytes}
 _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as much
 _FUNCTIONS = (FunctionType, BuiltinFunctionType, Function)
-_decode_pickled = msgpack.Decoder(tuple[memoryview, memoryview, str]).decode  # a `Pickled`, without copies
+_decode_pickled = msgpack.Decoder(tuple[memoryview, memoryview, str, str]).decode  # a `Pickled`, without copies
 #: by the id of a function, which its snapshot keeps alive, and by `hides_directory`
 _constant_pickles: dict[tuple[int, bool], tuple[Snapshot, tuple[bytes, pickler.Pickler]]] = {}
 
@@ -172,15 +173,22 @@ def misfit(python: str, cloudpickle_version: str) -> str:
     return ""
 
 
-def encode(value: object, *, is_readable: bool = True) -> bytes:
+def encode(value: object, *, is_readable: bool = True, has_text: bool = True) -> bytes:
     """Encode a result of any type. Raises the errors of pickling.
 
     A value that only Python will read need not be readable. Then it has no JSON copy, and a large list or dict is
     pickled, which is several times as fast as checking that it is plain.
+
+    With `has_text`, a pickled value includes a text for users. Masters derive the text of a plain value themselves,
+    so a value is also pickled if that text would show a secret of the task.
     """
+
+    def is_safe(plain: bytes) -> bool:
+        return not (has_text and len(plain) <= texts.DECODED_BYTES_MAX and texts.has_secret(value))
+
     if is_readable or type(value) in _SIMPLE:
         plain = encode_plain(value)
-        if plain is not None:
+        if plain is not None and is_safe(plain):
             return plain
     data = dumps(value)
     if is_readable:
@@ -188,10 +196,12 @@ def encode(value: object, *, is_readable: bool = True) -> bytes:
             pickled = Pickled(json_copy.of_pickled(value, len(data)), data)
         except NoJson as error:
             pickled = Pickled(b"", data, str(error))
-    elif len(data) <= SMALL_BYTES_MAX and (plain := encode_plain(value)):
+    elif len(data) <= SMALL_BYTES_MAX and (plain := encode_plain(value)) and is_safe(plain):
         return plain
     else:
         pickled = Pickled(b"", data, "it was submitted")
+    if has_text:
+        pickled = replace(pickled, text=texts.value_text(value))
     data = msgpack.encode(pickled)
     del pickled  # a large value must not be in memory three times
     return msgpack.encode(msgpack.Ext(PICKLED, data))

@@ -5,14 +5,14 @@ str keys. Everything else is a msgpack extension. Only workers and clients load 
 
     item     a plain value       the only argument
              ARGUMENTS           [args, kwargs], all of them plain
-             CALL                the position in `Python.functions`, and the pickle of (args, kwargs)
+             CALL                the position in `Python.functions`, texts for users, and the pickle of (args, kwargs)
              JSON                the JSON text [args, kwargs], or its blob, to be converted by type hints
     outcome  a plain value       the result
              PICKLED             the pickle of the result, with a JSON copy for other readers (`json_copy`)
              RAISED              the exception (`tiflow.python.raised`)
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from msgspec import MsgspecError, Struct, json, msgpack
@@ -20,7 +20,7 @@ from msgspec import MsgspecError, Struct, json, msgpack
 from tiflow.spec.model import Blob
 
 PICKLED, RAISED, ARGUMENTS, CALL, JSON = 1, 2, 3, 4, 5  #: types of the msgpack extensions
-POSITION_BYTES = 4
+_HEAD_BYTES = 6  #: of a CALL: four for the position, and two for the size of the texts
 
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _PLAIN = SCALARS | {list, dict}
@@ -35,6 +35,7 @@ class Pickled(Struct, array_like=True, frozen=True):
     json: bytes  #: b"" if there is no copy
     pickle: bytes
     reason: str = ""  #: why there is no copy
+    text: str = ""  #: what users see of the value; "": only its size
 
     @classmethod
     def of(cls, extension: msgpack.Ext) -> "Pickled":
@@ -44,9 +45,17 @@ class Pickled(Struct, array_like=True, frozen=True):
 _decode_pickled = msgpack.Decoder(Pickled).decode  # not at the first use: see `tiflow.base.decoders`
 
 
-def call_item(position: int, pickled: bytes) -> msgpack.Ext:
-    """Return the item of a call with pickled arguments."""
-    return msgpack.Ext(CALL, position.to_bytes(POSITION_BYTES) + pickled)
+def call_item(position: int, pickled: bytes, described: Sequence[tuple[str, str]] = ()) -> msgpack.Ext:
+    """Return the item of a call with pickled arguments. `described`: see `texts.describe_arguments`."""
+    texts = _encode(described) if described else b""
+    return msgpack.Ext(CALL, (position << 16 | len(texts)).to_bytes(_HEAD_BYTES) + texts + pickled)
+
+
+def call_parts(data: Any) -> tuple[int, bytes, bytes]:
+    """Return the position, the encoded texts and the pickle in the data of a `call_item`."""
+    position, texts_bytes = divmod(int.from_bytes(data[:_HEAD_BYTES]), 1 << 16)
+    pickle_at = _HEAD_BYTES + texts_bytes
+    return position, bytes(data[_HEAD_BYTES:pickle_at]), bytes(data[pickle_at:])
 
 
 def json_item(text: bytes | Blob) -> msgpack.Ext:

@@ -89,6 +89,7 @@ def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) 
         setup=group.setup or owner.setup,
         keep_warm_ms=group.keep_warm_ms if "keep_warm" in options else owner.keep_warm_ms,
         isolated=options.get("isolated", owner.isolated),
+        show_values=options.get("show_values", owner.show_values),
         attachments=tuple(one for one in owner.attachments if not one.stop and one.role in roles),
     )
     return with_selector(group)

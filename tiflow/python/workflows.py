@@ -9,6 +9,7 @@ from typing import Any, TypeGuard
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.python import texts
 from tiflow.python.encoding import encode_plain
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import packing, pickler
@@ -140,8 +141,10 @@ def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dic
     return with_own_limit(given, workflow)
 
 
-def with_argument_keys(spec: JobSpec, workflow: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JobSpec:
-    """Return the job of a workflow with the keys that its arguments give its limits. Raises InvalidArgument."""
+def with_arguments(spec: JobSpec, workflow: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JobSpec:
+    """Return the job of a workflow with the text of its arguments, and the keys that they give its limits. Raises
+    InvalidArgument."""
     limits = {"limit": plain(workflow.explicit_options.get("limit", []))}
     keys = KeyReader(workflow, limits).keys(args, kwargs)
-    return replace(spec, groups=(with_keys(spec.groups[0], [keys]),))
+    text = texts.arguments_text(workflow.function, args, kwargs) if spec.groups[0].show_values else ""
+    return replace(spec, groups=(with_keys(spec.groups[0], [keys]),), arguments=text)

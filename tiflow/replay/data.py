@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
 from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
+from tiflow.python import texts
 from tiflow.python.pickling import packing
 from tiflow.python.raised import Raised
 from tiflow.python.running import Attempt, Process
@@ -50,10 +51,13 @@ class Store:
         return self._with_retries(partial(_download, self._project, data))
 
     def success(self, encoded: bytes) -> Outcome:
-        return Outcome(self.keep(encoded))
+        data = self.keep(encoded)
+        return Outcome(data, text=texts.result_text(encoded) if isinstance(data, Blob) else "")
 
     def failure(self, raised: Raised) -> Outcome:
-        return Outcome(self.keep(raised.encode()), raised.description)
+        data = self.keep(raised.encode())
+        text = texts.printable_traceback(raised.trace) if isinstance(data, Blob) else ""
+        return Outcome(data, raised.description, text)
 
     def _with_retries(self, action: Callable[[], T]) -> T:
         until_s = time.monotonic() + STORE_S_MAX

@@ -12,17 +12,18 @@ from msgspec.structs import replace
 from tiflow.errors import Canceled, FailedPrecondition
 from tiflow.python.future import Future
 from tiflow.python.runner import wait_ms
+from tiflow.python.texts import Summarized
 from tiflow.python.workflows import Input
 from tiflow.replay.data import Store
 from tiflow.replay.ledger import Ledger
-from tiflow.replay.perform import first_failure, value_of
+from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import ANY, CALL, CANCEL, FORCE, SIGNAL, SLEEP, TIMEOUT
+from tiflow.spec.steps import ANY, CALL, CANCEL, FORCE, SIGNAL, SLEEP, TIMEOUT, outcome_if_skipped
 
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 
 
-class StepFuture(Input, Future[Any]):
+class StepFuture(Input, Summarized, Future[Any]):
     """What `submit` returns in a workflow. Its state comes from the recorded step, so the fields of the standard
     class are left out, and code that needs them fails."""
 
@@ -80,7 +81,7 @@ class StepFuture(Input, Future[Any]):
         return self._hash  # sets of futures have the same order in each replay
 
     def __repr__(self) -> str:
-        return f"<future of step {self.number}>"
+        return f"<step {self.number}>"
 
 
 class SignalFuture(StepFuture):
@@ -106,10 +107,10 @@ class SignalFuture(StepFuture):
         return self.number
 
     def __repr__(self) -> str:
-        return f"<future of signal {self.name}>"
+        return f"<signal {self.name}>"
 
 
-class StartedJob:
+class StartedJob(Summarized):
     """What `start` returns in a workflow. Only the id of the job is the same in each replay."""
 
     def __init__(self, id: str) -> None:
@@ -180,7 +181,7 @@ class Waiter:
         if step is None or step.outcome is None:
             return False
         inputs = [steps[one] for one in step.spec.needs if one in steps]
-        return step.outcome.is_canceled or first_failure(inputs) is not None
+        return step.outcome.is_canceled or outcome_if_skipped(inputs) is not None
 
     def unreceived(self) -> tuple[int, ...]:
         """Return the signal steps that no future has taken, or that were only passed to skipped calls."""

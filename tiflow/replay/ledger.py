@@ -200,8 +200,13 @@ class Ledger:
         self.cancel_order = reply.cancel_order
         for step in reply.steps:
             self.steps[step.spec.number], self._order = step, step.order
-            if step.outcome is not None:
-                self.ended.append(step.spec.number)
+            if step.outcome is None:
+                continue
+            self.ended.append(step.spec.number)
+            cause = self.steps.get(step.outcome.cause)
+            if cause is not None and cause.outcome is not None:  # a skipped step raises the exception of its cause
+                outcome = replace(cause.outcome, cause=step.outcome.cause)
+                self.steps[step.spec.number] = replace(step, outcome=outcome)
 
     def has_ended(self, number: int) -> bool:
         return number in self.steps and self.steps[number].outcome is not None

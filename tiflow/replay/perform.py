@@ -17,7 +17,7 @@ from tiflow.spec.failures import is_retried
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, RetryPolicy
 from tiflow.spec.names import key_of
-from tiflow.spec.steps import Outcome, Step
+from tiflow.spec.steps import Outcome, Step, outcome_if_skipped
 
 
 def perform(
@@ -32,14 +32,14 @@ def perform(
     attempt: Attempt,
     store: data.Store,
 ) -> Outcome:
-    """Call a function with pickled arguments, unless one of its `inputs` has failed: then that is the outcome.
+    """Call a function with pickled arguments, unless one of its `inputs` has failed: then the step is skipped.
 
     Raises:
         CallFailed: It has raised an exception that `retry` includes. `retry` is None in the last attempt.
         TaskStopped: The task was stopped.
     """
-    if failure := first_failure(inputs):
-        return failure
+    if skipped := outcome_if_skipped(inputs):
+        return skipped
     by_number = {step.spec.number: step for step in inputs}
 
     key = derive_key(attempt.job_key, path)
@@ -78,10 +78,6 @@ def run(process: Process, function: Callable[..., Any], args: Any, kwargs: Any) 
         if process.is_success(error):
             return None
         raise
-
-
-def first_failure(steps: Sequence[Step]) -> Outcome | None:
-    return next((step.outcome for step in steps if step.outcome and step.outcome.error), None)
 
 
 def value_of(step: Step, store: data.Store) -> Any:

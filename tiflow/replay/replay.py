@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopped
-from tiflow.python import running, workflows
+from tiflow.python import running, texts, workflows
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Function, callable_of, workflow_threads
@@ -23,7 +23,7 @@ from tiflow.replay.data import Store
 from tiflow.replay.digests import Digest
 from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
-from tiflow.replay.perform import first_failure, perform, value_of
+from tiflow.replay.perform import perform, value_of
 from tiflow.spec import names
 from tiflow.spec.failures import describe
 from tiflow.spec.limit_option import with_keys
@@ -44,12 +44,13 @@ from tiflow.spec.steps import (
     WAIT_MS_MAX,
     Outcome,
     StepSpec,
+    outcome_if_skipped,
 )
 
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: a plain call of a task with other options than these runs in a task of its own
-_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output"})
+_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "show_values"})
 
 
 class _Unsent(Struct):
@@ -108,7 +109,7 @@ class Replay:
         self._waiter.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
         retry = retry_policy(options) if options.get("retries") else None
-        crash = self.ledger.crash
+        crash, run_ms = self.ledger.crash, 0
         number = 1 + self.ledger.losses  # a lost process may have begun this step, which it records only at the end
         if crash is not None and crash.step == spec.number:  # it has killed the previous process
             if retry is None:
@@ -119,8 +120,8 @@ class Replay:
             self._process.mark_step(spec.number)
             try:
                 outcome = self._perform(function, spec.number, spec.path, number, pickled, inputs, retry)
+                run_ms = _milliseconds(time.monotonic() - began_s)
                 if outcome is not None:
-                    run_ms = _milliseconds(time.monotonic() - began_s)
                     self.ledger.send(begin=(spec,), outcome=outcome, run_ms=run_ms)
                     return
             finally:
@@ -128,7 +129,7 @@ class Replay:
         if (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries
             self._add(unsent, spec, pickled, len(spec.needs))
             unsent.items[-1].earlier = number
-            self.flush(has_failed=True)
+            self.flush(has_failed=True, run_ms=run_ms)
 
     def _perform(self, *step: Any) -> Outcome | None:
         """Run the first attempt of a step, with the arguments of `perform`. Return None if it must be retried."""
@@ -186,6 +187,8 @@ class Replay:
             digest = Digest(values, known.spec.uncompared, self.ledger.local_root)
         spec = self.ledger.next(kind, workflows.name_of(function), digest.number)
         self._waiter.add_receiver(spec.number, inputs)
+        if known is None and function.explicit_options.get("show_values", self._attempt.spec.show_values):
+            spec = replace(spec, arguments=texts.arguments_text(function.function, args, kwargs))
         if digest.uncompared:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
         return spec
@@ -217,11 +220,11 @@ class Replay:
         kept = self._store.keep(pickled)
         unsent.begin.append(spec)
         unsent.items.append(Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=inputs))
-        self._unsent_bytes += len(kept) + len(spec.name) + 200
+        self._unsent_bytes += len(kept) + len(spec.name) + len(spec.arguments or "") + 200
         self._unsent_needs += len(spec.needs)
         self._unsent_steps += 1
 
-    def flush(self, awaits: int = 0, *, has_failed: bool = False) -> None:
+    def flush(self, awaits: int = 0, *, has_failed: bool = False, run_ms: Millis = 0) -> None:
         """Send the calls that were submitted. If the last request begins the step `awaits`, it also waits for it."""
         batches, self._unsent = list(self._unsent.values()), {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
@@ -231,7 +234,7 @@ class Replay:
             if unsent is batches[-1] and any(spec.number == awaits for spec in unsent.begin):
                 wait = {"awaits": awaits, "linger_ms": self.ledger.linger_ms}
             group = with_keys(group, unsent.keys)
-            self.ledger.send(begin=tuple(unsent.begin), group=group, has_failed=has_failed, **wait)
+            self.ledger.send(begin=tuple(unsent.begin), group=group, has_failed=has_failed, run_ms=run_ms, **wait)
 
     # ---- other steps
 
@@ -240,8 +243,8 @@ class Replay:
         spec = self._next(kind, function, args, kwargs)
         if spec.number not in self.ledger.steps and (dumped := self._dump(spec, (args, kwargs))):
             self._waiter.wait_for_all(dumped[1])
-            if failure := first_failure([self.ledger.steps[number] for number in dumped[1]]):
-                self.ledger.send(begin=(replace(spec, needs=dumped[1]),), outcome=failure)
+            if skipped := outcome_if_skipped([self.ledger.steps[number] for number in dumped[1]]):
+                self.ledger.send(begin=(replace(spec, needs=dumped[1]),), outcome=skipped)
             else:
                 self._start(spec, function, dumped[0])
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
@@ -256,7 +259,7 @@ class Replay:
                 child = specs.child(self._attempt, function, item, id)
             else:
                 child = specs.started(self._attempt, function, args, kwargs, id, self._store.keep)
-            child = workflows.with_argument_keys(child, function, args, kwargs)
+            child = workflows.with_arguments(child, function, args, kwargs)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:
@@ -301,7 +304,8 @@ class Replay:
         return iter(futures)
 
     def failed(self, number: int) -> bool:
-        return first_failure([self.ledger.steps[number]]) is not None
+        outcome = self.ledger.steps[number].outcome
+        return outcome is not None and bool(outcome.error)
 
     # ---- the end
 

@@ -9,6 +9,7 @@ refuses requests that use fields which it does not know. The types here limit nu
 validates jobs.
 """
 
+from collections.abc import Sequence
 from functools import cache
 from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar, get_args
 
@@ -157,6 +158,8 @@ class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     attachments: tuple[Attachment, ...] = ()
     map_count: Count | None = None  #: number of calls of a map; None for a single call
     keys: tuple[tuple[str, ...], ...] = ()
+    #: of a single call; see `texts.describe_arguments`. The master adds the names of the parameters
+    texts: Annotated[Sequence[tuple[Text, Text]], Meta(max_length=100)] = ()
 
 
 class StartCall(Request[JobInfo], frozen=True):

@@ -28,6 +28,8 @@ DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_resu
 URL_CHARS_MAX = 2_000  #: length of the URL of a result in a shared store
 ERROR_CHARS_MAX = 1_000
 TRACEBACK_CHARS_MAX = 32 << 10
+TEXT_CHARS_MAX = 200  #: of the text for the arguments or the result of a call; see `tiflow.python.texts`
+KEPT_TEXT_CHARS_MAX = 4_000  #: of the text that stands in for a large result or exception
 BLOCKED_MAX = 100  #: blocked tasks per executor, in addition to one per slot; each is a process
 NOT_STARTED = 1_000  #: exit code of a task whose process could not be started; real exit codes are at most 255
 EXECUTOR_FAULT = 1_001  #: exit code of a task whose executor has failed otherwise, for example to store its result
@@ -436,6 +438,7 @@ class GroupSpec(Record, frozen=True):
     gang: bool = False  #: whether all tasks start together or not at all, and restart together
     image: str = ""  #: name of the container image in which the tasks run; "": they run on the machine
     preemptible: bool = False  #: whether a more urgent task may stop an attempt, which then runs again
+    show_values: bool = True  #: whether users see texts for the arguments and the results of the tasks
 
     @property
     def threads(self) -> int:
@@ -492,6 +495,7 @@ GROUP_FIELDS = {
     "isolated": "isolated",
     "gang": "gang",
     "preemptible": "preemptible",
+    "show_values": "show_values",
 }
 
 
@@ -537,6 +541,9 @@ class JobSpec(Record, frozen=True):
     start_at_ms: Annotated[Millis, Between(0, START_AT_MS_MAX)] = 0
     #: a submission joins the job of its project that has this key and has not ended, if there is one; "": none
     unique: Annotated[str, Length(0, UNIQUE_CHARS_MAX)] = ""
+    arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""  #: of a call or a workflow, as a text for users
+    #: of a map: the names of the first positional parameters of its function, for the texts of its items
+    parameters: Annotated[tuple[str, ...], Length(0, LABELS_MAX)] = ()
 
     @property
     def scheduled(self) -> ScheduledTime | None:
@@ -590,6 +597,8 @@ class KeptResult(Struct, frozen=True, gc=False, array_like=True):
     sha256: Annotated[str, Meta(max_length=64)]
     url: Annotated[str, Meta(max_length=URL_CHARS_MAX)] = ""  #: URL in a shared store; "" if it is on the executor
     is_blob: bool = False  #: whether it is also a blob of the project, which is on two machines
+    #: what users see of the value, or the traceback of the exception; "": only its size
+    text: Annotated[str, Meta(max_length=KEPT_TEXT_CHARS_MAX)] = ""
 
     @property
     def blob(self) -> Blob:

@@ -6,10 +6,11 @@ names in each request to keys, and the keys in each reply back to names. Everyth
 state to the archive and the executors, sees only keys.
 """
 
+import re
 from contextvars import ContextVar
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.model import DEFAULT_PROJECT, Command, Framework, JobSpec, Python
 
 #: the current project of the caller whose request a master is handling; "": it has none
 current_project: ContextVar[str] = ContextVar("current_project", default=DEFAULT_PROJECT)
@@ -73,3 +74,26 @@ def shown(key: str, current: str | None = None) -> str:
     if project_in(key) == current:
         return bare(key)
     return qualified(key, DEFAULT_PROJECT)
+
+
+def name_of_job(spec: JobSpec) -> str:
+    """Return the name of the function, the program or the job type of a job's first group."""
+    work = spec.groups[0].work if spec.groups else None
+    match work:
+        case Python():
+            return function_name(work.deployed or work.function)
+        case Command(argv=(program, *_)):
+            return program.rpartition("/")[2]
+        case Framework():
+            return work.type
+    return ""
+
+
+def function_name(function: str) -> str:
+    """Return the last part of APP/FUNCTION or MODULE:FUNCTION."""
+    return re.split(r"[/:.]", function)[-1]
+
+
+def id_prefix(name: str) -> str:
+    """Return the name of a function or a program as the beginning of a generated id."""
+    return re.sub(r"[^A-Za-z0-9_.-]", "", name).strip("_.-")[:60] or "job"

@@ -13,6 +13,7 @@ from typing import Annotated, Any, TypeAlias, get_args, get_origin
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import fields
 
+from tiflow.base.values import check_character
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.record import Record
 
@@ -151,7 +152,8 @@ _TEXTS = (str, tuple[str, ...], dict[str, str])
 
 def is_generated_id(job_id: str) -> bool:
     """Whether a job id has the form of those that clients generate (`ids.new_id`)."""
-    return _GENERATED_ID.fullmatch(job_id) is not None
+    found = _GENERATED_ID.fullmatch(job_id.rpartition("-")[2])
+    return found is not None and found[2] == check_character(found[1])
 
 
-_GENERATED_ID = re.compile("(?:[^:]+:)?j-[01][0-9a-hjkmnp-tv-z]{11}")
+_GENERATED_ID = re.compile("([01][0-9a-hjkmnp-tv-z]{11})(.)")

@@ -4,14 +4,14 @@ A step is something that the function of a job does once: a call of a task, anot
 signal. Steps are numbered from 1, in the order in which the function begins them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis, ScheduledTime
+from tiflow.spec.model import KEPT_TEXT_CHARS_MAX, TEXT_CHARS_MAX, Blob, GroupSpec, JobSpec, Millis, ScheduledTime
 from tiflow.spec.record import Record
 
 CALL: Final = "call"
@@ -97,6 +97,8 @@ class StepSpec(Record, frozen=True):
     uncompared: Annotated[tuple[Name, ...], Meta(max_length=UNCOMPARED_MAX)] = ()
     #: of END and CONTINUE: the signal steps that no future has taken, because their waits timed out or lost a race
     unclaimed: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
+    #: the arguments of a call or a job, as a text for users. None: neither they nor its result are shown
+    arguments: Annotated[str, Meta(max_length=TEXT_CHARS_MAX)] | None = None
 
     @property
     def series(self) -> str:
@@ -146,6 +148,11 @@ class Outcome(Record, frozen=True):
     #: that are no exceptions, such as a crash
     data: Data = b""
     error: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""  #: "": it has succeeded
+    #: if `data` is a blob: what users see of the value, or the traceback of the exception
+    text: Annotated[str, Meta(max_length=KEPT_TEXT_CHARS_MAX)] = ""
+    #: if the step was skipped: the step that has failed. A replay raises the exception of that step, which is
+    #: stored only once, however many steps depend on it
+    cause: Annotated[int, Meta(ge=0, le=1 << 32)] = 0
 
     @classmethod
     def of_error(cls, error: str) -> "Outcome":
@@ -162,7 +169,7 @@ JOB_CANCELED: Final = Outcome(error="the workflow was canceled")
 
 
 class Step(Record, frozen=True):
-    """A step in the replicated state. Once it has an outcome, it does not change. Times are wall clock."""
+    """A step in the replicated state. After its end, only its measured times change. Times are wall clock."""
 
     spec: StepSpec
     order: int  #: increases within its job whenever a step begins or ends
@@ -176,6 +183,9 @@ class Step(Record, frozen=True):
     child_uid: int = 0
     child_id: str = ""
     arrival: int = 0  #: of a signal that has arrived: its position among all signals to the job, from 1
+    started_at_ms: Millis = 0  #: start of the first attempt of a call; 0: none has started
+    ran_ms: Millis = 0  #: run time of its attempts that have ended
+    running_since_ms: Millis = 0  #: start of the attempt that runs; 0: none is known to run
 
     @property
     def due_at_ms(self) -> Millis | None:
@@ -186,6 +196,19 @@ class Step(Record, frozen=True):
     def needed(self) -> int:
         """The step for which its task waits now; 0: none."""
         return self.spec.needs[self.met] if self.outcome is None and self.met < len(self.spec.needs) else 0
+
+
+def outcome_if_skipped(inputs: Iterable[Step]) -> Outcome | None:
+    """Return the outcome of a step if one of its inputs has failed or was canceled, and otherwise None."""
+    for step in inputs:
+        outcome = step.outcome
+        if outcome is None or not outcome.error:
+            continue
+        if outcome.is_canceled:
+            return outcome
+        cause = outcome.cause or step.spec.number
+        return Outcome(error=f"step {cause} has failed", cause=cause)
+    return None
 
 
 class Renewal(Record, frozen=True):
@@ -237,7 +260,7 @@ class StepRequest(Record, frozen=True):
     #: how long the process waits for that. Then the job is suspended, and the process must exit
     linger_ms: Annotated[int, Meta(ge=0, le=LINGER_MS_MAX)] = 0
     run_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = (
-        0  #: how long the step of `outcome` has run in the job master
+        0  #: how long the step of `outcome` or `has_failed` has run in the job master
     )
     need: Need | None = None  #: with `awaits`: the job also continues when its project has this room
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
@@ -298,3 +321,5 @@ class StepPage(Record, frozen=True):
     folds: dict[int, Fold] = {}  #: by the number of the first step
     links: dict[int, tuple[int, ...]] = {}  #: if the page is folded: the entries whose futures each entry takes
     input: RunInput | None = None  #: only on request
+    now_ms: Millis = 0  #: the wall clock of the master, or the end of the job
+    show_values: bool = True  #: the option of the workflow, which applies to its signals and to its own result

@@ -15,7 +15,7 @@ from typing import Any, Never, Protocol
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.python.encoding import POSITION_BYTES
+from tiflow.python.encoding import call_parts
 from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.raised import CallFailed
 from tiflow.python.running import Attempt, Leaving
@@ -280,7 +280,7 @@ class EagerWorkflow:
         if spec.durable:
             return self._masters.start_child(spec, EagerCall(function, b""), _items(group)[0])
         (item,) = msgpack.decode(group.items[0])
-        pickled = next((one.blob for one in group.attachments if one.stop), bytes(item.data)[POSITION_BYTES:])
+        pickled = next((one.blob for one in group.attachments if one.stop), call_parts(item.data)[2])
         return self._masters.start_child(spec, EagerCall(function, self._store.read(pickled)), None)
 
     def _begin(self, spec: StepSpec, outcome: Outcome | None, child_id: str) -> None:

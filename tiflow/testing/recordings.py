@@ -11,7 +11,7 @@ from msgspec import Struct, convert, msgpack
 
 from tiflow.client.apps.settings import find_root
 from tiflow.client.job import Job
-from tiflow.python.encoding import ARGUMENTS, JSON, POSITION_BYTES, json_text_of
+from tiflow.python.encoding import ARGUMENTS, JSON, call_parts, json_text_of
 from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.pickling import packing, script
 from tiflow.python.runner import Function, callable_of
@@ -151,7 +151,7 @@ def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> A
     """A call by name has its arguments in one of the encodings of tasks."""
     if not isinstance(item, msgpack.Ext):
         return convert(item, Arguments)
-    pickled = bytes(item.data)[POSITION_BYTES:]
+    pickled = call_parts(item.data)[2]
     if item.code == JSON:
         args, kwargs = from_json(function, store.read(json_text_of(item)))
     elif item.code == ARGUMENTS:

@@ -55,6 +55,7 @@ class ErrorGroup(Struct, frozen=True):
     example: str  #: error of the first task
     group: str  #: its group
     index: int  #: its index
+    item: str = ""  #: its arguments, as in `TaskInfo.item`
 
 
 class JobErrors(Struct, frozen=True):

@@ -62,7 +62,7 @@ class GroupProgress(Struct, frozen=True):
     canceled: int = 0  #: tasks that were canceled
     running: int = 0  #: tasks that are placed on an executor or running
     waiting: int = 0  #: tasks that wait for an executor, for a retry, or for other groups
-    skipped: int = 0  #: tasks that never run, because the groups that they depend on did not end as required
+    skipped: int = 0  #: tasks that never run, because the groups or the steps that they need did not end as required
     cpu_s: float = 0.0  #: CPU time of all attempts that have ended
     memory_bytes: int = 0  #: highest resident memory of a single attempt; 0 if unknown
 
@@ -216,6 +216,12 @@ class JobInfo(Struct, frozen=True):
     follows: str = ""  #: of a follow-up: id of the job whose end has started it; "" if a schedule has
     failed_revision: int = 0  #: revision at which a task or the whole job has last failed; 0 if none has
     acknowledged: Acknowledged | None = None  #: of its newest failure; only from `Job.info`
+    command: str = ""  #: the command line of a job that runs one command, shortened and with secrets masked
+    #: the arguments of a started call or of a workflow as a short text, such as ``region='asia', rows=[1, 2]``, with
+    #: secrets masked. Like `result`, it is "" with the option ``show_values=False``
+    arguments: str = ""
+    result: str = ""  #: the result of a job with one call as a short text; only from `Job.info`
+    traceback: str = ""  #: the shortened traceback of a call or a workflow that has failed; only from `Job.info`
 
     @property
     def durable(self) -> bool:
@@ -259,7 +265,7 @@ class JobInfo(Struct, frozen=True):
 
     @property
     def skipped(self) -> int:
-        """The number of tasks that were skipped because the groups that they depend on did not end as required."""
+        """The number of tasks that were skipped because the groups or steps before them did not end as required."""
         return sum(group.skipped for group in self.groups)
 
     @property
@@ -418,12 +424,13 @@ class TaskInfo(Struct, frozen=True):
     #: CPU time of the last attempt; None if unknown. Short tasks of a batch share their sum
     cpu_s: float | None = None
     memory_bytes: int | None = None  #: highest resident memory of that attempt or batch; None if unknown
-    item: str = ""  #: item of the task as text, shortened; "" if there is none, or if it is a Python object
+    item: str = ""  #: the arguments of a call or the item of a command, as a short text with secrets masked
     duration_ms: float | None = None  #: run time of an ended task, or the average of its batch; None if unknown
     exit_code: int | None = None  #: of an ended command; -N if signal N killed it; None if unknown
     missing: str = ""  #: why these two are unknown, for example because the executor is gone
     progress: Progress | None = None  #: the newest report of the running attempt; None if there is none
     usage: Usage | None = None  #: what the running attempt uses; None in its first seconds, and after its end
+    result: str = ""  #: the result of a call that has succeeded, as a short text with secrets masked
 
 
 class JobEvent(Struct, frozen=True):

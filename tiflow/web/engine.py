@@ -6,12 +6,12 @@ from typing import Any, Literal
 from msgspec import Struct, json
 from msgspec.structs import asdict, replace
 
+from tiflow.base.masking import masked, masked_config
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
 from tiflow.views import stale
 from tiflow.views.job_filter import STATES
-from tiflow.views.masking import masked, masked_config
 from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
 from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
 
@@ -95,7 +95,7 @@ def job_view(info: JobInfo) -> Job:
         more["spec"] = masked(info.spec)
         for group in info.spec.groups[:1]:
             if isinstance(group.work, Framework):
-                more["config"] = json.encode(masked_config(group.work))
+                more["config"] = json.encode(masked_config(group.work.config))
             more["selectors"] = tuple(
                 EngineSelector(label=one.key, target=one.values[0], op=one.op.title())  # type: ignore[arg-type]
                 for one in group.selectors

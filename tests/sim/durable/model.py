@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from msgspec import Struct, msgpack
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
@@ -192,7 +192,11 @@ class Model:
                 self._begin_round(state, uid)
             self._check_cancel(state, state.jobs[job_id])
             for number, step in known.ended.items():
-                self.require(steps.get(number) == step, "a recorded step has changed", step, steps.get(number))
+                now = steps.get(number)
+                if now is not None and now != step:  # the end of an attempt may be reported after its outcome
+                    times = {name: getattr(now, name) for name in ("started_at_ms", "ran_ms", "running_since_ms")}
+                    known.ended[number] = replace(step, **times)
+                self.require(now == known.ended[number], "a recorded step has changed", step, now)
             for number, step in steps.items():
                 if step.outcome is not None and number not in known.ended:
                     known.ended[number] = step
@@ -231,6 +235,10 @@ class Model:
             self.require(self.jobs[step.child_uid].was_canceled, "a step fails that no user has canceled", step)
         unclaimed = [one.id for one in state.jobs.values() if one.restore_note and one.id in outcome.error]
         self.require(not unclaimed, "a child is not adopted after a rebuild", step)
+        if outcome.cause:
+            cause = state.steps.of(job.uid).steps[outcome.cause].outcome
+            self.require(cause.error and not cause.cause, "a step is skipped without a failure", step)
+            self.counts["skipped"] += 1
         if spec.wait_ms and not outcome.error:
             self.require(step.ended_at_ms >= step.began_at_ms + spec.wait_ms, "a timer ends early", step)
         if spec.kind == CALL and not outcome.error:

@@ -87,7 +87,7 @@ PLANTS = {
         (Edit(deadlocks, "_stuck_buckets", "<= count", "< count"),), changes=_LIMITS, seeds=(0,)
     ),
     "outcome-replaced": Plant(
-        (Edit(steps, "end_step", "step is None or step.outcome is not None", "step is None"),),
+        (Edit(steps, "_end_steps", "step is None or step.outcome is not None", "step is None"),),
         changes=_KILLS | {"repeat_request": 0.05},
         seeds=(0,),
     ),
@@ -120,7 +120,7 @@ PLANTS = {
         seeds=(10,),
     ),
     "any-does-not-wake": Plant(
-        (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(11,)
+        (Edit(steps, "_end_steps", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(11,)
     ),
     "signal-taken-twice": Plant(
         (Edit(steps, "_begin", " and not signal.is_taken", ""),), changes={"signal": 0.02}, seeds=(10,)

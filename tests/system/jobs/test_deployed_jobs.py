@@ -151,10 +151,10 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
         cluster.cli("job", "signal", id, "approved", '{"by": "ada"}', check=True)
         wait_until_suspended(job, "job mail-ada")
 
-        assert [(one.kind, one.name, one.state, one.preview, one.error) for one in steps_of(job).steps] == [
+        assert [(one.kind, one.name, one.state, one.result, one.error) for one in steps_of(job).steps] == [
             ("call", "charge", "succeeded", "4.5", ""),
             ("call", "check", "failed", "", "ValueError: no stock"),
-            ("signal", "approved", "succeeded", '{"by":"ada"}', ""),
+            ("signal", "approved", "succeeded", "{'by': 'ada'}", ""),
             ("job", "mail", "running", "", ""),
         ]
         assert http.all(f"jobs/{id}/steps?page_size=3", "steps", "number") == ["1", "2", "3", "4"]

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from tests.support.replica import context_of, lone_replica
 from tiflow import __version__
+from tiflow.base.masking import masked, masked_text
 from tiflow.cli.admin.doctor import _show
 from tiflow.client.doctor import facts
 from tiflow.client.doctor.checks import judge
@@ -15,7 +16,6 @@ from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.daemon.histogram import Histogram
 from tiflow.master.api.hosts import HostService
 from tiflow.views.diagnosis import HostInfo
-from tiflow.views.masking import masked, masked_text
 from tiflow.views.overview import Overview, Throughput
 from tiflow.views.records import ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
 

@@ -30,7 +30,7 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.python import calls, running, versions
-from tiflow.python.encoding import POSITION_BYTES
+from tiflow.python.encoding import call_parts
 from tiflow.python.pickling import script
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -69,7 +69,7 @@ def test_a_job_with_commands_is_submitted(client: Client, master: Any):
     job = client.command(["echo", "{index}"], count=4, env={"A": "b"}, cwd="/tmp")
 
     group = master.specs[job.id].groups[0]
-    assert job.id.startswith("j-")
+    assert job.id.startswith("echo-")
     assert group.work == Command(("echo", "{index}"), "/tmp")
     assert group.env == {"A": "b"}
     assert group.count == 4
@@ -242,7 +242,7 @@ def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client
     assert by_value.python == by_name.python == versions.PYTHON
     assert master.specs[local.id].groups[0].selectors[0].values == (versions.PYTHON,)
     (call,) = msgpack.decode(master.specs[item.id].groups[0].items[0])
-    assert script.Loader().load(call.data[POSITION_BYTES:]) == (((1, 2),), {})
+    assert script.Loader().load(call_parts(call.data)[2]) == (((1, 2),), {})
     with pytest.raises(
         InvalidArgument, match=r"items\[1\] cannot be pickled: TypeError: cannot pickle '_thread\.lock'"
     ):

@@ -8,6 +8,7 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import fields
 
+from tiflow.base.masking import masked_settings
 from tiflow.cli.servers.executor import executor
 from tiflow.cli.servers.master import master
 from tiflow.config.executor import ExecutorConfig, load_executor
@@ -16,7 +17,6 @@ from tiflow.config.settings import prepare_data_dir
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.model import MEMBER_RETRY, RetryPolicy
-from tiflow.views.masking import masked_settings
 
 ROOT = Path(__file__).parents[3]
 

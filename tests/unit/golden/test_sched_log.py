@@ -168,6 +168,7 @@ from tiflow.spec.steps import (
     Need,
     Outcome,
     Renewal,
+    Step,
     StepSpec,
 )
 
@@ -201,7 +202,7 @@ def test_the_log_uses_every_command_and_every_field() -> None:
         accepted = zip(decode_entry(entry).commands, machine.apply(entry), strict=True)
         add_used_fields(tuple(command for command, reply in accepted if reply.error is None), found)
 
-    unused = all_fields(AnyCommand) - found
+    unused = all_fields(AnyCommand) - found - {(Step, "running_since_ms")}  # no step of an archived job runs
     # UnarchiveJob only copies records of the state, whose fields the snapshot covers
     copied = (*STORED, FollowUp, Renewal, TaskStep)
     assert sorted(f"{kind.__name__}.{name}" for kind, name in unused if kind not in copied) == []
@@ -419,10 +420,11 @@ class Recorder:
                 keep_warm_ms=1,
                 isolated=True,
                 preemptible=True,
+                show_values=False,
             ),
             GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d"),
         )
-        return JobSpec(id, groups)
+        return JobSpec(id, groups, arguments="x=1", parameters=("x",))
 
     def use_rare_fields(self) -> None:
         """Use the fields of commands that the steps do not use."""
@@ -777,7 +779,7 @@ class Recorder:
         self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
         calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
         calls = [replace(one, ordinal=one.number - 1) for one in calls]
-        calls[1] = replace(calls[1], uncompared=("Handle",))
+        calls[1] = replace(calls[1], uncompared=("Handle",), arguments="x=1")
         three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
         for command in (
             RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value"), run_ms=7),
@@ -797,12 +799,17 @@ class Recorder:
         self.propose(due_timers(state, self.now_ms) or EndTimers(()))
         for index in (0, 1):
             self.propose(PlaceTasks((Place(uid, "f-2", index, index + 1, 1, *on),)))
+            self.propose(TaskEvents(*on, (TaskEvent(own + 1 + index, index, index + 1, "started"),)))
             if index:
-                self.propose(RecordSteps(own + 2, index, outcome=Outcome(Blob("0" * 64, 1 << 20), "an error")))
+                self.propose(
+                    RecordSteps(own + 2, index, outcome=Outcome(Blob("0" * 64, 1 << 20), "an error", "trace"))
+                )
             ended = TaskEvent(own + 1 + index, index, index + 1, "succeeded", msgpack.encode([b"r"]))
             self.propose(TaskEvents(*on, (ended,)))
-        self.propose(RecordSteps(own, begin=(StepSpec(9, END, needs=(2,)),), outcome=Outcome(b"e", "an error")))
-        self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "failed", error="an error", final=True, step=10),)))
+        skipped = StepSpec(9, CALL, "f", needs=(3,))
+        self.propose(RecordSteps(own, begin=(skipped,), outcome=Outcome(error="step 3 has failed", cause=3)))
+        self.propose(RecordSteps(own, begin=(StepSpec(10, END, needs=(2,)),), outcome=Outcome(b"e", "an error")))
+        self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "failed", error="an error", final=True, step=11),)))
         cancels = [one for one in due(state, (), self.now_ms) if isinstance(one, CancelJob)]
         parts = unarchive_commands(archive_of(state, job := state.jobs["durable"]), ())
         self.propose(*cancels, PruneJobs(state.revision, ((uid, job.mod_revision),)), *parts)

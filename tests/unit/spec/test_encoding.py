@@ -155,7 +155,7 @@ def doubled(pair: Any) -> Any:
     ids=range(7),
 )
 def test_a_value_has_a_complete_and_small_json_copy_or_none(value: object, reason: str):
-    data = calls.encode(value)
+    data = calls.encode(value, has_text=False)
 
     assert len(data) < len(calls.dumps(value)) + 200
     with pytest.raises(NoJson, match=reason):

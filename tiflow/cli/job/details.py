@@ -24,7 +24,7 @@ from tiflow.cli.common.output import (
 )
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
-from tiflow.cli.job.text import acknowledged_by, cell, cell_text, task_name, took
+from tiflow.cli.job.text import acknowledged_by, cell, cell_text, long_cell, task_name, took
 from tiflow.views.attempts import ErrorGroup, JobDetails
 from tiflow.views.records import FollowUpInfo, JobInfo
 from tiflow.views.steps import JobSteps, StepInfo
@@ -70,15 +70,15 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
 
 
 def _describe(id: str) -> JobDescription:
+    from tiflow.base.masking import masked, masked_config
     from tiflow.spec.update import master_of
-    from tiflow.views.masking import masked, masked_config
 
     spec = connect().job(id).info(spec=True).spec
     assert spec is not None
     shown = masked(spec)
     for group in shown["groups"]:
         del group["items"]  # masters do not send them, and [] would say that there are none
-    return JobDescription(id, shown, masked_config(master_of(spec)) if spec.framework else None)
+    return JobDescription(id, shown, masked_config(master_of(spec).config) if spec.framework else None)
 
 
 def _show_job(info: JobDetails) -> None:
@@ -91,6 +91,8 @@ def _show_job(info: JobDetails) -> None:
         ("state", info.state),
         ("type", info.type),
         ("function", info.function),
+        ("command", info.command),
+        ("input", info.arguments),
         ("version", info.version),
         ("parent", info.parent),
         ("project", info.project if info.project != "default" else ""),
@@ -106,6 +108,7 @@ def _show_job(info: JobDetails) -> None:
         ("status", status.summary),
         ("progress", info.progress),
         *_usage_fields(info),
+        ("result", info.result),
         ("error", "" if repeats_task else info.error.strip()),
         ("warning", "\n".join(info.warnings)),
         ("skipped" if info.ended else "waiting", "\n".join(info.waiting)),
@@ -129,6 +132,8 @@ def _show_job(info: JobDetails) -> None:
     _show_checkpoints(info)
     if info.failed and not info.has_members:
         echo()
+    if info.traceback:
+        echo(f"\n{info.traceback.rstrip()}")
     print_errors(info, err=False)
 
 
@@ -162,7 +167,7 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
         return
     shown = info.errors.errors if is_wide() else info.errors.errors[:SHOWN_ERRORS]
     for one in shown:
-        example = task_name(one)
+        example = f"{task_name(one)} ({one.item})" if one.item else task_name(one)
         if one.example.strip() != one.message:
             example += f": {one.example.strip()}"
         echo(f"{one.count} \N{MULTIPLICATION SIGN} {one.message}, {_places(one)}\nexample: {example}", err=err)
@@ -227,7 +232,7 @@ def _show_checkpoints(info: JobDetails) -> None:
 
 def _show_steps(job_id: str, page: JobSteps) -> None:
     print_table(
-        ("STEP", "KIND", "NAME", "STATE", "ATTEMPT", "TASK", "LINE", "BEGAN", "TOOK", "RESULT"),
+        ("STEP", "KIND", "NAME", "STATE", "ATTEMPT", "TASK", "LINE", "BEGAN", "WAITED", "RAN", "ARGUMENTS", "RESULT"),
         [
             (
                 step.number,
@@ -238,12 +243,14 @@ def _show_steps(job_id: str, page: JobSteps) -> None:
                 task_name(step) if step.group else "-",
                 step.line or "-",
                 when(step.began_at_ms),
-                _step_took(step),
-                _step_result(step) if is_wide() else cell_text(_step_result(step)),
+                span(step.waited_ms / 1_000) if step.waited_ms and _are_times_shown(step) else "-",
+                span(step.ran_ms / 1_000) if step.started_at_ms and _are_times_shown(step) else "-",
+                long_cell(step.arguments),
+                long_cell(_step_result(step)),
             )
             for step in page.steps
         ],
-        wide=("ATTEMPT", "TASK"),
+        wide=("ATTEMPT", "TASK", "BEGAN"),
     )
     if page.total > len(page.steps):
         echo(f"… {page.total} steps in total; see `tiflow job get {job_id} --steps-from {page.next or 1}`")
@@ -251,16 +258,15 @@ def _show_steps(job_id: str, page: JobSteps) -> None:
         echo("signals not taken yet: " + ", ".join(f"{name} ({count})" for name, count in page.signals.items()))
 
 
-def _step_took(step: StepInfo) -> str:
-    """A step that was recorded together with its outcome has no duration."""
-    took_ms = (step.ended_at_ms or step.began_at_ms) - step.began_at_ms
-    return span(took_ms / 1_000) if took_ms else "-"
+def _are_times_shown(step: StepInfo) -> bool:
+    """The times of a step that has not ended grow, and --watch would print each change."""
+    return step.ended_at_ms is not None or shows_live_values()
 
 
 def _step_result(step: StepInfo) -> str:
     if step.due_at_ms:
         return f"ends {when(step.due_at_ms)}"
-    return step.error or step.preview or (f"({size(step.size_bytes)})" if step.size_bytes else "-")
+    return step.error or step.result
 
 
 def _show_spec(job: JobDescription) -> None:

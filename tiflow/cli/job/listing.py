@@ -11,7 +11,7 @@ from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, is_wide, note, print_data, print_table, when
 from tiflow.cli.job.filters import filter_options, list_arguments, scope
-from tiflow.cli.job.text import percent, short_progress, short_reason, took
+from tiflow.cli.job.text import long_cell, percent, short_progress, short_reason, took
 from tiflow.views.records import JobInfo
 
 SORTED_MAX, REASON_CHARS = 1_000, 32
@@ -36,6 +36,8 @@ ORDERS: dict[str, Callable[[JobInfo], Any]] = {
 @click.option("--before", default=0, type=click.IntRange(0, 1 << 53), metavar="UID", help="Start of the next page.")
 def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: Any) -> None:
     """List jobs, newest first, including archived ones.
+
+    RUNS is the function with its arguments, or the command.
 
     PROGRESS counts the tasks that succeeded, or shows what a running call reports. --sort puts the latest time or the
     highest number first. It sorts the newest 1,000 jobs that match, and warns if there are more; with --limit 0 it
@@ -75,7 +77,6 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
         "UID": lambda job: job.uid,
         "PROJECT": lambda job: job.project or "-",
         "TYPE": lambda job: job.type,
-        "FUNCTION": lambda job: job.function or "-",
         "STATE": lambda job: job.state,
         "PROGRESS": _progress,
         "FAILED": lambda job: job.failed,
@@ -86,11 +87,16 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
         "TOOK": took,
         "LABELS": lambda job: ",".join(map("=".join, job.labels.items())) or "-",
         "WAITS FOR": _waits_for,
+        "RUNS": lambda job: long_cell(_what_runs(job)),
     }
     wide = {"UID", "TYPE", "STARTED", "ENDED", "LABELS"} | (set() if with_project else {"PROJECT"})
-    if not any(job.function for job in jobs):
-        wide.add("FUNCTION")
     print_table(list(columns), ([cell(job) for cell in columns.values()] for job in jobs), wide)
+
+
+def _what_runs(job: JobInfo) -> str:
+    if job.arguments:
+        return f"{job.function}({job.arguments})"
+    return job.function or job.command
 
 
 def _progress(job: JobInfo) -> str:

@@ -25,7 +25,7 @@ from tiflow.cli.common.output import (
     when,
 )
 from tiflow.cli.common.tasks import Task
-from tiflow.cli.job.text import cell, cell_text, task_name
+from tiflow.cli.job.text import cell_text, long_cell, task_name
 from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.views.attempts import Attempt
@@ -74,22 +74,24 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
     if print_data(rows, map(task_name, rows)):
         return
     placed, started, ended = _times(job, [one for one in rows if is_wide() or one.state == "running"])
+    unused = () if any(one.result for one in rows) else ("RESULT",)
     print_table(
-        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED),
+        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED, "RESULT"),
         [
             (
                 one.group,
                 one.index,
-                cell(one.item) or "-",
+                long_cell(one.item),
                 f"{one.state} {cell_text(str(one.progress))}" if one.progress else one.state,
                 one.attempt or "-",
                 one.executor or "-",
                 *(when(times.get(one)) for times in (placed, started, ended)),
                 *measured(_so_far(one, started.get(one))),
+                long_cell(one.result),
             )
             for one in rows
         ],
-        wide=("PLACED", "STARTED", "ENDED"),
+        wide=("PLACED", "STARTED", "ENDED", *unused),
     )
     if not rows and (states or executor):
         note("no task matches")
@@ -188,5 +190,5 @@ def measured(one: TaskInfo | Attempt) -> tuple[object, ...]:
         "-" if one.duration_ms is None else span(one.duration_ms / 1_000),
         *_cpu_and_memory(one),
         "-" if one.exit_code is None else one.exit_code,
-        (one.reason if is_wide() else cell_text(one.reason)) or "-",
+        long_cell(one.reason),
     )

@@ -1,6 +1,6 @@
 """Text that several job commands print."""
 
-from tiflow.cli.common.output import plural, span, when
+from tiflow.cli.common.output import is_wide, plural, span, when
 from tiflow.cli.common.tasks import Task
 from tiflow.client.results import Result
 from tiflow.errors import escape
@@ -60,6 +60,11 @@ def task_name(task: Attempt | ErrorGroup | Result | StepInfo | TaskStack | Task 
 
 def cell(value: object) -> str:
     return cell_text(value if isinstance(value, str) else repr(value))
+
+
+def long_cell(text: str) -> str:
+    """Return a text for a table, which only -o wide shows in full; "-" if it is empty."""
+    return (text if is_wide() else cell_text(text)) or "-"
 
 
 def cell_text(text: str) -> str:

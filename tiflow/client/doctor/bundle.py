@@ -12,13 +12,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from tiflow.base.masking import masked, masked_text
 from tiflow.client.doctor.facts import Facts, ask, at_once
 from tiflow.errors import MASK, FailedPrecondition, PermissionDenied, TiflowError
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.files import write_output
 from tiflow.views.diagnosis import Finding, HostInfo
-from tiflow.views.masking import masked, masked_text
 from tiflow.views.overview import Overview
 from tiflow.views.records import JobPage
 

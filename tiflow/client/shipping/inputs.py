@@ -13,7 +13,7 @@ from msgspec import Raw, msgpack
 
 from tiflow.base.paths import for_executors, with_slashes
 from tiflow.client.shipping.packing import Source, file_source
-from tiflow.python.encoding import CALL, POSITION_BYTES
+from tiflow.python.encoding import CALL, call_parts
 from tiflow.spec import placeholders
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import item_text
@@ -77,7 +77,7 @@ def _items(group: GroupSpec, templates: Sequence[str]) -> Iterator[str]:
 def _text(item: Raw) -> str:
     value = msgpack.decode(item)
     if isinstance(value, msgpack.Ext) and value.code == CALL:
-        (path,), _ = _PathLoader(io.BytesIO(bytes(value.data)[POSITION_BYTES:])).load()
+        (path,), _ = _PathLoader(io.BytesIO(call_parts(value.data)[2])).load()
         return str(os.fspath(path))
     return item_text(item)
 

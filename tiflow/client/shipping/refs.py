@@ -15,6 +15,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, future
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.pickling.packing import Package
+from tiflow.python.texts import Summarized
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob
 
@@ -30,7 +31,7 @@ BLOBS_MAX = ATTACHMENTS_MAX - 1_500  #: of the values of a job; the others are f
 _NOT_SHARED = (int, float, type(None), packing.Reference, Future)  #: not worth a section of their own
 
 
-class Ref(packing.Reference, Generic[T]):
+class Ref(packing.Reference, Summarized, Generic[T]):
     """A value that is stored in the cluster, returned by `Client.put`.
 
     Pass it to tasks like the value itself, also inside of lists or objects. Each task gets its own copy of the value.

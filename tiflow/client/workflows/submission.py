@@ -29,7 +29,7 @@ ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys,
 def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
     upload = starting.upload_for(client, job.explicit_options)
     spec = spec_of(client, job, arguments_of(args, kwargs, upload), upload)
-    return starting.ship_and_submit(client, workflows.with_argument_keys(spec, job, args, kwargs), upload)
+    return starting.ship_and_submit(client, workflows.with_arguments(spec, job, args, kwargs), upload)
 
 
 def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:

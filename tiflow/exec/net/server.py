@@ -14,6 +14,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base import shared_store
+from tiflow.base.masking import masked_settings
 from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, redact
 from tiflow.exec.agent.actions import call_id
@@ -32,7 +33,6 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.rules import check_id
 from tiflow.store.local import Store
 from tiflow.views.diagnosis import HISTORIES_MAX
-from tiflow.views.masking import masked_settings
 
 CHUNK_BYTES = 256 << 10
 LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 from msgspec import msgpack
 
 from tiflow.python import calls, hints
-from tiflow.python.encoding import CALL, POSITION_BYTES
+from tiflow.python.encoding import CALL, call_parts
 from tiflow.python.pickling import initializer, packing, pickler, script
 from tiflow.python.pickling.constant_functions import Snapshot
 from tiflow.python.raised import InitializerFailed
@@ -47,8 +47,7 @@ class Calls:
             self._initialize(work.initializer)
         if type(item) is not msgpack.Ext or item.code != CALL:
             return self._function(work.functions[0], script.Loader()), None
-        data = bytes(item.data)
-        position, arguments = int.from_bytes(data[:POSITION_BYTES]), data[POSITION_BYTES:]
+        position, _, arguments = call_parts(item.data)
         if work.functions:
             return self._load_both(work.functions[position], "the arguments", arguments)
         return None, self._load("the arguments", arguments)

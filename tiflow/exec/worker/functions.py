@@ -14,7 +14,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.modules import Modules, shadowed
 from tiflow.exec.worker.pages import Pages
-from tiflow.python import code, hints
+from tiflow.python import code, hints, texts
 from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, encode_plain, json_text_of
 from tiflow.python.pickling import packing
 from tiflow.python.runner import check_named
@@ -57,6 +57,14 @@ class Batch(Struct, array_like=True, frozen=True):
     def result_owner(self) -> int:
         """See `layout.new_result`."""
         return self.placement if self.is_shared else 0
+
+    @property
+    def has_texts(self) -> bool:
+        """Whether results get texts for users. Without one, a master could show a secret in a plain result."""
+        spec = self.spec
+        return (
+            spec.show_values and not spec.is_attached and (spec.count <= texts.TEXTS_TASKS_MAX or bool(spec.secrets))
+        )
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
@@ -143,7 +151,7 @@ class Functions:
             arguments = self._from_json(work, function, item)
         if arguments is None:
             arguments = _decode(item.data) if kind == ARGUMENTS else ((item,), {})
-        return _result, (function, *arguments, not work.attached)
+        return _result, (function, *arguments, batch)
 
     def _from_json(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> "Arguments":
         from tiflow.python.signatures import from_json  # most worker processes never need it
@@ -243,33 +251,34 @@ def _unpack(data: bytes | Blob, blob_dir: str) -> tuple[code.Code, code.Sources]
     return code.unpack(data or code.encode("", b"", b"", b""))
 
 
-def warm_up() -> None:
+def warm_up(example: Batch) -> None:
     """Import a module and call its function like a task, and leave no trace of that."""
     directory = os.path.dirname(__file__) + "/warm_up"
     sys.path.insert(0, directory)
     try:
         shadowed([directory])
-        _result(Functions()._find("tiflow_warm_up:echo"), (_decode(b"\0"),), {}, True)
+        _result(Functions()._find("tiflow_warm_up:echo"), (_decode(b"\0"),), {}, example)
     finally:
         sys.path.remove(directory)
         sys.path_importer_cache.pop(directory, None)
         sys.modules.pop("tiflow_warm_up", None)
 
 
-def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], is_readable: bool) -> bytes:
+def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], batch: Batch) -> bytes:
     """Call the function and encode its return value; see `calls.encode`. Raises the errors of pickling, too."""
-    return encode_result(run(function, *args, **kwargs), is_readable)
+    return encode_result(run(function, *args, **kwargs), batch)
 
 
-def encode_result(value: object, is_readable: bool) -> bytes:
-    if is_readable or type(value) in SCALARS:
+def encode_result(value: object, batch: Batch) -> bytes:
+    is_readable = not batch.spec.is_attached
+    if (is_readable or type(value) in SCALARS) and not batch.spec.secrets:
         data = encode_plain(value)
         if data is not None:
             return data
     from tiflow.python import calls
 
     try:
-        return calls.encode(value, is_readable=is_readable)
+        return calls.encode(value, is_readable=is_readable, has_text=batch.has_texts)
     except Exception as error:  # whatever a __reduce__ raises
         error.add_note(f"tiflow: the result, of type {type(value).__name__}, cannot be pickled")
         raise

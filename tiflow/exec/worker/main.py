@@ -31,7 +31,7 @@ from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
-from tiflow.python import handlers, running
+from tiflow.python import handlers, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
 from tiflow.spec.failures import CannotRun, cut, is_retried
@@ -39,10 +39,12 @@ from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
     DURABLE_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
+    KEPT_TEXT_CHARS_MAX,
     MASTER_GROUP,
     RESULT_INLINE_BYTES_MAX,
     TRACEBACK_CHARS_MAX,
     GroupSpec,
+    KeptResult,
     Python,
     Result,
     Ulimits,
@@ -51,7 +53,8 @@ from tiflow.spec.model import (
 EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
 NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch
 SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
-END_BYTES_MAX = 4 * (ERROR_CHARS_MAX + TRACEBACK_CHARS_MAX) + DURABLE_INLINE_BYTES_MAX + 128  #: of an encoded End
+#: of an encoded End
+END_BYTES_MAX = 4 * (ERROR_CHARS_MAX + TRACEBACK_CHARS_MAX + KEPT_TEXT_CHARS_MAX) + DURABLE_INLINE_BYTES_MAX + 128
 #: A process sends this much of the exceptions of a group to the log, which survives its executor. Further ones are
 #: kept like results of a batch, so that a million failures do not fill the memory of the masters.
 LOGGED_EXCEPTIONS_BYTES = 8 << 20
@@ -179,9 +182,9 @@ def _log_at_info() -> None:
 
 def warm_up() -> None:
     """Run the code that the first task needs."""
-    _decode_batch(_EXAMPLE)
+    example = _decode_batch(_EXAMPLE)
     with suppress(CannotRun):  # the user of tasks may not read the files of tiflow
-        functions.warm_up()
+        functions.warm_up(example)
     meter = Meter()
     meter.begin()
     _encode(End(b"", 0, "", False, False, *meter.read()))
@@ -427,6 +430,7 @@ class Worker:
     def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
         self._number, running.group = batch.number, batch.spec
         self._mask = batch.mask
+        texts.mask_secrets = batch.mask if batch.spec.secrets else None
         procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
@@ -568,7 +572,7 @@ class Worker:
     ) -> End:
         """Return the End of a task that has raised an exception. `is_calling`: whether the user's code raised it."""
         if isinstance(error, CannotRun | ResultTooLarge):
-            return End(None, 0, cut(batch.mask(str(error))), final=True)
+            return End(None, run_us, cut(batch.mask(str(error))), final=True)
         if isinstance(error, _NoFiles) or (isinstance(error, OSError) and not is_calling):
             return self._fail(End(b"", run_us), batch.mask(str(error)), is_fault=True)
         mask = batch.mask if batch.spec.secrets else None
@@ -590,10 +594,13 @@ class Worker:
             self._logged = group, logged_bytes + len(data)
             return data
         try:
-            return self._result_writer.write(*group, index, batch.attempt, data, placement=batch.result_owner)
+            kept = self._result_writer.write(*group, index, batch.attempt, data, placement=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:
             self._streams.write_error(f"tiflow: the exception of this task is only described: {problem}\n")
             return Raised(raised.description).encode()
+        if isinstance(kept, KeptResult) and batch.spec.has_durable_result:  # for `JobInfo.traceback`
+            return replace(kept, text=texts.printable_traceback(raised.trace))
+        return kept
 
     def result_of(self, batch: Batch, index: int, value: bytes) -> Result:
         """Store a result if it is large. A durable result waits for room, because its task must not run again. A stop
@@ -603,7 +610,8 @@ class Worker:
         task, is_durable = (batch.job_uid, batch.spec.name, index, batch.attempt), batch.spec.has_durable_result
         while True:
             try:
-                return self._result_writer.write(*task, value, is_durable=is_durable, placement=batch.result_owner)
+                kept = self._result_writer.write(*task, value, is_durable=is_durable, placement=batch.result_owner)
+                break
             except OSError as error:
                 if not (is_durable and is_out_of_room(error)):
                     raise
@@ -611,6 +619,9 @@ class Worker:
                     self._streams.write_error(f"tiflow: waiting for room: {error}\n")
                 self.words[NO_ROOM] = batch.number
             time.sleep(NO_ROOM_PAUSE_S)
+        if isinstance(kept, KeptResult) and batch.has_texts:
+            return replace(kept, text=texts.result_text(value))
+        return kept
 
     def _join_threads(self, batch: Batch, older: Collection[threading.Thread]) -> None:
         wait_s = batch.spec.grace_ms / 1e3

@@ -265,11 +265,11 @@ class _Call:
         if work.durable:  # a step waits for the leader and for blobs, so only its coroutine runs in the event loop
             check_async(work.function, arguments[2])
             return await asyncio.to_thread(entry, *arguments)
-        function, args, kwargs, is_readable = arguments
+        function, args, kwargs, batch = arguments
         check_async(name_of(function), function)
         try:
             value = await self._await(running.run_async(function, *args, **kwargs))
-            data = functions.encode_result(value, is_readable)
+            data = functions.encode_result(value, batch)
         except BaseException as error:
             await self._close(error)
             if isinstance(error, SystemExit) and self.is_success(error):

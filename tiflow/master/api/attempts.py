@@ -55,7 +55,7 @@ class AttemptService:
         state, job = await self._find(request.id, request.uid)
         self._context.record_wait(request.waiter, job.uid)
         page = await list_tasks(state, job, request, self._context.state.executors)
-        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
+        page = shown_tasks(await self._pages.with_items(job, page), job.spec, caller.principal)
         if leader := self._context.reading_leader:
             page = leader.progress.added_to(job, page)
             page = await usage.added_to(self._context.state, leader.sessions, job, page)
@@ -74,7 +74,7 @@ class AttemptService:
             api.ListTasks(job.id, request.group, request.index, 1),
         )
         page = await list_tasks(state, job, one_task, copy.executors)
-        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
+        page = shown_tasks(await self._pages.with_items(job, page), job.spec, caller.principal)
         if leader := self._context.reading_leader:
             page = await usage.added_to(self._context.state, leader.sessions, job, page)
         known = await offload(lambda: views.replicated(copy, job, (request.group, request.index)))
@@ -126,7 +126,12 @@ class AttemptService:
     async def get_errors(self, request: api.GetErrors, caller: Caller) -> JobErrors:
         state, job = await self._find(request.id, request.uid)
         has_failed = any(group.failed for group in state.groups_of(job))
-        return await offload(partial(job_errors, self._copy(state, job, 0 if has_failed else job.result_rows), job))
+        copy = self._copy(state, job, 0 if has_failed else job.result_rows)
+        found = await offload(partial(job_errors, copy, job))
+        examples = [TaskInfo(one.group, one.index, "failed", item=one.item) for one in found.errors]
+        examples = shown_tasks(await self._pages.with_items(job, examples), job.spec, caller.principal)
+        errors = (replace(one, item=task.item) for one, task in zip(found.errors, examples, strict=True))
+        return replace(found, errors=tuple(errors))
 
     async def read_member(self, request: api.ReadMember, caller: Caller) -> MemberReply:
         return await self._ask_member(request, pb.AskMemberRequest(method="GET"))

@@ -11,6 +11,7 @@ from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info
+from tiflow.python import texts
 from tiflow.python.encoding import json_item
 from tiflow.rpc import api
 from tiflow.sched.apply.apps import find_app
@@ -21,6 +22,7 @@ from tiflow.spec.deployed import calls
 from tiflow.spec.deployed.apps import AppFunction, deployed_work
 from tiflow.spec.deployed.call_options import argument_keys, with_caller_options
 from tiflow.spec.deployed.json_arguments import convert_arguments, parse_arguments
+from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD
 from tiflow.spec.model import Call, JobSpec
 from tiflow.views.records import JobInfo
 
@@ -118,7 +120,8 @@ def _from_json(name: str, function: AppFunction, text: bytes) -> api.EncodedArgu
     except InvalidArgument as error:
         raise InvalidArgument(f"{name}: {error}") from None
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
-    return api.EncodedArguments((msgpack.encode([json_item(text)]),), len(args), tuple(kwargs), keys=keys)
+    items, described = (msgpack.encode([json_item(text)]),), texts.describe_arguments(args, kwargs)
+    return api.EncodedArguments(items, len(args), tuple(kwargs), keys=keys, texts=described)
 
 
 def _job(
@@ -136,4 +139,10 @@ def _job(
     assert spec.call is not None
     count = 1 if arguments.map_count is None else arguments.map_count
     own = replace(spec.groups[0], limits=(), count=count, items=arguments.items, attachments=arguments.attachments)
-    return replace(spec, groups=(calls.called_group(function, own, spec.call),))
+    spec = replace(spec, groups=(calls.called_group(function, own, spec.call),))
+    parameters = tuple(one.name for one in function.parameters if one.kind <= POSITIONAL_OR_KEYWORD)
+    if is_map:
+        return replace(spec, parameters=parameters[: texts.ARGUMENTS_MAX])
+    if spec.groups[0].show_values:
+        return replace(spec, arguments=texts.join_arguments(parameters, arguments.texts))
+    return spec

@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base.masking import masked_settings
 from tiflow.daemon.log import recent_lines
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -26,7 +27,6 @@ from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
 from tiflow.store.local import Store
 from tiflow.views.diagnosis import HISTORIES_MAX, HostInfo
-from tiflow.views.masking import masked_settings
 
 ANSWER_S = 2.0
 CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together

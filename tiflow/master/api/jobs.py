@@ -29,6 +29,7 @@ from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_in
 from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.step_pages import step_page
 from tiflow.master.views.tasks import LIST_MAX, get_grid
+from tiflow.master.views.values import with_outcome
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.calls import bound, without_parent
@@ -167,7 +168,7 @@ class JobService:
         # the error of the job master is sufficient, and a workflow may have handled the errors of its steps
         if not (job.spec.durable or (job.spec.framework and error)):
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
-        waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
+        waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.was_skipped]
         leader = self._context.reading_leader
         members = leader.members.status(state, job) if leader and job.spec.framework else ()
         preparing = preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
@@ -180,7 +181,7 @@ class JobService:
         self._context.record_wait(request.waiter, job.uid)
         failure = failure_of(info)
         return replace(
-            info,
+            with_outcome(state, job, info),
             acknowledged=with_acknowledgement(self._context.state, failure).acknowledged if failure else None,
             error=error,
             waiting=tuple(waiting),
@@ -417,7 +418,12 @@ class JobService:
             group = job.spec.groups[0]
             blobs = tuple(one.blob for one in group.attachments if one.stop)
             page = replace(page, input=RunInput(job.key, b"".join(group.items), blobs, group.scheduled))
-        return replace(page, steps=shown_steps(page.steps, caller.principal))
+        return replace(
+            page,
+            steps=shown_steps(page.steps, caller.principal),
+            now_ms=job.ended_at_ms or self._proposer.wall_ms(),
+            show_values=job.spec.groups[0].show_values,
+        )
 
 
 def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:

@@ -1,4 +1,5 @@
 """What a caller is shown of a job. Viewers do not see its input: environment, items, pickles, config and signals.
+Of the arguments of calls, they see only the masked texts (`tiflow.python.texts`).
 
 They see an exception only as redacted text: its pickle may hold anything, such as a request with its password.
 """
@@ -7,11 +8,13 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import redact
+from tiflow.python import texts
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.steps import SIGNAL, Step
 from tiflow.views.records import JobUpdate, TaskInfo
+from tiflow.views.steps import as_result
 
 _EMPTY_EXCEPTION = msgpack.encode(b"")  #: clients raise a RemoteError with the error of the row
 
@@ -46,8 +49,12 @@ def _for_viewers(group: GroupSpec) -> GroupSpec:
     return replace(group, packages=None, env={}, limits=limits)
 
 
-def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:
-    return tasks if principal.has_role(SUBMITTER) else [replace(task, item="") for task in tasks]
+def shown_tasks(tasks: list[TaskInfo], spec: JobSpec, principal: Principal) -> list[TaskInfo]:
+    """The item of a command has no name by which a secret could be recognized."""
+    commands = {group.name for group in spec.groups if isinstance(group.work, Command)}
+    if principal.has_role(SUBMITTER) or not commands:
+        return tasks
+    return [replace(task, item="") if task.group in commands else task for task in tasks]
 
 
 def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:
@@ -65,7 +72,8 @@ def shown_steps(steps: tuple[Step, ...], principal: Principal) -> tuple[Step, ..
 def _without_input(step: Step) -> Step:
     outcome = step.outcome
     if outcome and (outcome.error or step.spec.kind == SIGNAL):
-        outcome = replace(outcome, data=b"")
+        trace = texts.raw_traceback(as_result(outcome)) if outcome.error else ""
+        outcome = replace(outcome, data=b"", text=trace)
     return replace(step, spec=replace(step.spec, digest=0), outcome=outcome)
 
 

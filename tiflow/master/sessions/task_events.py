@@ -12,6 +12,7 @@ from tiflow.spec.model import (
     DURABLE_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
     EXECUTOR_FAULT,
+    KEPT_TEXT_CHARS_MAX,
     BatchResult,
     Blob,
     KeptResult,
@@ -73,7 +74,7 @@ def _count_single(data: bytes) -> int:
 
 
 def _is_valid_exception(data: bytes) -> bool:
-    if not 0 < len(data) <= 2 * DURABLE_INLINE_BYTES_MAX:
+    if not 0 < len(data) <= 2 * DURABLE_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX:
         return False
     try:
         _check_blob(decode_exception(data))

@@ -5,9 +5,13 @@ from collections import Counter
 from collections.abc import Iterable
 from itertools import islice
 
+from msgspec.structs import replace
+
+from tiflow.master.views.values import TaskValues
 from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import AttemptLog, Job, ResultRow, progress
+from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.attempts import ErrorGroup, JobErrors
 
 ROWS_MAX = 50_000  #: about a second
@@ -33,6 +37,12 @@ def job_errors(state: State, job: Job) -> JobErrors:
         row for one in groups if one.failed for _, row in state.results.of_group(job.uid, one.name, failed_only=True)
     )
     failed = list(islice(rows, ROWS_MAX))
+    total = progress(groups).failed + job.dropped_failed
+    # a workflow that has only passed on the exception of a step is not a further failure
+    if job.spec.durable and any(
+        failed[0].group == MASTER_GROUP and row.error == failed[0].error for row in failed[1:]
+    ):
+        failed, total = failed[1:], total - 1
     names = {uid: one.name for uid, one in state.executors.items()}
     if forgotten := {(row.group, row.start): row.executor for row in failed if row.executor not in names}:
         steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), forgotten)
@@ -42,7 +52,9 @@ def job_errors(state: State, job: Job) -> JobErrors:
         # The first row of a gang belongs to the member that has broken it. The other members only repeat its error.
         causes = {row.group: row.start for row in reversed(failed) if row.group in gangs}
         errors = tuple(sorted(errors, key=lambda one: causes.get(one.group) != one.index))
-    return JobErrors(errors, progress(groups).failed + job.dropped_failed - sum(one.count for one in errors))
+    values = {one.name: TaskValues(state, job, one) for one in groups}
+    errors = tuple(replace(one, item=values[one.group].items(one.index, one.index + 1)[0]) for one in errors)
+    return JobErrors(errors, total - sum(one.count for one in errors))
 
 
 def grouped(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) -> tuple[ErrorGroup, ...]:

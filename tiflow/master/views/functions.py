@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from tiflow.base.masking import masked
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.views.error_groups import similar_rows
 from tiflow.sched.state.model import Job, ResultRow
@@ -19,7 +20,6 @@ from tiflow.spec.deployed.signatures import Hint
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.steps import CALL, StepSpec
 from tiflow.views.apps import FunctionError, ParameterInfo
-from tiflow.views.masking import masked
 from tiflow.views.records import JobInfo
 
 EXAMPLES_MAX = 3

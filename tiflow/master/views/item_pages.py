@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import TiflowError
-from tiflow.master.views.tasks import shown_item
+from tiflow.master.views.values import shown_item
 from tiflow.sched.state.model import Job
 from tiflow.spec.data.blobs import PART_BYTES, Key
 from tiflow.spec.data.items import decode_page
@@ -29,17 +29,27 @@ class Pages:
 
     async def with_items(self, job: Job, tasks: Sequence[TaskInfo]) -> list[TaskInfo]:
         """Add the items to tasks, as far as they can be read in time."""
-        pages = {group.name: group.attachments for group in job.spec.groups if group.has_pages}
-        shown, page, group, items = list(tasks), None, "", list[Raw]()
+        pages = {group.name: group for group in job.spec.groups if group.has_pages}
+        found: dict[int, Raw] = {}  #: by position in `tasks`
+        page, group, items = None, "", list[Raw]()
         with suppress(TimeoutError, TiflowError, ValueError):
             async with asyncio.timeout(READ_S_MAX):
-                for at, task in enumerate(tasks if pages else ()):
+                for at, task in enumerate(tasks):
+                    if task.group not in pages or task.item:
+                        continue
                     if page is None or task.group != group or not page.start <= task.index < page.stop:
-                        page, group = _page_of(pages.get(task.group, ()), task.index), task.group
+                        page, group = _page_of(pages[task.group].attachments, task.index), task.group
                         items = await self._items(job.spec.project, page) if page else []
                     if page and items:
-                        shown[at] = replace(task, item=shown_item(items[task.index - page.start]))
-        return shown
+                        found[at] = items[task.index - page.start]
+
+        def described() -> list[TaskInfo]:
+            shown = list(tasks)
+            for at, item in found.items():
+                shown[at] = replace(shown[at], item=shown_item(job.spec, pages[shown[at].group], item))
+            return shown
+
+        return await offload(described) if found else list(tasks)
 
     async def _items(self, project: str, page: Attachment) -> list[Raw]:
         key, count = Key(project, page.blob), page.stop - page.start

@@ -9,6 +9,7 @@ from msgspec.structs import asdict, replace
 
 from tiflow.errors import NotFound
 from tiflow.master.sessions.session import Session
+from tiflow.master.views.values import command_of, job_arguments
 from tiflow.meta.records import JobRow
 from tiflow.sched.query.tasks import Tasks, job_function, job_type, task_states
 from tiflow.sched.state.attempt_log import steps_of
@@ -54,6 +55,8 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         result_rows=job.result_rows,
         is_map=job.spec.is_map,
         function=job_function(job.spec),
+        command=command_of(job.spec),
+        arguments=job_arguments(job.spec),
         version=job.version,
         start_at_ms=job.start_at_ms or None,
         unique=job.spec.unique,

@@ -68,7 +68,7 @@ def _series(step: Step) -> tuple[str, str, str]:
 
 def _searched(step: Step) -> str:
     error = step.outcome.error if step.outcome else ""
-    return f"{step.spec.name} {step.child_id} {error}".casefold()
+    return f"{step.spec.name} {step.spec.arguments or ''} {step.child_id} {error}".casefold()
 
 
 def _entries(steps: Sequence[Step], longest: int) -> dict[int, list[Step]]:

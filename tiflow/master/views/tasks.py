@@ -3,27 +3,22 @@
 import gzip
 from itertools import islice
 
-from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
-from tiflow.base.counting import has_more_values
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument
 from tiflow.master.views.jobs import check_task
-from tiflow.python.encoding import ARGUMENTS, JSON, json_text_of
+from tiflow.master.views.values import TaskValues
 from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.query.grid import chunks_of, grid, ranges_in
 from tiflow.sched.query.tasks import ROWS_SEARCHED_MAX, Tasks, newest_rows, task_states, tasks
 from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import AttemptLog, Executor, Job, TaskState, group_spec
-from tiflow.spec.data.items import item_text, items_slice
-from tiflow.spec.model import Command, GroupSpec, Python
+from tiflow.sched.state.model import AttemptLog, Executor, Job, TaskState
 from tiflow.views.records import TaskInfo
 
 LIST_MAX = 1_000  #: entries of one page of a list
-ITEM_CHARS = 200  #: shown of an item
 TASK_ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED)
 
 
@@ -38,7 +33,7 @@ async def list_tasks(
 
 def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
     groups = state.groups_of(job)
-    reasons = {row.name: why_not(job, row, groups) for row in groups if row.held or row.skipped}
+    reasons = {row.name: why_not(job, row, groups) for row in groups if row.held or row.was_skipped}
     reasons |= {row.name: "suspended until a step ends" for row in groups[:1] if row.awaits and row.waiting}
     group = request.group or (groups[0].name if len(groups) == 1 else "")
     if unknown := set(request.states) - set(TaskState):
@@ -57,13 +52,13 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
         found = list(islice((task for run in matching for task in task_states(state, whole, *run)), limit))
     else:
         found = task_ranges(state, job, group, request.start, limit)
-    specs = {row.name: group_spec(job, row) for row in groups}
+    values = {row.name: TaskValues(state, job, row) for row in groups}
     ended = {(r.group, i): None for r in found if r.state in TASK_ENDED for i in range(r.start, r.stop)}
     rows = newest_rows(state, job, ended)
     steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), ended)
     page = []
     for ranges in found:
-        items = item_texts(specs[ranges.group], ranges.start, ranges.stop)
+        items = values[ranges.group].items(ranges.start, ranges.stop)
         executor = state.executors.get(ranges.executor or "")
         for index in range(ranges.start, ranges.stop):
             key = (ranges.group, index)
@@ -74,9 +69,12 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
             elif row is not None and row.outcome == ranges.state:
                 ran_on = state.executors.get(row.executor)
                 attempt, name, error = row.attempt, ran_on.name if ran_on else "", row.error
+            result = values[ranges.group].result(index, row) if ranges.state == TaskState.SUCCEEDED else ""
             if row is not None and not (row.cpu_us or row.memory_bytes):
                 row = None  # there are no measurements
             reason = reasons.get(ranges.group, "")
+            if ranges.state == TaskState.SKIPPED and not reason:
+                reason = "a step that it needs has failed"
             page.append(
                 TaskInfo(
                     group=ranges.group,
@@ -88,7 +86,8 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
                     reason=reason or error,
                     cpu_s=None if row is None else row.cpu_us / (row.stop - row.start) / 1e6,
                     memory_bytes=None if row is None else row.memory_bytes or None,
-                    item=items[index - ranges.start] if items else "",
+                    item=items[index - ranges.start],
+                    result=result,
                 )
             )
     return page
@@ -124,26 +123,3 @@ def task_ranges(state: State, job: Job, group: str, start: int, limit: int) -> l
     check_task(state, job, group, start)
     count = state.groups[job.uid, group].count
     return list(task_states(state, state.groups[job.uid, group], start, min(count, start + limit)))
-
-
-def item_texts(spec: GroupSpec, start: int, stop: int) -> list[str]:
-    """Return the items of tasks [start, stop) as text, shortened; an empty list if the tasks have none to show."""
-    if not spec.items or spec.is_attached or not isinstance(spec.work, Command | Python):
-        return []
-    texts = [shown_item(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
-    if isinstance(spec.work, Python) and spec.work.durable:  # see `steps.Arguments`
-        return ["" if text.startswith('{"pickled":') else text for text in texts]
-    return texts
-
-
-def shown_item(item: Raw) -> str:
-    try:
-        value = None if has_more_values(item) else msgpack.decode(item)
-        if isinstance(value, msgpack.Ext) and value.code == ARGUMENTS:
-            item = Raw(value.data)
-        elif isinstance(value, msgpack.Ext) and value.code == JSON:
-            text = json_text_of(value)
-            return text.decode()[:ITEM_CHARS] if isinstance(text, bytes) else ""
-        return "" if has_more_values(item) else item_text(item)[:ITEM_CHARS]
-    except (ValueError, TypeError, RecursionError):
-        return ""  # a pickle

@@ -181,7 +181,7 @@ def _waiting(draft: Draft, group: Group, start: int, stop: int) -> dict[int, int
     for index, number in enumerate(group.steps[start:stop], start):
         if draft.state.steps.of(group.uid).steps[number].needed:  # its task has no retry yet
             chunk, offset = divmod(index, CHUNK_TASKS)
-            found[chunk] = found.get(chunk, 0) | 1 << offset
+            found[chunk] = found.get(chunk, 0) | (1 << offset & ~draft.chunk((*key, chunk)).skipped)
     for retry in draft.state.retries.get(key, {}).values():
         if retry.stop <= start or stop <= retry.index:
             continue
@@ -228,7 +228,7 @@ def drop_groups(draft: Draft, job: Job, names: tuple[str, ...]) -> Job:
         draft.dropped.append((job.uid, name))
         job = replace(
             job,
-            dropped=job.dropped + group.count,
+            dropped=job.dropped + group.count - group.skipped_steps,  # skipped steps are no longer counted
             dropped_failed=job.dropped_failed + group.failed,
             dropped_canceled=job.dropped_canceled + group.canceled,
             added_bytes=job.added_bytes - group.spec_bytes,

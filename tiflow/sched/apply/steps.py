@@ -19,7 +19,7 @@ from tiflow.sched.apply.tasks import backoff_ms, revoked_bits
 from tiflow.sched.state.commands import EndTimers, RecordSteps, ResumeJob, SendSignal, SuspendJob, WakeJobs
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
-from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
+from tiflow.sched.state.model import CHUNK_TASKS, Group, Job, Placement, ResultRow, Retry, Signal
 from tiflow.sched.state.quota import Level, check_quota
 from tiflow.sched.state.step_table import RECORD_BYTES, size_of
 from tiflow.sched.state.tables import Tables
@@ -27,6 +27,7 @@ from tiflow.spec.keys import derive_key
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, decode_results
 from tiflow.spec.steps import (
     ANY,
+    CALL,
     CANCEL,
     CONTINUE,
     END,
@@ -39,6 +40,7 @@ from tiflow.spec.steps import (
     Outcome,
     Step,
     StepSpec,
+    outcome_if_skipped,
     workflow_warnings,
 )
 
@@ -75,7 +77,7 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
     uid, first = job.uid, command.begin[0]
     if command.outcome is not None:  # it has happened, so it is recorded even if the job was canceled meanwhile
         step = _add(draft, uid, first, placement.attempt)
-        draft.write_step(uid, replace(step, began_at_ms=step.began_at_ms - command.run_ms))
+        draft.write_step(uid, _after_local_attempt(step, command))
         end_step(draft, uid, first.number, command.outcome)
         _follow_outcome(draft, job, first, command.outcome)
     elif job.closed or placement.id < job.outdated_below:
@@ -101,6 +103,15 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
             end_step(draft, uid, first.number, Outcome())
     if placement.failures or placement.lost_on:  # a job that makes progress may survive any number of faults
         draft.placements[placement.id] = replace(placement, failures=0, lost_on=())
+
+
+def _after_local_attempt(step: Step, command: RecordSteps) -> Step:
+    """Return a new step with the times of the attempt that the process of the workflow has made."""
+    outcome = command.outcome
+    if step.spec.kind != CALL or (outcome is not None and (outcome.cause or outcome.is_canceled)):
+        return step
+    started_at_ms = step.began_at_ms - command.run_ms
+    return replace(step, began_at_ms=started_at_ms, started_at_ms=started_at_ms, ran_ms=command.run_ms)
 
 
 def _follow_outcome(draft: Draft, job: Job, spec: StepSpec, outcome: Outcome) -> None:
@@ -156,7 +167,8 @@ def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_
         continue_with_children(draft, child, token)
     child = replace(draft.jobs.get(child.id, child), parent=(parent.uid, step.number))
     if not child.started_at_ms:
-        child = replace(child, spec=replace(child.spec, groups=spec.groups, call=spec.call), spec_bytes=spec_bytes)
+        renewed = replace(child.spec, groups=spec.groups, call=spec.call, arguments=spec.arguments)
+        child = replace(child, spec=renewed, spec_bytes=spec_bytes)
         for group in draft.groups_of(child):
             draft.groups[child.uid, group.name] = group  # `commit` then updates the indexes that depend on its spec
     draft.jobs[child.id] = child
@@ -217,10 +229,10 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
         if not all((needed := draft.step(job.uid, one)) and needed.outcome for one in steps[0].spec.needs):
             raise FailedPrecondition(f"step {numbers[0]} of job {job.id} has run before a step that it needs")
         due_at_ms = state.now_ms + backoff_ms(spec.retry, job.uid, numbers[0], attempt, 1)
-        draft.write_step(job.uid, replace(steps[0], met=len(steps[0].spec.needs)))
+        draft.write_step(job.uid, replace(_after_local_attempt(steps[0], command), met=len(steps[0].spec.needs)))
         draft.retries[(*key, 0)] = Retry(0, attempt, due_at_ms, failures=1, stop=1)
     else:
-        _release(draft, job.uid, steps)
+        _end_steps(draft, job.uid, _release(draft, job.uid, steps))
 
 
 def _without_old_groups(draft: Draft, job: Job) -> Job:
@@ -232,8 +244,10 @@ def _without_old_groups(draft: Draft, job: Job) -> Job:
     return drop_groups(draft, job, tuple(ended[: (len(ended) + 1) // 2]))
 
 
-def _release(draft: Draft, uid: int, steps: Iterable[Step]) -> None:
-    """Let the tasks of these steps be placed, or wait for the next step that they need."""
+def _release(draft: Draft, uid: int, steps: Iterable[Step]) -> list[tuple[int, Outcome, int]]:
+    """Let the tasks of these steps be placed, or wait for the next step that they need. A task with a failed input is
+    skipped instead. Return the ends of these steps for `_end_steps`."""
+    skipped = []
     last: Retry | None = None
     last_group = ""
     for step in steps:
@@ -245,28 +259,53 @@ def _release(draft: Draft, uid: int, steps: Iterable[Step]) -> None:
         group = draft.group((uid, step.group))
         if met < len(needs) or group is None or group.closed:
             continue
+        if needs and (outcome := outcome_if_skipped(filter(None, (draft.step(uid, one) for one in needs)))):
+            _skip_task(draft, group, step.index, was_canceled=outcome.is_canceled)
+            skipped.append((step.spec.number, outcome, 0))
+            continue
         if last is not None and (last_group, last.stop) == (step.group, step.index):
             last = replace(last, stop=step.index + 1)
         else:
             last, last_group = Retry(step.index, step.attempt, draft.state.now_ms, stop=step.index + 1), step.group
         draft.retries[uid, step.group, last.index] = last
         draft.groups[uid, step.group] = group  # `commit` then queues it
+    return skipped
+
+
+def _skip_task(draft: Draft, group: Group, index: int, *, was_canceled: bool) -> None:
+    """End a task that has waited for its inputs, and so has no `Retry`. It shares the fate of a canceled input."""
+    key, bit = (group.uid, group.name, index // CHUNK_TASKS), 1 << index % CHUNK_TASKS
+    ended = draft.chunk(key)
+    if ended.revoked & bit:
+        return
+    ended, group = replace(ended, revoked=ended.revoked | bit), replace(group, revoked=group.revoked + 1)
+    if not was_canceled:
+        ended = replace(ended, skipped=ended.skipped | bit)
+        group = replace(group, skipped_steps=group.skipped_steps + 1)
+    draft.ended[key], draft.groups[group.uid, group.name] = ended, group
+    draft.touched[group.uid] = None
 
 
 def end_step(draft: Draft, uid: int, number: int, outcome: Outcome, attempt: int = 0) -> None:
     """Record the outcome of a step, unless it has one, and wake the tasks that wait for it."""
-    step = draft.step(uid, number)
-    if step is None or step.outcome is not None:
-        return
-    order, at_ms = draft.next_order(uid), draft.state.wall_ms
-    draft.write_step(
-        uid, replace(step, outcome=outcome, order=order, ended_at_ms=at_ms, attempt=attempt or step.attempt)
-    )
-    waiting = (draft.step(uid, one) for one in sorted(draft.needed_by(uid, number)))
-    _release(draft, uid, [one for one in waiting if one and one.needed == number])
-    master = _master(draft, uid)
-    if master.awaits in (ANY, number):
-        _wake(draft, master)
+    _end_steps(draft, uid, [(number, outcome, attempt)])
+
+
+def _end_steps(draft: Draft, uid: int, ends: list[tuple[int, Outcome, int]]) -> None:
+    """Each end has the arguments of `end_step`. A loop adds the skipped steps, because their chain may be long."""
+    for number, outcome, attempt in ends:
+        step = draft.step(uid, number)
+        if step is None or step.outcome is not None:
+            continue
+        order, at_ms = draft.next_order(uid), draft.state.wall_ms
+        draft.write_step(
+            uid, replace(step, outcome=outcome, order=order, ended_at_ms=at_ms, attempt=attempt or step.attempt)
+        )
+        waiting = (draft.step(uid, one) for one in sorted(draft.needed_by(uid, number)))
+        ends.extend(_release(draft, uid, [one for one in waiting if one and one.needed == number]))
+        master = _master(draft, uid)
+        if master.awaits in (ANY, number):
+            _wake(draft, master)
 
 
 def wake_jobs(draft: Draft, command: WakeJobs) -> None:

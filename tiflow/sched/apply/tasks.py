@@ -196,16 +196,39 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
         if event.kind == "started" and bits & ~placement.started:
             _log_attempts(draft, placement, bits & ~placement.started, "started")
             record_starts(draft, placement.buckets, (bits & ~placement.started).bit_count())
+            _time_steps(draft, placement, bits & ~placement.started, "started")
             draft.placements[placement.id] = replace(placement, started=placement.started | bits)
         elif event.kind not in END_HANDLERS or not bits or (event.results and not whole):
             ignored += 1
         else:
+            _time_steps(draft, placement, bits, event.kind, event.run_ms)
             if bits & placement.preempted:
                 _end_preempted(draft, placement, bits, event)
             else:
                 _end(draft, placement, bits, event)
             _count_used(draft, placement, event)
     return ignored
+
+
+def _time_steps(draft: Draft, placement: Placement, bits: int, kind: str, run_ms: Millis = 0) -> None:
+    """Add the start or the end of attempts to the times of their steps, if they are the tasks of a workflow. The
+    start of a short attempt is not reported, so it follows from the end."""
+    numbers, now_ms = draft.state.groups[placement.uid, placement.group].steps, draft.state.wall_ms
+    if not numbers:
+        return
+    for start, stop in runs(bits, placement.start):
+        for step in filter(None, (draft.step(placement.uid, number) for number in numbers[start:stop])):
+            if kind == "started":
+                timed = replace(step, started_at_ms=step.started_at_ms or now_ms, running_since_ms=now_ms)
+            elif run_ms or step.running_since_ms or kind in ("succeeded", "failed"):
+                ran_ms = run_ms or max(0, now_ms - (step.running_since_ms or now_ms))
+                # an attempt records a large outcome or an exception before its end is reported
+                latest_ms = min(step.started_at_ms or now_ms, (step.ended_at_ms or now_ms) - ran_ms)
+                started_at_ms, ran_ms = max(step.began_at_ms, latest_ms), min(step.ran_ms + ran_ms, AMOUNT_MAX)
+                timed = replace(step, started_at_ms=started_at_ms, ran_ms=ran_ms, running_since_ms=0)
+            else:
+                continue
+            draft.write_step(placement.uid, timed)
 
 
 def _end(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
@@ -324,6 +347,7 @@ def lose_placement(draft: Draft, placement: Placement, reason: str) -> None:
     state, bounds = draft.state, draft.state.bounds
     healthy = placement.uid in state.framework and state.wall_ms - placement.placed_at_ms >= bounds.lost_reset_ms
     lost_on = (placement.executor,) if healthy else (*placement.lost_on, placement.executor)
+    _time_steps(draft, placement, placement.left, "lost")
     group, bits = _remove_tasks(draft, placement, placement.left)
     often = bounds.lost_too_often(lost_on)
     job = draft.job(placement.uid)

@@ -49,6 +49,7 @@ def _chunk(group: Group, start: int, ended: Ended, placements: list[Placement]) 
     for code, tasks in (  # the first that has a task decides
         (SUCCEEDED, ended.succeeded),
         (FAILED, ended.failed),
+        (SKIPPED, ended.skipped),
         (CANCELED, ended.revoked),
         (RUNNING, started),
         (PLACED, placed),

@@ -133,13 +133,14 @@ def _check_group(state: State, group: Group) -> None:
     most = state.spec_of(group).placement.max_per_executor
     if most and not state.jobs[state.job_ids[group.uid]].version:  # a deploy may have lowered it
         assert max(state.tasks_per_executor(*key).values(), default=0) <= most, group
-    succeeded = failed = revoked = running = retried = blocked = 0
+    succeeded = failed = revoked = running = retried = blocked = skipped = 0
     for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
         ended = state.ended.get((*key, chunk))
         if ended is not None:
             succeeded |= ended.succeeded << (chunk * CHUNK_TASKS)
             failed |= ended.failed << (chunk * CHUNK_TASKS)
             revoked |= ended.revoked << (chunk * CHUNK_TASKS)
+            skipped += (ended.skipped & ended.revoked).bit_count()
     for placement in state.placements_of(group.uid):
         if placement.group == group.name:
             assert group.awaits or not group.held, placement
@@ -163,7 +164,7 @@ def _check_group(state: State, group: Group) -> None:
     assert whole >> group.count == 0, group
     counts = (group.succeeded, group.failed, group.running, group.revoked)
     assert counts == tuple(bits.bit_count() for bits in (succeeded, failed, running, revoked)), group
-    assert group.blocked == blocked, group
+    assert (group.blocked, group.skipped_steps) == (blocked, skipped), group
     if group.was_skipped:
         assert group.cursor == 0, group
         assert not group.held, group

@@ -94,6 +94,8 @@ def task_states(state: Tables, group: Group, start: int, stop: int) -> Iterator[
             yield task(TaskState.SUCCEEDED)
         elif ended.failed & bit:
             yield task(TaskState.FAILED)
+        elif ended.skipped & bit:
+            yield task(TaskState.SKIPPED)
         elif ended.revoked & bit:
             yield task(TaskState.CANCELED)
         elif (tasks := active.get(index)) is not None:
@@ -144,6 +146,7 @@ def _rows(state: Tables, group: Group) -> Iterator[Tasks]:
     yield from _retries(state, group)
     yield from _ended(state, group, TaskState.FAILED)
     yield from _ended(state, group, TaskState.SUCCEEDED)
+    yield from _ended(state, group, TaskState.SKIPPED)
     if group.closed and not group.was_skipped:
         yield from _canceled(state, group)
         return
@@ -174,20 +177,25 @@ def _retries(state: Tables, group: Group) -> Iterator[Tasks]:
 
 def _ended(state: Tables, group: Group, status: TaskState) -> Iterator[Tasks]:
     for chunk, ended in _chunks(state, group):
-        bits = {TaskState.FAILED: ended.failed, TaskState.CANCELED: ended.revoked}.get(status, ended.succeeded)
+        bits = {
+            TaskState.SUCCEEDED: ended.succeeded,
+            TaskState.FAILED: ended.failed,
+            TaskState.CANCELED: ended.revoked & ~ended.skipped,
+            TaskState.SKIPPED: ended.skipped,
+        }[status]
         for start, stop in runs(bits, chunk * CHUNK_TASKS):
             yield Tasks(group.name, start, stop, status)
 
 
 def _canceled(state: Tables, group: Group) -> Iterator[Tasks]:
-    """Yield the canceled tasks of a closed group: all that are neither running, succeeded nor failed."""
+    """Yield the canceled tasks of a closed group: all that are not running, succeeded, failed or skipped."""
     running: dict[int, int] = {}
     for tasks in _running(state, group):
         for index in range(tasks.start, tasks.stop):
             running[index // CHUNK_TASKS] = running.get(index // CHUNK_TASKS, 0) | 1 << (index % CHUNK_TASKS)
     for chunk, ended in _chunks(state, group):
         size = min(CHUNK_TASKS, group.count - chunk * CHUNK_TASKS)
-        bits = bitsets.full(size) & ~(ended.succeeded | ended.failed | running.get(chunk, 0))
+        bits = bitsets.full(size) & ~(ended.succeeded | ended.failed | ended.skipped | running.get(chunk, 0))
         for start, stop in runs(bits, chunk * CHUNK_TASKS):
             yield Tasks(group.name, start, stop, TaskState.CANCELED)
 

@@ -62,7 +62,7 @@ class TaskState(StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELED = "canceled"
-    SKIPPED = "skipped"  #: the groups before it did not end as required
+    SKIPPED = "skipped"  #: the groups before it did not end as required, or a step that it needs has failed
 
 
 #: Allowed state changes of a job by one command. Tests check them for each command; docs/life-cycle.md draws them.
@@ -239,6 +239,7 @@ class Group(Record, frozen=True):
     #: what the job master of a workflow has acquired with its first placement. It holds them until the job has ended
     holds: tuple[Bucket, ...] = ()
     continues: int = 0  #: the step CONTINUE with which the next round of a workflow begins once no task of it runs
+    skipped_steps: int = 0  #: the `revoked` tasks that count as skipped, because a step that they need has failed
 
     @property
     def waiting(self) -> int:
@@ -255,12 +256,12 @@ class Group(Record, frozen=True):
     @property
     def canceled(self) -> int:
         if self.closed and not self.was_skipped:
-            return self.count - self.succeeded - self.failed - self.running
-        return self.revoked
+            return self.count - self.succeeded - self.failed - self.running - self.skipped_steps
+        return self.revoked - self.skipped_steps
 
     @property
     def skipped(self) -> int:
-        return self.count - self.revoked if self.was_skipped else 0
+        return self.count - self.revoked if self.was_skipped else self.skipped_steps
 
     @property
     def fresh(self) -> int:
@@ -274,12 +275,13 @@ class Group(Record, frozen=True):
 
 
 class Ended(Record, frozen=True):
-    """The ended tasks among [n * CHUNK_TASKS, (n + 1) * CHUNK_TASKS) of a group, by outcome. The bit sets are
-    disjoint."""
+    """The ended tasks among [n * CHUNK_TASKS, (n + 1) * CHUNK_TASKS) of a group, by outcome. The first three
+    bit sets are disjoint."""
 
     succeeded: int = 0
     failed: int = 0
     revoked: int = 0
+    skipped: int = 0  #: a subset of `revoked`; see `Group.skipped_steps`
 
 
 class Placement(Record, frozen=True):

@@ -147,8 +147,9 @@ class StepTable(Struct):
 def size_of(step: Step) -> int:
     """Return the approximate size of a step in the log."""
     outcome = step.outcome
-    data = len(outcome.error) + (len(outcome.data) if isinstance(outcome.data, bytes) else 0) if outcome else 0
-    spec = step.spec
+    spec, data = step.spec, len(step.spec.arguments or "")
+    if outcome is not None:
+        data += len(outcome.error) + len(outcome.data if isinstance(outcome.data, bytes) else outcome.text)
     return RECORD_BYTES + 4 * (len(spec.needs) + len(spec.unclaimed)) + sum(map(len, spec.uncompared)) + data
 
 

@@ -40,7 +40,7 @@ class Arguments(Struct, frozen=True):
 class JobWithResult(Job, frozen=True):
     """A job with its result. `result` counts only if `state` is succeeded and `result_error` is empty."""
 
-    result: Any = None
+    result: Any = None  #: the value itself, instead of its text
     result_error: str = ""
 
 
@@ -54,7 +54,7 @@ async def start_function(call: Call) -> JobWithResult:
                 await jobs.wait_for_end(call, job.id, job.uid, wait_ms)
                 return await _with_result(call, await call.ask(api.GetJob(job.id, uid=job.uid)))
     unread = f"read it with GET /api/v1/jobs/{job.id}/result" if job.state == "succeeded" else ""
-    return JobWithResult(**asdict(job_view(job)), result_error=unread)
+    return JobWithResult(**asdict(job_view(job)) | {"result": None}, result_error=unread)
 
 
 async def start_call(call: Call, function: str, arguments: Arguments, options: dict[str, Any]) -> JobInfo:
@@ -76,7 +76,7 @@ async def start_call(call: Call, function: str, arguments: Arguments, options: d
             is_id_generated=not (id or call.key),
         )
 
-    return await jobs.start(call, id, request, election_s=ELECTION_S)
+    return await jobs.start(call, id, request, names.function_name(function), election_s=ELECTION_S)
 
 
 def _take_name(options: dict[str, Any], key: str) -> str:
@@ -97,4 +97,4 @@ def _wait_ms(call: Call) -> int:
 
 async def _with_result(call: Call, job: JobInfo) -> JobWithResult:
     value, problem = await single_result(call, job)
-    return JobWithResult(**asdict(job_view(job)), result=value, result_error=problem)
+    return JobWithResult(**asdict(job_view(job)) | {"result": value}, result_error=problem)

@@ -25,6 +25,7 @@ from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job, with_dashes
 from tiflow.spec.model import JobSpec
+from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import STATES, JobFilter, parse_states
 from tiflow.views.records import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
@@ -170,22 +171,32 @@ async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bo
             "items: only schedules can have items-glob or items-file here; send the items as a list"
         )
     if dry_run:
-        id = spec.id or new_id(SystemRandom(), SystemClock().now_ms())
+        id = spec.id or new_id(id_prefix(name_of_job(spec)), SystemRandom(), SystemClock().now_ms())
         return await call.ask(api.CheckJob(replace(spec, id=id)))
-    return await start(call, spec.id, lambda id, token, now_ms: api.SubmitJob(replace(spec, id=id), token, now_ms))
+
+    def request(id: str, token: str, now_ms: int) -> api.SubmitJob:
+        return api.SubmitJob(replace(spec, id=id), token, now_ms)
+
+    return await start(call, spec.id, request, name_of_job(spec))
 
 
 async def start(
-    call: Call, id: str, request: Callable[[str, str, int], api.Request[JobInfo]], *, election_s: float = 0.0
+    call: Call,
+    id: str,
+    request: Callable[[str, str, int], api.Request[JobInfo]],
+    name: str,
+    *,
+    election_s: float = 0.0,
 ) -> JobInfo:
-    """Start a job. `request` takes its id, a token and the time. Without `id`, the id comes from the idempotency key,
-    or is generated. Without a leader, the request is repeated for `election_s`."""
+    """Start a job. `request` takes its id, a token and the time. Without `id`, the id begins with `name`,
+    and the rest comes from the idempotency key or is generated. Without a leader, the request is repeated for
+    `election_s`."""
     token, now_ms = call.token(), SystemClock().now_ms()
     while not (id or call.key):
         with suppress(AlreadyExists):  # see `new_id`
-            generated = new_id(SystemRandom(), now_ms)
+            generated = new_id(id_prefix(name), SystemRandom(), now_ms)
             return await _submit(call, generated, request(generated, token, now_ms), election_s)
-    id = id or f"k-{token[:20]}"
+    id = id or f"{id_prefix(name)}-{token[:20]}"
     return await _submit(call, id, request(id, token, now_ms), election_s)
 
 

@@ -11,10 +11,10 @@ from msgspec import Struct, msgpack, to_builtins
 from msgspec.structs import asdict
 
 from tiflow.errors import MASK, redact
-from tiflow.spec.model import Framework
 
 SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked without a search for secrets
 _WORD = r"(?:pass|pwd|secret|token|key|credential|auth|dsn|cookie)"
+_HARMLESS = r"(?i)author(?!i[sz])|keyword|passenger|(?:max|num)[_-]tokens|(?:partition|sort)[_-]key"
 _NO_PLACE = r"(?<![_-]file)(?<![_-]path)(?<![_-]dir)(?<![_-]stdin)"  #: `token-file` says only where the secret is
 _NAME = rf"{_WORD}[\w-]{{0,20}}{_NO_PLACE}"
 _OPTION, _USER_OPTION = rf"--?[\w-]{{0,40}}?{_NAME}", r"(?:-u|--user|--proxy-user)"
@@ -35,8 +35,8 @@ _PATTERNS = (
 )
 
 
-def masked_config(work: Framework) -> Any:
-    return masked(msgpack.decode(work.config or b"\x80"))
+def masked_config(config: bytes) -> Any:
+    return masked(msgpack.decode(config or b"\x80"))
 
 
 def masked_settings(settings: Struct) -> Any:
@@ -55,7 +55,7 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
             return value
         case dict():
             return {
-                str(key): MASK if name == "env" or _is_secret_key(str(key)) else masked(one, str(key), depth)
+                str(key): MASK if name == "env" or is_secret_key(str(key)) else masked(one, str(key), depth)
                 for key, one in value.items()
             }
         case tuple() | list():
@@ -72,7 +72,9 @@ def masked_text(text: str) -> str:
     return text
 
 
-def _is_secret_key(key: str) -> bool:
+def is_secret_key(key: str) -> bool:
+    """Whether the name of a setting, of a parameter or of a key suggests that its value is a secret."""
+    key = re.sub(_HARMLESS, "", key)
     return bool(re.search(_WORD, key, re.IGNORECASE) and re.search(rf"(?i){_NO_PLACE}\Z", key))
 
 

@@ -1,0 +1,134 @@
+"""The texts for the arguments and the results of calls."""
+
+import dataclasses
+import datetime
+import enum
+import itertools
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+from msgspec import Raw, msgpack
+
+from tiflow.exec.agent.mask import Mask
+from tiflow.python import calls, texts
+from tiflow.python.encoding import call_item
+from tiflow.python.raised import Raised
+from tiflow.spec.model import TEXT_CHARS_MAX
+
+
+@dataclasses.dataclass(slots=True)
+class Login:
+    user: str
+    password: str
+    pin: int = dataclasses.field(default=1234, repr=False)
+
+
+class Point(NamedTuple):
+    x: int
+    y: float
+
+
+class Color(enum.StrEnum):
+    RED = "red"
+
+
+class Hostile(list[int]):
+    """`pytest.fail` raises a BaseException, which the texts do not catch."""
+
+    def _fail(self, *args: object) -> Any:
+        pytest.fail("the code of the user was called")
+
+    __repr__ = __str__ = __iter__ = __len__ = __getattribute__ = _fail
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (None, "None"),
+        (float("nan"), "nan"),
+        (2**70, str(2**70)),
+        ("é\n\x1b[2J\u202e", r"'é\n\x1b[2J\u202e'"),
+        (b"\0" * 32, "<bytes, 32 B>"),
+        (list(range(100)), "[0, 1, 2, 3, 4, 5, 6, 7, …]"),
+        ({"rows": (1, 2), 3: {4}}, "{'rows': (1, 2), 3: {4}}"),
+        (
+            [datetime.date(2026, 3, 1), Decimal("1.50"), Path("/a b"), Color.RED],
+            "[2026-03-01, 1.50, /a b, Color.RED]",
+        ),
+        (Point(1, 2.5), "Point(x=1, y=2.5)"),
+        (Login("ada", "hunter2"), "Login(user='ada', password=******)"),
+        ({"author": "ada", "api_key": "hunter2"}, "{'author': 'ada', 'api_key': ******}"),
+        ("postgres://ada:hunter2@db/shop", "'postgres://******@db/shop'"),
+        (np.zeros((1_000, 3)), "<ndarray 1,000 \N{MULTIPLICATION SIGN} 3>"),
+        (np.float32(1.5), "1.5"),
+    ],
+)
+def test_a_master_shows_the_text_that_the_worker_would_make(value: object, text: str):
+    assert texts.value_text(value) == texts.result_text(calls.encode(value)) == text
+
+
+def test_no_code_of_the_user_runs_and_no_iterator_is_consumed():
+    class Lazy:
+        __repr__ = __getattr__ = Hostile._fail
+        id = property(Hostile._fail)
+        __class__ = property(Hostile._fail)  # type: ignore[assignment]
+
+    numbers = itertools.count()
+
+    assert texts.value_text([Hostile([1]), Lazy(), numbers]) == "[[1], <Lazy>, <count>]"
+    assert next(numbers) == 0
+
+
+def test_huge_and_endless_values_have_short_texts():
+    endless: list[Any] = []
+    endless += [endless] * 1_000
+    for value in (endless, 10**100_000, "x" * 10_000_000, dict.fromkeys(map(str, range(100_000)), "y" * 1_000)):
+        assert 10 < len(texts.value_text(value)) <= TEXT_CHARS_MAX
+
+
+def test_arguments_have_their_names_and_a_long_one_leaves_room_for_the_others():
+    def load(rows: str, token: str, region: str, *others: int, dry: bool) -> None: ...
+
+    text = texts.arguments_text(load, ("x" * 1_000, "hunter2", "asia", 7), {"dry": True})
+
+    assert text.endswith("xx…', token=******, region='asia', 7, dry=True")
+    item = Raw(msgpack.encode(call_item(0, b"pickle", texts.describe_arguments([Point(1, 2), "hunter2"], {}))))
+    assert texts.item_text(("at", "password"), item) == "at=Point(x=1, y=2), password=******"
+
+
+def test_the_secrets_of_the_task_are_masked_before_a_text_is_cut(monkeypatch: pytest.MonkeyPatch):
+    secret = "s3" * 500
+    monkeypatch.setattr(texts, "mask_secrets", Mask({"A": "p/a", "B": "p/b"}, {"A": secret, "B": "98765"}).text)
+    value = [f"is {secret}", 98765]
+    encoded = calls.encode(value)
+    monkeypatch.setattr(texts, "mask_secrets", None)  # as on a master
+
+    assert texts.result_text(encoded) == "['is [secret p/a]…', [secret p/b]]"
+    assert calls.decode(encoded) == value
+
+
+def test_commands_and_tracebacks_are_masked():
+    assert (
+        texts.command_text(["gzip", "--password", "hunter2", "a b", "{item}"])
+        == "gzip --password ****** 'a b' {item}"
+    )
+    raised = Raised("E", "login(password='hunter2')\n\x1b[2J" + "x" * 30_000 + "\nValueError: bad\n")
+    trace = texts.traceback_text(raised.encode())
+    assert trace.startswith("login(password=******)\n\\u001b[2J")
+    assert trace.endswith("ValueError: bad\n")
+    assert len(trace) <= 4_000
+
+
+def test_no_pickle_is_loaded_and_damaged_data_shows_its_size(tmp_path: Path):
+    class Attack:
+        def __reduce__(self) -> object:
+            return Path.touch, (tmp_path / "loaded",)
+
+    assert texts.result_text(calls.encode(Attack())) == "<Attack>"
+    assert not (tmp_path / "loaded").exists()
+    for data in (b"\xc1", b"\x91" * 900, *(msgpack.encode(msgpack.Ext(code, b"x")) for code in range(1, 6))):
+        assert texts.result_text(data) == texts.item_text((), Raw(data)) == f"<{len(data)} B>"
+        assert texts.traceback_text(data) == ""

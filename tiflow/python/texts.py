@@ -1,0 +1,328 @@
+"""Short texts for the arguments and the results of calls, as lists and pages show them. Decision 84 has the reasons.
+
+Clients and workers describe the values that they have. Masters describe encoded values, without loading pickles: a
+plain value is decoded, and any other value brings its text along. No `__repr__` of the user is ever called, because
+it could raise, hang, query a database or reveal a secret. A value of an unknown class shows only its class.
+"""
+
+import datetime
+import inspect
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import lru_cache
+from itertools import chain, islice, repeat
+from types import FunctionType, MemberDescriptorType, ModuleType
+from typing import Any, TypeAlias
+
+from msgspec import Raw, Struct, msgpack
+
+from tiflow.base.masking import is_secret_key, masked, masked_text
+from tiflow.base.terminal import size
+from tiflow.base.values import elided
+from tiflow.errors import MASK, escape
+from tiflow.python.encoding import ARGUMENTS, CALL, PICKLED, RAISED, call_parts
+from tiflow.spec.model import KEPT_TEXT_CHARS_MAX, SECRET_BYTES_MAX, TEXT_CHARS_MAX, KeptResult, Result
+
+#: the text of each argument of a call, with its keyword or ""
+Described: TypeAlias = Sequence[tuple[str, str]]
+
+ARGUMENTS_MAX, ARGUMENT_CHARS_MIN = 12, 40
+PARTS_MAX, DEPTH_MAX = 8, 4  #: of containers and records
+DECODED_BYTES_MAX = 64 << 10  #: a larger plain value shows only its size
+SEARCHED_CHARS = 400  #: how much of a string is searched for the patterns of secrets
+TEXTS_TASKS_MAX = 10_000  #: a larger map stores no texts with its results, because they stay in the masters' memory
+
+#: hides the values of the secrets of the running task; None if it has none
+mask_secrets: Callable[[str], str] | None = None
+
+_BRACKETS: dict[Any, str] = {list: "[%s]", tuple: "(%s)", set: "{%s}", frozenset: "{%s}"}
+_TIMES = (datetime.date, datetime.time, datetime.datetime, datetime.timedelta)
+_SHOWN_AS_STRING = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")  #: modules of the standard library
+_HAVE_SHAPES = ("numpy", "pandas", "polars", "pyarrow", "scipy", "torch", "xarray")
+_is_harmless = re.compile(r"(\w[\w./-]{0,30})?").fullmatch  #: too short and simple for any pattern of a secret
+_is_secret_name = lru_cache(1_024)(is_secret_key)
+
+
+class Summarized:
+    """The base of tiflow's own classes whose `__repr__` is the text of their objects."""
+
+
+# ---- from values
+
+
+def value_text(value: object, chars_max: int = TEXT_CHARS_MAX) -> str:
+    """Describe a value in at most `chars_max` printable characters. Raises nothing."""
+    return _Writer(chars_max, mask_secrets).whole(value)
+
+
+def has_secret(value: object) -> bool:
+    """Whether a master, which does not know the secrets of the running task, would show one in this value."""
+    return mask_secrets is not None and value_text(value) != _Writer(TEXT_CHARS_MAX, None).whole(value)
+
+
+def describe_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Described:
+    """Describe the first arguments of a call. The space is shared, so that a long one does not hide the others."""
+    chars_max = max(ARGUMENT_CHARS_MIN, TEXT_CHARS_MAX // max(1, len(args) + len(kwargs)))
+    given = islice(chain(zip(repeat(""), args), kwargs.items()), ARGUMENTS_MAX + 1)
+    return [(_printable(keyword, TEXT_CHARS_MAX), value_text(value, chars_max)) for keyword, value in given]
+
+
+def join_arguments(parameters: Sequence[str], described: Described) -> str:
+    """Return the text of a call, as in `region='asia', rows=[1, 2]`. `parameters` name the positional arguments."""
+    parts = []
+    for position, (name, text) in enumerate(described[:ARGUMENTS_MAX]):
+        if not name and position < len(parameters):
+            name = parameters[position]
+        if _is_secret_name(name) and text not in ("None", "True", "False"):
+            text = MASK
+        parts.append(f"{name}={text}" if name else text)
+    if len(described) > ARGUMENTS_MAX:
+        parts.append("…")
+    return _printable(", ".join(parts), TEXT_CHARS_MAX)
+
+
+def arguments_text(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    return join_arguments(parameter_names(function), describe_arguments(args, kwargs))
+
+
+def parameter_names(function: object) -> tuple[str, ...]:
+    """Return the names of the positional parameters of a callable; () if they are unknown."""
+    if type(function) is FunctionType and not function.__dict__:  # not a wrapper; this is 30 times as fast
+        code = function.__code__
+        names = code.co_varnames[: code.co_argcount]
+    else:
+        try:
+            parameters = inspect.signature(function).parameters.values()  # type: ignore[arg-type]
+        except Exception:  # noqa: BLE001  a name, a built-in function, or whatever `__signature__` raises
+            return ()
+        names = tuple(one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD)
+    return names[:ARGUMENTS_MAX]
+
+
+class _Writer:
+    """Describes one value. It stops when its space is used up, so its time does not depend on the value's size."""
+
+    __slots__ = ("_chars_max", "_left", "_mask")
+
+    def __init__(self, chars_max: int, mask: Callable[[str], str] | None) -> None:
+        self._chars_max = self._left = chars_max
+        self._mask = mask
+
+    def whole(self, value: object) -> str:
+        try:
+            text = self._text(value, 0)
+        except Exception:  # noqa: BLE001  for example, another thread changes a dict
+            text = "…"
+        if self._mask is not None:
+            text = self._mask(text)  # a secret may have become a number
+        return _printable(text, self._chars_max)
+
+    def _text(self, value: Any, depth: int) -> str:
+        left = self._left
+        text = self._describe(value, depth)
+        self._left = left - len(text) - 2
+        return text
+
+    def _describe(self, value: Any, depth: int) -> str:
+        kind = type(value)  # `isinstance` would ask a lazy proxy for its class, which loads its object
+        if value is None or kind is bool or kind is float or kind is range or kind is complex:
+            return repr(value)
+        if kind is int:
+            return repr(value) if value.bit_length() < 500 else f"<int of {value.bit_length():,} bits>"
+        if issubclass(kind, Enum):
+            return f"{kind.__name__}.{_attribute(value, '_name_')}"
+        if kind is str:
+            return self._string(value)
+        if kind is bytes or kind is bytearray:
+            return f"<{kind.__name__}, {size(len(value))}>"
+        if kind in _TIMES:
+            return str(value)
+        if issubclass(kind, Summarized):
+            return repr(value)
+        if issubclass(kind, dict):
+            return f"{{{self._parts(dict.items(value), dict.__len__(value), depth, ': ')}}}"
+        if kind not in _BRACKETS and (fields := _fields(value)):
+            return f"{kind.__name__}({self._parts(fields, len(fields), depth, '=')})"
+        for base, brackets in _BRACKETS.items():
+            if issubclass(kind, base):
+                return brackets % self._parts(zip(repeat(""), base.__iter__(value)), base.__len__(value), depth, "")
+        return self._object(value)
+
+    def _object(self, value: Any) -> str:
+        kind = type(value)
+        package = kind.__module__.partition(".")[0]
+        if package in _SHOWN_AS_STRING or (package == "pandas" and kind.__name__ == "Timestamp"):
+            return self._masked(str(value))
+        if package in _HAVE_SHAPES and hasattr(kind, "shape"):
+            if package == "numpy" and not value.shape and value.dtype.kind in "biufM":
+                return str(value)
+            shape = " \N{MULTIPLICATION SIGN} ".join(f"{one:,}" for one in value.shape)
+            return f"<{kind.__name__} {shape}>"
+        if kind is FunctionType or kind is type or kind is ModuleType:
+            return value.__name__  # type: ignore[no-any-return]
+        id = _attribute(value, "id")  # of a row of Django or SQLAlchemy
+        return f"<{kind.__name__} {id}>" if type(id) is int else f"<{kind.__name__}>"
+
+    def _string(self, value: str) -> str:
+        text, room = self._masked(value), max(self._left - 3, 8)
+        if len(text) > room or len(value) > SEARCHED_CHARS:
+            text = text[:room] + "…"
+        return repr(text)
+
+    def _masked(self, text: str) -> str:
+        """Mask a string before it is shortened or escaped, either of which would hide a secret from the search."""
+        if self._mask is not None:
+            text = self._mask(text[: SEARCHED_CHARS + SECRET_BYTES_MAX])
+        return text if _is_harmless(text) else masked_text(text[:SEARCHED_CHARS])
+
+    def _parts(self, parts: Iterable[tuple[Any, Any]], count: int, depth: int, separator: str) -> str:
+        """Describe the first pairs of a key and a value. Only a dict has the separator ": ", and a list has none."""
+        texts: list[str] = []
+        for key, value in islice(parts, PARTS_MAX if depth < DEPTH_MAX else 0):
+            if self._left <= (12 if texts else 0):  # too little for another part
+                break
+            left = self._left
+            name = self._text(key, depth + 1) if separator == ": " else key
+            is_secret = type(key) is str and _is_secret_name(key[:TEXT_CHARS_MAX])
+            texts.append(name + separator + (MASK if is_secret else self._text(value, depth + 1)))
+            self._left = left - len(texts[-1]) - 2
+        if len(texts) < count:
+            texts.append("…")
+        return ", ".join(texts)
+
+
+def _fields(value: Any) -> list[tuple[str, Any]]:
+    """Return the first fields of a dataclass or a similar record, without those that its `repr` would hide."""
+    kind = type(value)
+    if issubclass(kind, tuple):
+        return list(zip(getattr(kind, "_fields", ()), tuple.__iter__(value), strict=False))
+    names: Iterable[str] = getattr(kind, "__struct_fields__", ())
+    for attribute in ("__dataclass_fields__", "__pydantic_fields__"):
+        if fields := getattr(kind, attribute, None):
+            names = (name for name, field in fields.items() if field.repr)
+    if attributes := getattr(kind, "__attrs_attrs__", None):
+        names = (field.name for field in attributes if field.repr is True)
+    return [(name, _attribute(value, name)) for name in islice(names, PARTS_MAX + 1)]
+
+
+def _attribute(value: object, name: str) -> object:
+    """Read an attribute without calling a property or `__getattr__`."""
+    found = inspect.getattr_static(value, name, None)
+    if type(found) is MemberDescriptorType:
+        with suppress(AttributeError):  # an empty slot
+            return found.__get__(value)
+    return found
+
+
+def _printable(text: str, chars_max: int) -> str:
+    if not text.isprintable():
+        text = escape(text[: chars_max + 1])
+    return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
+
+
+# ---- from encoded values, which anybody may have written
+
+
+class _Pickled(Struct, array_like=True):
+    """An `encoding.Pickled`, without copies of its large parts."""
+
+    json: Raw
+    pickle: Raw
+    reason: Raw
+    text: str
+
+
+class _Raised(Struct, array_like=True):
+    """The beginning of a `raised.Raised`."""
+
+    description: Raw
+    trace: str = ""
+
+
+class _Extension(Struct):
+    code: int
+    data: memoryview
+
+
+_DAMAGED = (ValueError, TypeError, RecursionError)
+_decode = msgpack.Decoder(ext_hook=_Extension).decode
+_decode_pickled = msgpack.Decoder(_Pickled).decode
+_decode_raised = msgpack.Decoder(_Raised).decode
+_decode_arguments = msgpack.Decoder(tuple[list[Any], dict[str, Any]]).decode
+_decode_described = msgpack.Decoder(list[tuple[str, str]]).decode
+
+
+def _decode_small(data: bytes | Raw) -> Any:
+    """Decode an extension, which takes no time, or a small plain value. Raises one of _DAMAGED."""
+    if len(data) > DECODED_BYTES_MAX and not 0xC7 <= memoryview(data)[0] <= 0xC9:
+        raise ValueError("it is too large")
+    return _decode(data)
+
+
+def _size_text(size_bytes: int) -> str:
+    return f"<{size(size_bytes)}>"
+
+
+def result_text(result: Result) -> str:
+    """Describe an encoded result. If that is not possible, return its size."""
+    if isinstance(result, KeptResult):
+        return _printable(result.text, TEXT_CHARS_MAX) or _size_text(result.size_bytes)
+    with suppress(*_DAMAGED):
+        value = _decode_small(result)
+        if type(value) is not _Extension:
+            return value_text(value)
+        if value.code == PICKLED and (text := _decode_pickled(value.data).text):
+            return _printable(text, TEXT_CHARS_MAX)
+    return _size_text(len(result)) if result else ""
+
+
+def item_text(parameters: Sequence[str], item: Raw) -> str:
+    """Describe the arguments in the item of a task of a map. If that is not possible, return their size."""
+    with suppress(*_DAMAGED):
+        value = _decode_small(item)
+        if type(value) is not _Extension:
+            return join_arguments(parameters, describe_arguments([value], {}))
+        if value.code == ARGUMENTS and len(item) <= DECODED_BYTES_MAX:
+            return join_arguments(parameters, describe_arguments(*_decode_arguments(value.data)))
+        if value.code == CALL:
+            return join_arguments(parameters, _decode_described(call_parts(value.data)[1]))
+    return _size_text(len(item))
+
+
+def traceback_text(exception: Result) -> str:
+    """Return the shortened and masked traceback of an encoded exception; "" if it has none."""
+    return printable_traceback(_traceback_in(exception))
+
+
+def raw_traceback(exception: Result) -> str:
+    """Like `traceback_text`, but without the slow search for patterns. The worker has already masked the task's
+    secrets and the URLs, as it does for the log."""
+    return elided(_traceback_in(exception), KEPT_TEXT_CHARS_MAX)
+
+
+def _traceback_in(exception: Result) -> str:
+    if isinstance(exception, KeptResult):
+        return exception.text
+    with suppress(*_DAMAGED):
+        value = _decode_small(exception)
+        if type(value) is _Extension and value.code == RAISED:
+            return _decode_raised(value.data).trace
+    return ""
+
+
+def printable_traceback(trace: str) -> str:
+    """Shorten a traceback by leaving out its middle, and mask it."""
+    return elided(escape(masked_text(trace), keep="\n"), KEPT_TEXT_CHARS_MAX) if trace else ""
+
+
+def command_text(argv: Sequence[str]) -> str:
+    """Describe a command as a shell would take it, with secrets masked."""
+    return _command_text(tuple(word[:SEARCHED_CHARS] for word in argv[:40]))
+
+
+@lru_cache(256)
+def _command_text(argv: tuple[str, ...]) -> str:
+    words = (word if re.fullmatch(r"[\w@%+=:,./{}*-]+", word) else repr(word) for word in masked(argv))
+    return _printable(" ".join(words), TEXT_CHARS_MAX)
