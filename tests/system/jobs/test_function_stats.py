@@ -38,7 +38,7 @@ def waits():
 
 
 def test_calls_count_however_they_were_made_and_a_new_leader_does_not_claim_to_know_them(new_cluster, tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=1, slots=4)
+    cluster = new_cluster(masters=1, executors=1, slots=4, master_config={"metadata": {"retention": "1s"}})
     client, http = cluster.client(), Http.of(cluster)
     client.apps.deploy(write_app(tmp_path, CODE, app="calc"))
     invert = client.function("calc/invert")
@@ -79,6 +79,7 @@ def test_calls_count_however_they_were_made_and_a_new_leader_does_not_claim_to_k
     ]
     assert defaults == ["'m'", ""]
 
+    eventually(lambda: http("GET", "overview")["archived"] >= len(jobs))
     before_ms = client.apps.function("calc/invert").stats.from_ms
     cluster.kill("m1")
     cluster.restart("m1")

@@ -76,7 +76,7 @@ class AppService:
         app = find_app(state, request.name)
         key = f"{app.name}/{request.function}"
         try:
-            function = find_function(app.current.version, names.bare(key))
+            function = find_function(app.current.version, f"{names.bare(app.name)}/{request.function}")
         except InvalidArgument as error:
             raise NotFound(str(error)) from None
         errors, warning = await self._errors(app, key, function, caller)
