@@ -717,6 +717,7 @@ class GetFunction(Request[FunctionDetails], frozen=True):
     name: Text  #: of the app
     function: Text
     minutes: Annotated[int, Meta(ge=1, le=60)] = 15  #: how far `stats` and `history` go back
+    errors: bool = True  #: whether to group the failed jobs, which is the slow part
 
 
 class ListApps(Request[tuple[AppInfo, ...]], frozen=True):

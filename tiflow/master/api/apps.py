@@ -1,6 +1,5 @@
 """The handlers of the requests about apps."""
 
-from contextlib import suppress
 from itertools import islice
 from math import ceil
 
@@ -35,13 +34,16 @@ from tiflow.views.records import JobInfo
 
 #: How many failed jobs one request groups by their errors, how many of them it reads from the archive, and how many
 #: failed calls it takes from them. A bulk action accepts the same number of jobs.
-FAILED_JOBS_MAX, ARCHIVED_MAX, FAILED_ROWS_MAX = 1_000, 200, 5_000
+FAILED_JOBS_MAX, ARCHIVED_MAX, FAILED_ROWS_MAX = 1_000, 100, 5_000
+CACHED_MAX = 20_000  #: jobs and their failures
 
 
 class AppService:
     def __init__(self, context: Context, jobs: JobService, activity: Activity) -> None:
         self._jobs = jobs
         self._activity = activity
+        self._failures: dict[tuple[str, int, int], list[ResultRow]] = {}  #: by function, job uid and job revision
+        self._failures_size = 0
         self._context = context
         self._proposer = context.proposer
 
@@ -79,7 +81,10 @@ class AppService:
             function = find_function(app.current.version, f"{names.bare(app.name)}/{request.function}")
         except InvalidArgument as error:
             raise NotFound(str(error)) from None
-        errors, warning = await self._errors(app, key, function, caller)
+        errors: tuple[FunctionError, ...] = ()
+        warning = "failed jobs were not requested"
+        if request.errors:
+            errors, warning = await self._errors(app, key, function, caller)
         queues = await views.queued_calls(state)
         now_ms = self._proposer.wall_ms()
         span_ms = request.minutes * 60_000
@@ -126,18 +131,34 @@ class AppService:
         failures: list[tuple[JobInfo, ResultRow]] = []
         archived = 0
         async for position, uid in in_slices(enumerate(sorted(jobs, reverse=True))):
-            if position == FAILED_JOBS_MAX or archived == ARCHIVED_MAX or len(failures) == FAILED_ROWS_MAX:
+            cache_key = key, uid, jobs[uid].revision
+            if cache_key not in self._failures and uid not in self._context.state.job_ids:
+                archived += 1
+            if position == FAILED_JOBS_MAX or archived > ARCHIVED_MAX or len(failures) >= FAILED_ROWS_MAX:
                 warning = warning or older
                 break
-            archived += uid not in self._context.state.job_ids
-            with suppress(NotFound):  # it has just been deleted
-                state, job = await self._context.find(self._context.state, jobs[uid].id, uid)
-                rows = views.failed_calls(state, job, names.bare(key))
-                failures += [(jobs[uid], row) for row in islice(rows, FAILED_ROWS_MAX - len(failures))]
-        if len(failures) == FAILED_ROWS_MAX:
-            warning = warning or older
+            rows = self._failures.get(cache_key)
+            if rows is None:
+                rows = await self._read_failures(key, jobs[uid])
+            if len(rows) == FAILED_ROWS_MAX:
+                warning = warning or f"only {FAILED_ROWS_MAX} failures of each job are included"
+            failures += [(jobs[uid], row) for row in rows]
         cut_chars = self._context.state.bounds.error_chars_later
         return await offload(lambda: views.function_errors(failures, cut_chars)), warning
+
+    async def _read_failures(self, key: str, info: JobInfo) -> list[ResultRow]:
+        """Return the failed calls of a function in a job, and cache them, because an open page keeps asking."""
+        try:
+            state, job = await self._context.find(self._context.state, info.id, info.uid)
+        except NotFound:  # it has just been deleted
+            return []
+        rows = list(islice(views.failed_calls(state, job, names.bare(key)), FAILED_ROWS_MAX))
+        if self._failures_size > CACHED_MAX:
+            self._failures.clear()
+            self._failures_size = 0
+        self._failures[key, info.uid, info.revision] = rows
+        self._failures_size += 1 + len(rows)
+        return rows
 
     async def list_apps(self, request: api.ListApps, caller: Caller) -> list[AppInfo]:
         state = await self._context.read()

@@ -107,11 +107,11 @@ def failed_calls(state: Tables, job: Job, name: str) -> Iterator[ResultRow]:
         yield _failure(job.failure)
         return
     for _, row in state.results.of_group(job.uid, group.name, failed_only=True):
-        yield row
+        yield _failure(row.error, row.stop - row.start)
 
 
-def _failure(error: str) -> ResultRow:
-    return ResultRow("", 0, 1, 1, "", 0, "failed", error=error)
+def _failure(error: str, calls: int = 1) -> ResultRow:
+    return ResultRow("", 0, calls, 1, "", 0, "failed", error=error)
 
 
 def function_errors(failures: list[tuple[JobInfo, ResultRow]], cut_chars: int) -> tuple[FunctionError, ...]:

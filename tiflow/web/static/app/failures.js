@@ -1,10 +1,10 @@
 // The failed calls of a function, grouped by their error.
 import { html, useState } from "../vendor/preact.js";
-import { send } from "../api.js";
+import { send, useData } from "../api.js";
 import { Action, confirm } from "../confirm.js";
 import { capital, number, plural } from "../format.js";
 import { href } from "../route.js";
-import { Note, Section, State, Time } from "../ui.js";
+import { Note, Section, State, Time, loaded } from "../ui.js";
 
 const REFUSALS_MAX = 20;
 
@@ -56,14 +56,20 @@ function Failure({ error, setRefusals }) {
   </li>`;
 }
 
-export function Failures({ errors, warning }) {
-  const [refusals, setRefusals] = useState([]);
+function Groups({ errors, warning, setRefusals }) {
   const rows = errors.map((one) => html`<${Failure} key=${one.message} error=${one} setRefusals=${setRefusals} />`);
   const isFine = !errors.length && !warning;
+  return html`${errors.length > 0 && html`<ul class="card errors failures">${rows}</ul>`}
+    ${isFine && html`<p class="card padded"><${State} of="healthy">No job has failed in this function.<//></p>`}
+    <${Note}>${warning && `${capital(warning)}.`}<//>`;
+}
+
+/** Failures take longer to read than the numbers of a function, so they are read apart, and less often. */
+export function Failures({ path }) {
+  const [refusals, setRefusals] = useState([]);
+  const answer = useData(path, { topics: ["jobs"], pauseMs: 10000 });
   return html`<${Section} title="Failures" aside="Calls in failed jobs, by error">
     ${refusals.length > 0 && html`<${Refusals} refusals=${refusals} />`}
-    ${errors.length > 0 && html`<ul class="card errors failures">${rows}</ul>`}
-    ${isFine && html`<p class="card padded"><${State} of="healthy">No job has failed in this function.<//></p>`}
-    <${Note}>${warning && `${capital(warning)}.`}<//>
+    ${loaded(answer, (details) => html`<${Groups} ...${details} setRefusals=${setRefusals} />`)}
   <//>`;
 }

@@ -8,11 +8,11 @@ import { Empty, Heading, Name, Table, Time, loaded } from "../ui.js";
 
 const COLUMNS = [
   ["App", "", (app) => html`<${Name} href=${href("apps", app.name)} text=${app.name} />`],
-  ["Version", "w3 wide", (app) => html`<code>${app.version}</code>`],
-  ["Deployed", "w2 muted", (app) => html`<${Time} ms=${app.versions[0].deployed_at_ms} />`],
+  ["Version", "w4 wide", (app) => html`<code>${app.version}</code>`],
+  ["Deployed", "w2 muted wide", (app) => html`<${Time} ms=${app.versions[0].deployed_at_ms} />`],
   ["By", "w4 muted wide", (app) => app.versions[0].by || "–"],
   ["Functions", "w2 number wide", (app) => number(app.functions.length)],
-  ["Active jobs", "w3 number", (app) => number(app.jobs)],
+  ["Active jobs", "w4 number", (app) => number(app.jobs)],
 ];
 
 const NoApps = () =>

@@ -82,7 +82,7 @@ function RecentJobs({ app, name, project }) {
   <//>`;
 }
 
-function Details({ details }) {
+function Details({ details, path }) {
   const { app, kind, target, signature, version, summary } = details;
   return html`<p class="byline">
       <span>${capital(kind)} of <a href=${href("apps", app)}>${app}</a></span>
@@ -91,7 +91,7 @@ function Details({ details }) {
     </p>
     <div><p>${summary}</p><code class="muted">${target}${signature}</code></div>
     <${Calls} details=${details} />
-    <${Failures} ...${details} />
+    <${Failures} path=${path} />
     <${RecentJobs} ...${details} />`;
 }
 
@@ -99,10 +99,10 @@ export default function FunctionPage({ name, query }) {
   useStyle("apps");
   const [app, ...rest] = name.split("/");
   const path = pathOf("apps", app, pathOf("functions", rest.join("/")));
-  const answer = useData(withQuery(path, { minutes: query.minutes }), { ...LIVE, keeps: true });
+  const answer = useData(withQuery(path, { minutes: query.minutes, errors: false }), { ...LIVE, keeps: true });
   const details = answer.data;
   return html`<${Heading} parent="apps" title=${name} command="tiflow app get ${name}">
       ${details && html`<${Action} needs="submitter" text="Start" onClick=${() => start(details)} />`}
     <//>
-    ${loaded(answer, () => html`<${Details} details=${details} />`)}`;
+    ${loaded(answer, () => html`<${Details} details=${details} path=${path} />`)}`;
 }
