@@ -121,6 +121,7 @@ def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, 
 
     person.chooses("charge", "link")
     person.sees("Failed 3 100 %", "3 \N{MULTIPLICATION SIGN} ValueError: <img src=x> card … was declined")
+    expect(person.main.locator(".example", has_text="charge-2")).to_contain_text("order=2")
     person.finds_it_accessible()
     person.chooses("Retry 3 jobs…")
     jobs.pop(0).delete()

@@ -29,7 +29,10 @@ def limited(number: int): ...
 def flow():
     invert(1)
     tiflow.gather(invert.map([1, 2]))
-    invert(0)
+    failed = invert.submit(0)
+    skipped = invert.submit(failed)
+    tiflow.wait([skipped])
+    invert(failed)  # skipped, too
 
 @tiflow.workflow
 def waits():

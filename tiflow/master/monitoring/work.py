@@ -100,6 +100,8 @@ class WorkMetrics:
         state = draft.state
         if not (state.app_jobs and command.begin and command.outcome and draft.job_steps):
             return
+        if command.outcome.cause or command.outcome.is_canceled:  # it was skipped
+            return
         job = state.jobs[state.placements[command.placement].job_id]
         if function := function_of_step(state, job, command.begin[0]):
             calls = self.activity.calls(function, state.wall_ms)

@@ -99,7 +99,7 @@ def failed_calls(state: Tables, job: Job, name: str) -> Iterator[ResultRow]:
         for step in state.steps.of(job.uid).steps.values():
             outcome = step.outcome
             is_call = step.spec.kind == CALL and step.spec.name == step_name
-            if is_call and outcome and outcome.error and not outcome.is_canceled:
+            if is_call and outcome and outcome.error and not (outcome.is_canceled or outcome.cause):
                 yield _failure(outcome.error)
         return
     group = state.groups_of(job)[0]
