@@ -1,0 +1,181 @@
+"""The page of a workflow run: its call, its Gantt chart, its graph and the logs of its steps."""
+
+import json
+from pathlib import Path
+
+from playwright.sync_api import expect
+
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster
+from tests.support.rest import Http
+from tests.system.dashboard.browser import Person
+
+PARTITIONS = """
+import pathlib
+
+@tiflow.task
+def extract(region: str) -> list[int]:
+    with open(FOLDER / "extracted", "a") as file:
+        file.write(region + " ")
+    return [len(region)]
+
+@tiflow.task(retries=1, backoff=0)
+def transform(region: str, rows: list[int]) -> int:
+    print("reading", region)
+    if region == "asia" and not (FOLDER / "fixed").exists():
+        raise ValueError("bad amount in row 7")
+    return sum(rows)
+
+@tiflow.task
+def load(parts: list[int]) -> int:
+    return sum(parts)
+
+@tiflow.workflow
+def nightly(day: str) -> int:
+    parts = [transform.submit(region, extract.submit(region)) for region in ("eu", "asia", "us")]
+    return load.submit(parts).result()
+"""
+
+LONG = """
+@tiflow.task
+def greet(number: int) -> None:
+    print("hello from", number)
+
+@tiflow.task
+def check(number: int) -> int:
+    if number == 1_234:
+        raise KeyError(number)
+    return number
+
+@tiflow.task
+def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+@tiflow.workflow
+def long() -> int:
+    for number in range(110):  # the job then forgets the tasks of its first steps
+        greet.submit(number).result()
+    return total.submit(check.map(range(2_000))).result()
+"""
+
+HOSTILE = """
+class Markup:
+    def __repr__(self):
+        return MARKUP
+
+@tiflow.task
+def echo(text, fails=False):
+    print(text)
+    if fails:
+        raise ValueError(text)
+    return Markup()
+
+@tiflow.workflow
+def hostile(text: str):
+    echo.submit(Markup()).result()
+    echo.submit(text, fails=True).result()
+"""
+MARKUP = '<img src=x onerror="document.title=1"><script>throw 1</script>\x1b]0;title\x07\u202e\x00' + "w" * 5_000
+
+
+def test_the_partition_that_failed_is_found_understood_and_retried(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path / "app", f"{PARTITIONS}\nFOLDER = pathlib.Path({str(tmp_path)!r})", app="etl"))
+    job = client.function("etl/nightly").options(id="night").start("2026-03-01")
+    job.wait()
+    loaded: list[str] = []
+    person.page.on("request", lambda request: loaded.append(request.url))
+
+    person.opens("jobs", "night*etl/nightly")
+    person.chooses("night", "link")
+    person.sees(
+        f"version {job.info().version}",
+        "Input day='2026-03-01' Error ValueError: bad amount in row 7",
+        "Step 4 failed: transform region='asia'*Traceback*in transform",
+        "All steps 7 Failed 1 Skipped 1 Succeeded 5",
+        "Skipped load",
+    )
+    failed = person.main.locator(".gantt a", has_text="transform region='asia'")
+    expect(failed.locator("i.bad")).to_have_count(2)  # one for each attempt
+    person.tabs_to(failed)
+    person.presses("Enter")
+    person.sees("Step 4: transform*tasks.py:*Attempt 1 Attempt 2*reading asia")
+    person.finds_it_accessible()
+    assert not [url for url in loaded if "dagre" in url or "uplot" in url]
+
+    person.chooses("Graph", "link")
+    expect(person.main.locator(".node")).to_have_count(7)
+    expect(person.main.locator(".graph > div > svg path")).to_have_count(6)
+    person.finds_it_accessible()
+
+    (tmp_path / "fixed").touch()
+    person.chooses("Overview", "link")
+    person.chooses("Retry…")
+    person.chooses("Retry job")
+    person.sees("night Succeeded*Result 8*All steps 7 Succeeded 7")
+    assert sorted((tmp_path / "extracted").read_text().split()) == ["asia", "eu", "us"]
+
+
+def test_a_long_run_is_folded_and_each_step_has_its_log(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, LONG, app="long"))
+    client.function("long/long").options(id="long").start().wait()
+
+    person.opens("jobs/long", "Step 1345 failed: check number=1234", "greet × 110*check × 2,000 1 failed*total")
+    expect(person.main.locator(".gantt li")).to_have_count(3)
+    person.chooses("Graph", "link")
+    expect(person.main.locator(".node")).to_have_count(3)
+    expect(person.main.locator(".graph > div > svg path.after")).to_have_count(1)
+    expect(person.main.locator(".graph > div > svg path:not(.after)")).to_have_count(1)
+
+    person.main.locator(".node", has_text="check").click()
+    person.sees("All steps 2,000 Failed 1 Succeeded 1,999", "number=99")
+    person.chooses("Next", "link")
+    person.sees("number=100*number=199")
+    person.main.get_by_label("Find by name, argument or error").fill("NUMBER=177")
+    person.sees("All steps 11")
+
+    person.opens("jobs/long?step=2", "Step 2: greet*hello from 1")
+    assert cluster.cli("job", "logs", "long", "--step", "2", check=True).stdout == "hello from 1\n"
+    shown = json.loads(cluster.cli("job", "get", "long", "--steps-state", "failed", "--json").stdout)
+    assert [step["arguments"] for step in shown["steps"]["steps"]] == ["number=1234"]
+
+
+def test_markup_and_control_characters_are_only_text(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, f"{HOSTILE}\nMARKUP = {MARKUP!r}", app="hostile"))
+    client.function("hostile/hostile").options(id="hostile").start(MARKUP).wait()
+
+    run = "jobs/hostile"
+    for view in ("", "jobs", run, f"{run}?step=1", f"{run}?tab=graph&step=2", "functions/hostile%2Fhostile"):
+        person.opens(view, "<img src=x")
+        person.waits_for_data()
+        expect(person.main.locator("img, script")).to_have_count(0)
+        assert not {"\x1b", "\u202e", "\x00"} & set(person.main.inner_text()), view
+        assert not person.finds_clipped_columns(), view
+
+
+def test_a_viewer_sees_only_its_own_project(visit, cluster: Cluster, http: Http, tmp_path: Path):
+    code = """
+gate = tiflow.Limit("{0}-limit", concurrency=1)
+@tiflow.task(limit=gate)
+def {0}_step(): raise ValueError("{0}-error")
+@tiflow.workflow(cron="0 0 1 1 *")
+def {0}_flow(): {0}_step.submit().result()
+"""
+    for name in ("ours", "theirs"):
+        http("PUT", f"projects/{name}", {})
+        client = cluster.client(project=name)
+        client.apps.deploy(write_app(tmp_path / name, code.format(name), app=name))
+        client.function(f"{name}/{name}_flow").options(id=f"{name}-run").start().wait()
+    token = http("POST", "tokens", {"name": "guest", "role": "viewer", "projects": ["ours"]})["token"]
+    person = visit(Http(http.address, token=token))
+
+    for view in ("", "jobs", "apps", "schedules", "limits", "projects"):
+        person.opens(view, "ours")
+        person.waits_for_data()
+        assert "theirs" not in person.main.inner_text(), view
+    for view in ("jobs/theirs:theirs-run", "apps/theirs:theirs", "functions/theirs:theirs%2Ftheirs_flow"):
+        person.opens(view)
+        expect(person.main.locator(".empty")).to_be_visible()
+        assert "theirs-error" not in person.main.inner_text(), view
