@@ -29,7 +29,7 @@ from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
 from tiflow.spec.parse import master_work
-from tiflow.spec.steps import check_signal_name, signal_token
+from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
 from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
 from tiflow.views.records import CheckpointInfo, Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
@@ -198,9 +198,17 @@ class Job(HasFuture[R_co]):
     @overload
     def info(self, *, spec: bool = ...) -> JobInfo: ...
     @overload
-    def info(self, *, details: Literal[True], steps_from: int = ..., steps_limit: int = ...) -> JobDetails: ...
     def info(
-        self, *, spec: bool = False, details: bool = False, steps_from: int = 1, steps_limit: int = 1_000
+        self, *, details: Literal[True], steps_from: int = ..., steps_limit: int = ..., steps_state: StepState = ...
+    ) -> JobDetails: ...
+    def info(
+        self,
+        *,
+        spec: bool = False,
+        details: bool = False,
+        steps_from: int = 1,
+        steps_limit: int = 1_000,
+        steps_state: StepState = "",
     ) -> JobInfo:
         """Return the state and the progress of the job, and why its tasks wait.
 
@@ -210,6 +218,7 @@ class Job(HasFuture[R_co]):
                 workflow, and the checkpoints of a long-running job. No pickles are loaded.
             steps_from: Number of the first step, or -N for the last N steps.
             steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
+            steps_state: Only steps in this state, such as "failed".
         """
         job = self._client._masters.call(api.GetJob(self.id, spec or details, own_task(), self.uid))
         if not details:
@@ -219,7 +228,7 @@ class Job(HasFuture[R_co]):
             found = replace(found, errors=self._client._masters.call(api.GetErrors(self.id, self.uid)))
         if job.durable:
             with suppress(FailedPrecondition):  # the steps have expired
-                found = replace(found, steps=self._steps(steps_from, steps_limit))
+                found = replace(found, steps=self._steps(steps_from, steps_limit, steps_state))
         if job.long_running:
             with suppress(PermissionDenied):  # viewers cannot list them
                 found = replace(found, checkpoints=self._checkpoints())
@@ -233,10 +242,11 @@ class Job(HasFuture[R_co]):
             found += page
         return tuple(one.info for one in found)
 
-    def _steps(self, start: int, limit: int) -> JobSteps:
+    def _steps(self, start: int, limit: int, state: StepState = "") -> JobSteps:
         if start < 0:
             start = max(1, self._steps(1, 1).total + start + 1)
-        return job_steps(self._client._masters.call(api.ListSteps(self.id, self.uid, start, limit)))
+        request = api.ListSteps(self.id, self.uid, start, limit, filter=StepFilter(state))
+        return job_steps(self._client._masters.call(request))
 
     def history(
         self,

@@ -7,7 +7,7 @@ signal. Steps are numbered from 1, in the order in which the function begins the
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Final, Literal, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.keys import derive_key
@@ -300,8 +300,8 @@ class StepFilter(Record, frozen=True):
     row: Annotated[str, Meta(max_length=2 * NAME_CHARS_MAX)] = ""  #: only the steps in this row of a schedule's grid
 
 
-class Fold(Record, frozen=True):
-    """A series of steps for which its first step stands."""
+class Fold(Struct, frozen=True):
+    """A series of steps for which its first step stands. Users see the names of its fields, so it is no `Record`."""
 
     counts: dict[str, int]  #: the number of its steps in each state
     ended_at_ms: Millis | None  #: the end of the last step; None while steps are waiting or running

@@ -59,20 +59,16 @@ def long() -> int:
 """
 
 HOSTILE = """
-class Markup:
-    def __repr__(self):
-        return MARKUP
-
 @tiflow.task
 def echo(text, fails=False):
     print(text)
     if fails:
         raise ValueError(text)
-    return Markup()
+    return {text: [text]}
 
 @tiflow.workflow
 def hostile(text: str):
-    echo.submit(Markup()).result()
+    echo.submit(text).result()
     echo.submit(text, fails=True).result()
 """
 MARKUP = '<img src=x onerror="document.title=1"><script>throw 1</script>\x1b]0;title\x07\u202e\x00' + "w" * 5_000
@@ -80,7 +76,9 @@ MARKUP = '<img src=x onerror="document.title=1"><script>throw 1</script>\x1b]0;t
 
 def test_the_partition_that_failed_is_found_understood_and_retried(person: Person, cluster: Cluster, tmp_path: Path):
     client = cluster.client()
-    client.apps.deploy(write_app(tmp_path / "app", f"{PARTITIONS}\nFOLDER = pathlib.Path({str(tmp_path)!r})", app="etl"))
+    client.apps.deploy(
+        write_app(tmp_path / "app", f"{PARTITIONS}\nFOLDER = pathlib.Path({str(tmp_path)!r})", app="etl")
+    )
     job = client.function("etl/nightly").options(id="night").start("2026-03-01")
     job.wait()
     loaded: list[str] = []
@@ -116,13 +114,16 @@ def test_the_partition_that_failed_is_found_understood_and_retried(person: Perso
     assert sorted((tmp_path / "extracted").read_text().split()) == ["asia", "eu", "us"]
 
 
-def test_a_long_run_is_folded_and_each_step_has_its_log(person: Person, cluster: Cluster, tmp_path: Path):
+def test_a_long_run_is_folded_and_each_step_has_its_log(person: Person, cluster: Cluster, http: Http, tmp_path: Path):
     client = cluster.client()
     client.apps.deploy(write_app(tmp_path, LONG, app="long"))
     client.function("long/long").options(id="long").start().wait()
 
-    person.opens("jobs/long", "Step 1345 failed: check number=1234", "greet × 110*check × 2,000 1 failed*total")
+    person.opens("jobs/long", "Step 1345 failed: check number=1234", "greet*110*check*2,000 1 failed*total")
     expect(person.main.locator(".gantt li")).to_have_count(3)
+    greetings, _, _ = http("GET", "jobs/long/steps?fold=20")["steps"]
+    last = http("GET", "jobs/long/steps?start=110&page_size=1")["steps"][0]
+    assert greetings["fold"] == {"counts": {"succeeded": 110}, "ended_at_ms": last["ended_at_ms"]}
     person.chooses("Graph", "link")
     expect(person.main.locator(".node")).to_have_count(3)
     expect(person.main.locator(".graph > div > svg path.after")).to_have_count(1)
@@ -143,7 +144,7 @@ def test_a_long_run_is_folded_and_each_step_has_its_log(person: Person, cluster:
 
 def test_markup_and_control_characters_are_only_text(person: Person, cluster: Cluster, tmp_path: Path):
     client = cluster.client()
-    client.apps.deploy(write_app(tmp_path, f"{HOSTILE}\nMARKUP = {MARKUP!r}", app="hostile"))
+    client.apps.deploy(write_app(tmp_path, HOSTILE, app="hostile"))
     client.function("hostile/hostile").options(id="hostile").start(MARKUP).wait()
 
     run = "jobs/hostile"

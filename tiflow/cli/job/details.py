@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, get_args
 
 import click
 
@@ -25,6 +25,7 @@ from tiflow.cli.common.output import (
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
 from tiflow.cli.job.text import acknowledged_by, cell, cell_text, long_cell, task_name, took
+from tiflow.spec.steps import StepState
 from tiflow.views.attempts import ErrorGroup, JobDetails
 from tiflow.views.records import FollowUpInfo, JobInfo
 from tiflow.views.steps import JobSteps, StepInfo
@@ -42,7 +43,8 @@ LAST_STEPS, PAGE_STEPS = 20, 1_000
     metavar="N",
     help=f"Show up to {PAGE_STEPS:,} steps of a workflow, from step N on. Default: the last {LAST_STEPS}.",
 )
-def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
+@click.option("--steps-state", type=click.Choice(get_args(StepState)[1:]), help="Show only the steps in this state.")
+def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None, steps_state: StepState | None) -> int:
     """Show the state of jobs, why they wait, and why they failed.
 
     A running job shows the CPU and the memory that its tasks use now; `tiflow job tasks` shows them for each task.
@@ -55,6 +57,7 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
     Examples:
       tiflow job get nightly weekly
       tiflow job get order-42 --steps-from 1
+      tiflow job get catalog --steps-state failed
       tiflow job get nightly --spec -o yaml
     """
     if spec:
@@ -63,7 +66,9 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
     def read(id: str) -> JobDetails:
         from msgspec.structs import replace
 
-        info = connect().job(id).info(details=True, steps_from=steps_from or -LAST_STEPS, steps_limit=PAGE_STEPS)
+        first = steps_from or (1 if steps_state else -LAST_STEPS)
+        job = connect().job(id)
+        info = job.info(details=True, steps_from=first, steps_limit=PAGE_STEPS, steps_state=steps_state or "")
         return replace(info, spec=None)  # only --spec shows it, because that masks secrets
 
     return for_each(job_ids, read, _show_job, spaced=True)
@@ -253,7 +258,9 @@ def _show_steps(job_id: str, page: JobSteps) -> None:
         wide=("ATTEMPT", "TASK", "BEGAN"),
     )
     if page.total > len(page.steps):
+        counts = ", ".join(f"{count:,} {state}" for state, count in sorted(page.counts.items()))
         echo(f"… {page.total} steps in total; see `tiflow job get {job_id} --steps-from {page.next or 1}`")
+        echo(f"{counts}; choose a state with --steps-state")
     if page.signals:
         echo("signals not taken yet: " + ", ".join(f"{name} ({count})" for name, count in page.signals.items()))
 

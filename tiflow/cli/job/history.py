@@ -22,9 +22,11 @@ from tiflow.cli.common.output import (
 )
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.task_list import MEASURED, measured
-from tiflow.cli.job.text import task_name
+from tiflow.cli.job.text import cell_text, task_name
 from tiflow.errors import escape
+from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.attempts import Attempt, JobHistory
+from tiflow.views.steps import JobSteps
 
 DRAWN_MAX = 100
 
@@ -64,7 +66,8 @@ def history(job_id: str, task: Task | None, chart: bool, from_s: float | None, t
     if print_data(found, [job.id]):
         pass
     elif chart and is_live():
-        _draw(found.attempts, info.submitted_at_ms, from_ms, to_ms or now_ms, now_ms)
+        steps = job.info(details=True).steps if info.durable else None
+        _draw(found.attempts, _step_names(steps), info.submitted_at_ms, from_ms, to_ms or now_ms, now_ms)
     elif chart or task:
         _show_attempts(found.attempts)
     else:
@@ -125,7 +128,18 @@ def _show_attempts(attempts: Sequence[Attempt]) -> None:
         note("no attempt has run")
 
 
-def _draw(attempts: Sequence[Attempt], zero_ms: int, from_ms: int, to_ms: int, now_ms: int) -> None:
+def _step_names(page: JobSteps | None) -> dict[str, str]:
+    """Return the calls of a workflow with their arguments, by the names of their tasks."""
+    if page is None:
+        return {}
+    calls = (step for step in page.steps if step.group)
+    names = {task_name(step): f"{step.name}({cell_text(step.arguments)})" for step in calls}
+    return names | {f"{MASTER_GROUP}/0": "the workflow"}
+
+
+def _draw(
+    attempts: Sequence[Attempt], names: dict[str, str], zero_ms: int, from_ms: int, to_ms: int, now_ms: int
+) -> None:
     from tiflow.cli.common.terminal import draw_bars
 
     length_ms = max(1, to_ms - from_ms)
@@ -133,7 +147,8 @@ def _draw(attempts: Sequence[Attempt], zero_ms: int, from_ms: int, to_ms: int, n
     for one in attempts[:DRAWN_MAX]:
         start_ms = one.started_at_ms or one.placed_at_ms or one.ended_at_ms or now_ms
         start, end = ((at_ms - from_ms) / length_ms for at_ms in (start_ms, one.ended_at_ms or now_ms))
-        bars.append((escape(f"{_label(one)} {one.outcome} on {one.executor}"), one.outcome, start, end))
+        name = names.get(_label(one), _label(one))
+        bars.append((escape(f"{name} {one.outcome} on {one.executor}"), one.outcome, start, end))
     draw_bars(f"{span((from_ms - zero_ms) / 1_000)} to {span((to_ms - zero_ms) / 1_000)} after the submission", bars)
     if len(attempts) > DRAWN_MAX:
         note(f"these are the first {DRAWN_MAX} of {len(attempts):,} bars; narrow the time with --from and --to")

@@ -56,7 +56,7 @@ def thumbnail(product: int) -> int:
 @tiflow.workflow
 def catalog(products: int = 100) -> int:
     """Make a thumbnail for each product, and publish them after an approval."""
-    count = load.submit(thumbnail.map(range(products))).result()
+    count = load(tiflow.gather(thumbnail.map(range(products))))
     tiflow.signal("approved").result(timeout="2d")
     return count
 

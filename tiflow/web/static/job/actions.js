@@ -96,10 +96,11 @@ function retry(job) {
   const { failed, canceled, skipped } = countsOf(job);
   const kinds = Object.entries({ failed, canceled, skipped }).filter(([, count]) => count);
   const tasks = kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ");
+  const code = job.function.includes("/") ? "the current version of its app" : "the code that it had";
   confirm({
     title: `Retry ${job.id}?`,
     text: isWorkflow(job)
-      ? "This continues the job with the code that it had. Steps that have succeeded do not run again."
+      ? `This continues the job with ${code}. Steps that have succeeded do not run again.`
       : `This runs ${tasks}, but no task that has succeeded.`,
     verb: isWorkflow(job) ? "Retry job" : "Retry tasks",
     async run(_, key) {
@@ -146,7 +147,7 @@ export function JobActions({ job }) {
 export function merged(old, job) {
   if (job.revision <= old.revision) return old;
   const isSame = old.state === job.state && old.uid === job.uid;
-  const { waiting, explanations, error, follow_up } = old;
-  const details = isSame ? { waiting, explanations, error, follow_up } : { waiting: [] };
+  const { waiting, explanations, error, follow_up, result, traceback, usage } = old;
+  const details = isSame ? { waiting, explanations, error, follow_up, result, traceback, usage } : { waiting: [] };
   return { ...job, members: old.members, progress: isSame ? old.progress : null, parent: old.parent, ...details };
 }

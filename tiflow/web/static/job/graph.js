@@ -2,13 +2,13 @@
 import { html, useMemo } from "../vendor/preact.js";
 import { Graph, layout } from "../vendor/dagre.js";
 import { number } from "../format.js";
-import { Bar, Empty, Note, State, loaded, toneOf } from "../ui.js";
+import { Empty, Meter, Note, State, loaded, toneOf } from "../ui.js";
 import { Step, describeCounts, nameOf, sizeOf, stateOf, stepHref, useSteps } from "./step.js";
 
 const NODES_MAX = 150;
 const EDGES_MAX = 600; // the layout of more would block the page for seconds
 const SERIES_MAX = 8; // a longer series is one node
-const NODE = { width: 168, height: 52 };
+const NODE = { width: 160, height: 52 };
 const MARGIN = 16;
 
 /**
@@ -60,7 +60,7 @@ function pathBetween(graph, from, to) {
 function Series({ fold }) {
   const { succeeded, failed, running, skipped = 0, canceled = 0 } = fold.counts;
   const parts = { ok: succeeded, bad: failed, run: running, off: skipped + canceled };
-  return html`<${Bar} parts=${parts} total=${sizeOf(fold)} />`;
+  return html`<${Meter} parts=${parts} total=${sizeOf(fold)}>× ${number(sizeOf(fold))}<//>`;
 }
 
 function Node({ job, step, at, query }) {
@@ -68,10 +68,7 @@ function Node({ job, step, at, query }) {
   const details = step.fold ? describeCounts(step.fold.counts) : step.arguments;
   return html`<a class="card node ${toneOf(stateOf(step))} ${step.fold ? "series" : ""}" data-row style=${style}
       href=${stepHref(job, step)} aria-current=${`${step.number}` === query.step} title=${details}>
-    <span class="label">
-      <${State} of=${stateOf(step)} /><b>${nameOf(step)}</b>
-      ${step.fold && html`<span class="muted">×${number(sizeOf(step.fold))}</span>`}
-    </span>
+    <span class="label"><${State} of=${stateOf(step)} /><b>${nameOf(step)}</b></span>
     ${step.fold ? html`<${Series} fold=${step.fold} />` : html`<code class="muted">${details}</code>`}
   </a>`;
 }

@@ -1,8 +1,8 @@
 // One step of a workflow: its name, and what it got, returned and printed.
-import { html } from "../vendor/preact.js";
+import { html, useEffect, useRef } from "../vendor/preact.js";
 import { pathOf, urlOf, useData } from "../api.js";
 import { Chips } from "../controls.js";
-import { absolute, bytes, capital, duration, number, sum } from "../format.js";
+import { absolute, capital, duration, number, sum } from "../format.js";
 import { here, href, withQuery, withSession } from "../route.js";
 import { Command, Icon, State, Time, loaded } from "../ui.js";
 import { Log } from "./logs.js";
@@ -60,10 +60,9 @@ export const Failure = ({ message, traceback, children }) =>
 function Outcome({ step }) {
   if (step.state === "failed") return html`<${Failure} message=${step.error} traceback=${step.traceback} />`;
   if (step.state === "skipped")
-    return html`<${Part} title="Skipped"><p>A step whose result it needs has failed.</p><//>`;
+    return html`<${Part} title="Skipped"><p>${capital(step.error)}, and this step needs its result.</p><//>`;
   if (step.due_at_ms) return html`<${Part} title="Ends"><p><${Time} ms=${step.due_at_ms} /></p><//>`;
-  const text = step.result || (step.size_bytes > 0 && `(${bytes(step.size_bytes)}, not shown)`);
-  return text && html`<${Part} title="Result"><${Text} of=${text} /><//>`;
+  return step.result && html`<${Part} title="Result"><${Text} of=${step.result} /><//>`;
 }
 
 const describeAttempt = ({ executor, duration_ms, reason }) =>
@@ -127,11 +126,14 @@ function Details({ job, step, query }) {
 /** The step in the address. */
 export function Step({ job, query }) {
   const answer = useSteps(job, { start: parseInt(query.step) || 1, page_size: 1 });
+  const element = useRef();
+  // a link may open a step that is far down the page
+  useEffect(() => element.current.scrollIntoView({ block: "nearest" }), [query.step, Boolean(answer.data)]);
   const show = ({ steps: [step] }) =>
     `${step?.number}` === query.step
       ? html`<${Details} job=${job} step=${step} query=${query} />`
       : html`<p>${capital(`the job has no step ${query.step.slice(0, 20)}`)}. A retry may have removed it.</p>`;
-  return html`<div class="step">
+  return html`<div class="step" ref=${element}>
     ${loaded(answer, show)}
     <a class="copy close" href=${here({ step: "", attempt: "" })} aria-label="Close the step">
       <${Icon} name="close" />

@@ -14,17 +14,16 @@ const TICK_PIXELS = 80;
 const STATES = ["failed", "running", "waiting", "skipped", "canceled", "succeeded"];
 const CLOSED = { step: "", attempt: "" };
 
+const isWait = (step) => ["sleep", "signal"].includes(step.kind);
 const endOf = (job, step) => (step.fold ?? step).ended_at_ms ?? job.ended_at_ms ?? now.value;
-const startOf = (step) => Math.min(step.began_at_ms, step.started_at_ms ?? Infinity);
 const isOf = (step) => (bar) =>
   bar.group === step.group &&
   step.index >= bar.index &&
   step.index < bar.index + bar.tasks &&
-  bar.ended_at_ms >= step.began_at_ms &&
-  bar.attempt < step.attempt;
+  bar.ended_at_ms >= step.began_at_ms;
 
-/** Return the attempts that were followed by another one. Executors have measured them. */
-function useRetries(job, steps) {
+/** Return the ended attempts of the steps that may have had several, by number. Executors have measured them. */
+function useAttempts(job, steps) {
   const retried = steps.filter((step) => !step.fold && step.attempt > 1 && step.group !== job.groups[0].name);
   const from_ms = Math.min(...retried.map((step) => step.began_at_ms));
   const answer = useData(retried.length > 0 && withQuery(pathOf("jobs", job.id, "timeline"), { from_ms }), {
@@ -35,46 +34,56 @@ function useRetries(job, steps) {
   return new Map(retried.map((step) => [step.number, answer.data?.bars.filter(isOf(step)) ?? []]));
 }
 
-/** Return the bars of a row as [class, start, end, description]. A thin line lies under them: the wait. */
-function barsOf(job, step, retries) {
-  const end = endOf(job, step);
-  const tone = toneOf(stateOf(step));
-  if (step.fold) return [[`series ${tone}`, startOf(step), end, describeCounts(step.fold.counts)]];
-  if (["sleep", "signal"].includes(step.kind)) return [["pause", step.began_at_ms, end, nameOf(step)]];
-  if (step.child) return [[tone, step.began_at_ms, end, step.child]];
-  const bars = retries.map((one) => [
-    toneOf(one.outcome),
-    one.started_at_ms ?? one.ended_at_ms,
-    one.ended_at_ms,
-    `Attempt ${one.attempt} ${one.outcome} on ${one.executor}. ${one.reason}`,
-  ]);
-  const earlierEnd = Math.max(step.started_at_ms ?? step.began_at_ms, ...retries.map((one) => one.ended_at_ms));
-  if (step.state === "running") bars.push([tone, earlierEnd, end, "Running"]);
-  if (["succeeded", "failed"].includes(step.state)) {
-    bars.push([tone, Math.max(startOf(step), end - (step.ran_ms ?? 0)), end, capital(step.state)]);
-  }
-  return bars;
+function attemptBar({ outcome, started_at_ms, ended_at_ms, executor, reason }) {
+  const title = `${capital(outcome)} on ${executor}${reason && `: ${reason}`}`;
+  return { classes: toneOf(outcome), start: started_at_ms ?? ended_at_ms, end: ended_at_ms, title };
 }
 
-function Summary({ job, step, retries }) {
+/** Return the bars of a row. A thin line lies under them, which shows where the step has waited. */
+function barsOf(job, step, attempts) {
+  const state = stateOf(step);
+  const whole = { classes: toneOf(state), start: step.began_at_ms, end: endOf(job, step), title: capital(state) };
+  if (step.fold) {
+    const [[mostFrequent]] = Object.entries(step.fold.counts).sort((a, b) => b[1] - a[1]);
+    const tone = toneOf(step.fold.counts.running ? "running" : mostFrequent);
+    return [{ ...whole, classes: `series ${tone}`, title: describeCounts(step.fold.counts) }];
+  }
+  if (isWait(step)) return [{ ...whole, classes: "pause" }];
+  if (!step.started_at_ms) return [];
+  const bars = attempts.map(attemptBar);
+  const restMs = Math.max(0, step.ran_ms - sum(bars, (bar) => bar.end - bar.start));
+  const hasRunInWorkflow =
+    step.started_at_ms === step.began_at_ms && step.group !== job.groups[0].name && !step.child;
+  if (state === "running" || (step.ended_at_ms && !bars.length))
+    return [...bars, { ...whole, start: whole.end - restMs }];
+  if (!hasRunInWorkflow) return bars;
+  return [
+    { ...whole, classes: "bad", end: whole.start + restMs, title: "Failed in the workflow's process" },
+    ...bars,
+  ];
+}
+
+function Summary({ job, step, bars }) {
   if (step.fold?.counts.failed) return html`<span class="error">${number(step.fold.counts.failed)} failed</span>`;
   if (["skipped", "canceled", "waiting"].includes(stateOf(step))) return stateOf(step);
-  const hasRun = !step.fold && step.ran_ms != null && step.state !== "running";
-  const time = duration(hasRun ? step.ran_ms : endOf(job, step) - startOf(step));
-  return html`${retries.length > 0 && html`<span title="Attempts">${retries.length + 1} × </span>`}${time}`;
+  const time = duration(step.fold || isWait(step) ? endOf(job, step) - step.began_at_ms : step.ran_ms);
+  return bars.length > 1 ? `${bars.length} tries, ${time}` : time;
 }
 
-function Row({ job, step, retries, place, query }) {
+function Row({ job, step, attempts, place, query }) {
   const isOpen = `${step.number}` === query.step && !step.fold;
-  const bar = ([classes, start, end, title]) =>
+  const bars = barsOf(job, step, attempts);
+  const bar = ({ classes, start, end, title }) =>
     html`<i class=${classes} style=${place(start, end)} title=${title} />`;
   return html`<li>
     <a class="row" data-row href=${stepHref(job, step, isOpen)} aria-expanded=${step.fold ? null : isOpen}>
-      <span class="label"><${State} of=${stateOf(step)} /><span><${StepName} step=${step} /></span></span>
-      <span class="track" aria-hidden="true">
-        <i class="line" style=${place(startOf(step), endOf(job, step))} />${barsOf(job, step, retries).map(bar)}
+      <span class="label">
+        <small class="muted number">${step.number}</small><${State} of=${stateOf(step)} /><span><${StepName} step=${step} /></span>
       </span>
-      <span class="number muted"><${Summary} job=${job} step=${step} retries=${retries} /></span>
+      <span class="track" aria-hidden="true">
+        ${!step.fold && html`<i class="line" style=${place(step.began_at_ms, endOf(job, step))} />`}${bars.map(bar)}
+      </span>
+      <span class="number muted"><${Summary} job=${job} step=${step} bars=${bars} /></span>
     </a>
     ${isOpen && html`<${Step} job=${job} query=${query} />`}
   </li>`;
@@ -82,23 +91,24 @@ function Row({ job, step, retries, place, query }) {
 
 function Gantt({ job, steps, query }) {
   const [axis, width] = useWidth();
-  const retries = useRetries(job, steps);
-  const from = Math.min(...steps.map(startOf));
+  const attempts = useAttempts(job, steps);
+  const from = Math.min(...steps.map((step) => step.began_at_ms));
   const length = Math.max(1, ...steps.map((step) => endOf(job, step) - from));
   const share = (ms) => `${(100 * Math.max(0, ms)) / length}%`;
   const place = (start, end) => ({ left: share(start - from), width: share(end - Math.max(from, start)) });
   const tickMs = roundTimeStep((length * TICK_PIXELS) / (width || 1));
   const ticks = Array.from({ length: Math.max(1, Math.floor(length / tickMs + 0.4)) }, (_, at) => at * tickMs);
   const row = (step) =>
-    html`<${Row} key=${step.number} job=${job} step=${step} retries=${retries.get(step.number) ?? []}
+    html`<${Row} key=${step.number} job=${job} step=${step} attempts=${attempts.get(step.number) ?? []}
       place=${place} query=${query} />`;
-  return html`<div class="card gantt" style=${{ "--tick": share(tickMs) }}>
+  return html`<div class="card gantt"
+      style=${{ "--tick": share(tickMs), "--digits": `${steps.at(-1).number}`.length }}>
     <div class="row muted" aria-hidden="true">
       <span>Step</span>
       <span class="track" ref=${axis}>
         ${ticks.map((ms) => html`<span style=${{ left: share(ms) }}>${ms ? duration(ms) : "0"}</span>`)}
       </span>
-      <span class="number">Ran</span>
+      <span class="number">Time</span>
     </div>
     <ul aria-label="Steps">${steps.map(row)}</ul>
   </div>`;
@@ -144,7 +154,7 @@ export function Steps({ job, query }) {
     const chart = page.steps.length
       ? html`<${Gantt} job=${job} steps=${page.steps} query=${query} />`
       : html`<${NoSteps} job=${job} isFiltered=${isFiltered} />`;
-    return html`${isElsewhere && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}
+    return html`${isElsewhere && html`<div class="card"><${Step} key=${query.step} job=${job} query=${query} /></div>`}
       ${chart}
       <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
       ${signals.length > 0 && html`<p class="muted">Signals not taken yet: ${signals.join(", ")}</p>`}`;

@@ -91,21 +91,25 @@ function Members({ job }) {
   );
 }
 
-function Stats({ job, counts }) {
+function Stats({ job, counts, isCall }) {
   const memory = Math.max(0, ...job.groups.map((one) => one.memory_bytes));
   const failed = html`<span class=${counts.failed ? "error" : ""}>${number(counts.failed)}</span>`;
-  return html`<dl class="card stats compact">
-    <${Stat} label="Succeeded" value=${number(counts.succeeded)}>
+  const ofTasks = html`<${Stat} label="Succeeded" value=${number(counts.succeeded)}>
       of ${plural(counts.total, isLongRunning(job) ? "member" : "task")}
     <//>
     <${Stat} label="Failed" value=${failed}>${percent(counts.failed, counts.total)}<//>
-    <${Stat} label="Placed or running" value=${number(counts.running)}>${number(counts.waiting)} waiting<//>
+    <${Stat} label="Running" value=${number(counts.running)}>${number(counts.waiting)} waiting<//>`;
+  const inUse = ({ cpu_cores, memory_bytes }) =>
+    html`<${Stat} label="In use now" value="${number(cpu_cores)} cores">${bytes(memory_bytes)} of memory<//>`;
+  return html`<dl class="card stats compact">
+    ${!isCall && ofTasks}
     <${Stat} label="Took" value=${html`<${Took} job=${job} />`}>
       ${job.ended_at_ms ? `until ${timeOfDay(job.ended_at_ms)}` : "so far"}
     <//>
     <${Stat} label="CPU time" value=${counts.cpu_s ? duration(1000 * counts.cpu_s) : "–"}>
       ${memory > 0 && `${bytes(memory)} peak memory`}
     <//>
+    ${job.usage && inUse(job.usage)}
   </dl>`;
 }
 
@@ -151,7 +155,7 @@ function TaskSummary({ job, query, specs }) {
     ${isCall && html`<${Call} job=${job} />`}
     <${JobStatus} job=${job} />
     <${Panel} job=${job} />
-    <${Stats} job=${job} counts=${counts} />
+    <${Stats} job=${job} counts=${counts} isCall=${isCall} />
     ${!job.started_at_ms && waits}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     ${counts.failed > 0 && !isCall && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}

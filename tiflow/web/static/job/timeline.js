@@ -81,7 +81,7 @@ export function TimeSpent({ job }) {
   const queued = Math.max(0, Math.min(length - busy, job.started_at_ms - job.submitted_at_ms));
   const parts = { warn: queued, run: useful, bad: busy - useful, wait: length - busy - queued };
   const texts = {
-    warn: "before the first placement",
+    warn: "waiting for an executor",
     run: "running",
     bad: "only failed attempts",
     wait: "starting, or between attempts",
