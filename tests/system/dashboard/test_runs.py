@@ -130,9 +130,9 @@ def test_a_long_run_is_folded_and_each_step_has_its_log(person: Person, cluster:
     expect(person.main.locator(".graph > div > svg path:not(.after)")).to_have_count(1)
 
     person.main.locator(".node", has_text="check").click()
-    person.sees("All steps 2,000 Failed 1 Succeeded 1,999", "number=99")
+    person.sees("All steps 2,000 Failed 1 Succeeded 1,999", "number=49")
     person.chooses("Next", "link")
-    person.sees("number=100*number=199")
+    person.sees("number=50*number=99")
     person.main.get_by_label("Find by name, argument or error").fill("NUMBER=177")
     person.sees("All steps 11")
 
@@ -166,9 +166,8 @@ def {0}_flow(): {0}_step.submit().result()
 """
     for name in ("ours", "theirs"):
         http("PUT", f"projects/{name}", {})
-        client = cluster.client(project=name)
-        client.apps.deploy(write_app(tmp_path / name, code.format(name), app=name))
-        client.function(f"{name}/{name}_flow").options(id=f"{name}-run").start().wait()
+        cluster.client().apps.deploy(write_app(tmp_path / name, code.format(name), app=name), project=name)
+        cluster.cli("job", "run", f"{name}:{name}/{name}_flow", "--id", f"{name}-run")
     token = http("POST", "tokens", {"name": "guest", "role": "viewer", "projects": ["ours"]})["token"]
     person = visit(Http(http.address, token=token))
 

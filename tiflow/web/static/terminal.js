@@ -3,6 +3,7 @@ import { html, useMemo } from "./vendor/preact.js";
 
 const OTHER_CODES =
   /\x1b\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\x1b\[[0-?]*[ -/]*[@-ln-~]|\x1b\(B|[\x00-\x08\x0b\x0c\x0e-\x1a]/g;
+const REVERSING = /[\u202a-\u202e\u2066-\u2069]/g; // these would change the order of the text after them
 const MARKS_MAX = 200; // in one block: more would freeze the page
 const STYLES_MAX = 800;
 const STYLE = /\x1b\[([\d;:]*)m/g;
@@ -14,7 +15,8 @@ const overwritten = (line) => line.split("\r").findLast(Boolean) ?? "";
 
 /** With `wanted`, only the lines that contain it. */
 export function linesOf(text, wanted = "") {
-  const lines = text.replace(OTHER_CODES, "").replace(/\n$/, "").split("\n").map(overwritten);
+  const cleaned = text.replace(OTHER_CODES, "").replace(REVERSING, "");
+  const lines = cleaned.replace(/\n$/, "").split("\n").map(overwritten);
   if (!wanted) return lines;
   return lines.filter((line) => line.replace(STYLE, "").toLowerCase().includes(wanted.toLowerCase()));
 }

@@ -101,5 +101,5 @@ export default function StepGraph({ job, query }) {
       ? html`<${Drawing} job=${job} page=${page} query=${query} />`
       : html`<${Empty} title="No step is recorded" />`;
   return html`${loaded(useSteps(job, { fold: SERIES_MAX, page_size: NODES_MAX }), show)}
-    ${query.step && html`<div class="card"><${Step} key=${query.step} job=${job} query=${query} /></div>`}`;
+    ${query.step && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}`;
 }

@@ -47,7 +47,7 @@ export const StepName = ({ step }) =>
     }`;
 
 /** A part of a call, such as its input. Long texts scroll. */
-export const Part = ({ title, children }) => html`<div class="part"><h3>${title}</h3>${children}</div>`;
+export const Part = ({ title, children }) => html`<div class="part"><h2>${title}</h2>${children}</div>`;
 export const Text = ({ of }) => html`<pre tabindex="0">${of}</pre>`;
 
 export const Failure = ({ message, traceback, children }) =>
@@ -89,7 +89,7 @@ function Output({ job, step, query }) {
     .slice(-ATTEMPTS_MAX)
     .map((one) => [one === attempts.at(-1) ? "" : `${one.attempt}`, `Attempt ${one.attempt}`]);
   return html`<div class="toolbar">
-      <h3>Log</h3>
+      <h2>Log</h2>
       ${attempts.length > 1 && html`<${Chips} name="attempt" label="Attempt" options=${options} keepsPage />`}
       <p class="muted">
         ${chosen.executor && describeAttempt(chosen)}
@@ -110,7 +110,7 @@ function Details({ job, step, query }) {
     step.child && html`job <a href=${href("jobs", step.child)}>${step.child}</a>`,
   ];
   return html`<div class="title">
-      <h3>Step ${step.number}: ${nameOf(step)}</h3>
+      <h2>Step ${step.number}: ${nameOf(step)}</h2>
       <div>${hasLog && html`<${Command} text="tiflow job logs ${job.id} --step ${step.number}" />`}</div>
     </div>
     <p class="pairs muted">
@@ -124,11 +124,13 @@ function Details({ job, step, query }) {
 }
 
 /** The step in the address. */
-export function Step({ job, query }) {
+export const Step = ({ job, query }) => html`<${OneStep} key=${query.step} job=${job} query=${query} />`;
+
+function OneStep({ job, query }) {
   const answer = useSteps(job, { start: parseInt(query.step) || 1, page_size: 1 });
   const element = useRef();
   // a link may open a step that is far down the page
-  useEffect(() => element.current.scrollIntoView({ block: "nearest" }), [query.step, Boolean(answer.data)]);
+  useEffect(() => element.current.scrollIntoView({ block: "nearest" }), [Boolean(answer.data)]);
   const show = ({ steps: [step] }) =>
     `${step?.number}` === query.step
       ? html`<${Details} job=${job} step=${step} query=${query} />`

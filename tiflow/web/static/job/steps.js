@@ -8,7 +8,7 @@ import { Empty, State, loaded, toneOf, useWidth } from "../ui.js";
 import { roundTimeStep } from "./canvas.js";
 import { Step, StepName, describeCounts, nameOf, stateOf, stepHref, useSteps } from "./step.js";
 
-const ROWS = 100;
+const ROWS = 50;
 const SERIES_MAX = 20; // a longer series is one row
 const TICK_PIXELS = 80;
 const STATES = ["failed", "running", "waiting", "skipped", "canceled", "succeeded"];
@@ -78,7 +78,8 @@ function Row({ job, step, attempts, place, query }) {
   return html`<li>
     <a class="row" data-row href=${stepHref(job, step, isOpen)} aria-expanded=${step.fold ? null : isOpen}>
       <span class="label">
-        <small class="muted number">${step.number}</small><${State} of=${stateOf(step)} /><span><${StepName} step=${step} /></span>
+        <small class="muted number">${step.number}</small><${State} of=${stateOf(step)} />
+        <span><${StepName} step=${step} /></span>
       </span>
       <span class="track" aria-hidden="true">
         ${!step.fold && html`<i class="line" style=${place(step.began_at_ms, endOf(job, step))} />`}${bars.map(bar)}
@@ -154,7 +155,7 @@ export function Steps({ job, query }) {
     const chart = page.steps.length
       ? html`<${Gantt} job=${job} steps=${page.steps} query=${query} />`
       : html`<${NoSteps} job=${job} isFiltered=${isFiltered} />`;
-    return html`${isElsewhere && html`<div class="card"><${Step} key=${query.step} job=${job} query=${query} /></div>`}
+    return html`${isElsewhere && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}
       ${chart}
       <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
       ${signals.length > 0 && html`<p class="muted">Signals not taken yet: ${signals.join(", ")}</p>`}`;
