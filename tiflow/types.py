@@ -37,7 +37,9 @@ from tiflow.views.records import (
     JobChange,
     JobEvent,
     JobInfo,
+    LimitCaller,
     LimitInfo,
+    LimitKey,
     MasterInfo,
     MemberInfo,
     MemberReply,
@@ -45,6 +47,7 @@ from tiflow.views.records import (
     Progress,
     ProjectInfo,
     Repair,
+    ReservedRoom,
     RunInfo,
     ScheduleInfo,
     SecretInfo,
@@ -54,7 +57,7 @@ from tiflow.views.records import (
 from tiflow.views.schedule_grid import GridCell, GridColumn, ScheduleGrid
 from tiflow.views.stacks import Stack, StackFrame, TaskStack
 from tiflow.views.steps import JobSteps, StepInfo
-from tiflow.views.usage import Usage
+from tiflow.views.usage import GpuUsage, Usage
 
 __all__ = [
     "Acknowledged",
@@ -81,6 +84,7 @@ __all__ = [
     "FunctionDetails",
     "FunctionError",
     "FunctionInfo",
+    "GpuUsage",
     "GridCell",
     "GridColumn",
     "GroupProgress",
@@ -94,7 +98,9 @@ __all__ = [
     "JobList",
     "JobSpec",
     "JobSteps",
+    "LimitCaller",
     "LimitInfo",
+    "LimitKey",
     "LogChunk",
     "MasterInfo",
     "MemberInfo",
@@ -108,6 +114,7 @@ __all__ = [
     "Progress",
     "ProjectInfo",
     "Repair",
+    "ReservedRoom",
     "Result",
     "RunInfo",
     "ScheduleGrid",

@@ -10,7 +10,9 @@ T4 = "Tesla T4", 15_360
 
 
 class FakeNvml:
-    """`cards` has the model and the memory in MiB of each device; None: the device may not be opened."""
+    """`cards` has the model and the memory in MiB of each device; None: the device may not be opened.
+
+    Device n has n GiB in use, and is 90 - 10 n percent busy. A T4 does not tell how busy it is."""
 
     def __init__(self, cards: Sequence[tuple[str, int] | None]) -> None:
         self._cards = cards
@@ -36,6 +38,11 @@ class FakeNvml:
             args[1].value = card[0].encode()
         elif function == "nvmlDeviceGetMemoryInfo":
             args[1]._obj.total = card[1] << 20
+            args[1]._obj.used = self._number << 30
+        elif function == "nvmlDeviceGetUtilizationRates":
+            if card == T4:
+                return int(pynvml.NVML_ERROR_NOT_SUPPORTED)
+            args[1]._obj.gpu = 90 - 10 * self._number
         return 0
 
 

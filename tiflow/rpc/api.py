@@ -768,6 +768,7 @@ class ListLimits(Request[tuple[LimitInfo, ...]], frozen=True):
 
     right = Right(VIEWER)
     reads = True
+    name: Text = ""  #: only the limits with this name
 
 
 class SetLimit(Request[LimitInfo], frozen=True):

@@ -135,30 +135,50 @@ class Heartbeat(_message.Message):
     def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ...) -> None: ...
 
 class Usage(_message.Message):
-    __slots__ = ("cpu_cores", "memory_bytes", "attempts")
+    __slots__ = ("cpu_cores", "memory_bytes", "attempts", "gpus")
     CPU_CORES_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    GPUS_FIELD_NUMBER: _ClassVar[int]
     cpu_cores: float
     memory_bytes: int
     attempts: _containers.RepeatedCompositeFieldContainer[AttemptUsage]
-    def __init__(self, cpu_cores: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., attempts: _Optional[_Iterable[_Union[AttemptUsage, _Mapping]]] = ...) -> None: ...
+    gpus: _containers.RepeatedCompositeFieldContainer[GpuUsage]
+    def __init__(self, cpu_cores: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., attempts: _Optional[_Iterable[_Union[AttemptUsage, _Mapping]]] = ..., gpus: _Optional[_Iterable[_Union[GpuUsage, _Mapping]]] = ...) -> None: ...
+
+class GpuUsage(_message.Message):
+    __slots__ = ("device", "requested", "model", "busy_percent", "memory_bytes", "memory_total_bytes")
+    DEVICE_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    BUSY_PERCENT_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    device: str
+    requested: int
+    model: str
+    busy_percent: int
+    memory_bytes: int
+    memory_total_bytes: int
+    def __init__(self, device: _Optional[str] = ..., requested: _Optional[int] = ..., model: _Optional[str] = ..., busy_percent: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., memory_total_bytes: _Optional[int] = ...) -> None: ...
 
 class AttemptUsage(_message.Message):
-    __slots__ = ("placement", "start", "stop", "cpu_cores", "memory_bytes", "calls")
+    __slots__ = ("placement", "start", "stop", "cpu_cores", "memory_bytes", "calls", "gpus")
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     CPU_CORES_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     CALLS_FIELD_NUMBER: _ClassVar[int]
+    GPUS_FIELD_NUMBER: _ClassVar[int]
     placement: int
     start: int
     stop: int
     cpu_cores: float
     memory_bytes: int
     calls: int
-    def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., cpu_cores: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., calls: _Optional[int] = ...) -> None: ...
+    gpus: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., cpu_cores: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., calls: _Optional[int] = ..., gpus: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
     __slots__ = ("placement", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes", "exception", "step")

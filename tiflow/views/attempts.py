@@ -7,6 +7,7 @@ from msgspec import Struct
 from tiflow.spec.model import Millis
 from tiflow.views.records import CheckpointInfo, Ended, JobEvent, JobInfo, TaskInfo, TaskStep
 from tiflow.views.steps import JobSteps
+from tiflow.views.usage import Usage
 
 ATTEMPTS_MAX = 5_000  #: in one answer
 
@@ -28,6 +29,7 @@ class Attempt(Struct, frozen=True, gc=False):
     memory_bytes: int | None = None  #: highest resident memory
     exit_code: int | None = None  #: of a command; -N if signal N killed it
     reason: str = ""  #: why it did not succeed
+    gpus: str = ""  #: the devices of an ended attempt, as in CUDA_VISIBLE_DEVICES; "" if it had none
 
 
 class TaskAttempts(Struct, frozen=True):
@@ -98,3 +100,9 @@ class PlacedTask(Struct, frozen=True):
     state: str  #: placed or running
     placed_at_ms: Millis  #: time of the placement
     placement: int  #: number of the placement, which the tasks of a batch share
+    work: str = ""  #: its function, or the beginning of its command without what looks like a secret
+    requested: dict[str, int] = {}  #: the resources that it needs, in the units of `ExecutorInfo.capacity`
+    usage: Usage | None = None  #: what it uses, and its GPUs; None if unknown, as in its first seconds
+    image: str = ""  #: its container image; "" if it has none
+    gang_size: int = 0  #: number of tasks in its gang, in which `index` is its rank; 0 if it is not in a gang
+    preemptible: bool = False  #: whether a more urgent task may stop it

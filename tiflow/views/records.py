@@ -11,7 +11,7 @@ from msgspec import Meta, Struct, msgpack
 from tiflow.base.terminal import span
 from tiflow.spec.model import NOTIFICATION, JobSpec, Millis
 from tiflow.views.schedule_grid import ScheduleGrid
-from tiflow.views.usage import Usage
+from tiflow.views.usage import GpuUsage, Usage
 
 ENDED = ("succeeded", "failed", "canceled")
 
@@ -155,6 +155,7 @@ class Explanation(Struct, frozen=True):
     signal: str = ""  #: name of the signal for which a workflow waits; "" if it waits for something else
     has_timer: bool = False  #: whether a sleep or a timeout of the workflow is running, which will wake it
     reserved: tuple[str, ...] = ()  #: names of the executors that keep room free for these tasks
+    limit: str = ""  #: name of the limit that holds the tasks back, if `cause` is limit
 
     @property
     def awaits_step(self) -> bool:
@@ -478,6 +479,15 @@ class JobStory(Struct, frozen=True):
     omitted: int = 0  #: number of older steps that are no longer kept
 
 
+class ReservedRoom(Struct, frozen=True):
+    """Room that an executor keeps free for large tasks or a gang, so that smaller tasks do not overtake them."""
+
+    job_id: str  #: id of the job that gets the room first; "" if it belongs to a project that you may not see
+    tasks: int  #: number of tasks for which the room is kept
+    resources: dict[str, int]  #: what these tasks need together, in the units of `ExecutorInfo.capacity`
+    free_in_ms: Millis | None  #: time until the room is free at the latest; None if tasks without a timeout use it
+
+
 class ExecutorInfo(Struct, frozen=True):
     """The state of an executor."""
 
@@ -513,6 +523,8 @@ class ExecutorInfo(Struct, frozen=True):
     data_bytes: int | None = None  #: data of jobs and clients in its store; None if unknown
     blobs_left: int = 0  #: while it is draining: the number of its blobs that other machines have yet to copy
     usage: Usage | None = None  #: what its tasks and warm worker processes use; None if unknown
+    gpus: tuple[GpuUsage, ...] | None = None  #: each of its GPUs; None if unknown
+    reservations: tuple[ReservedRoom, ...] | None = None  #: the most urgent first; None if unknown
 
 
 class PeerInfo(Struct, frozen=True):
@@ -633,6 +645,25 @@ class Checkpoint(Struct, frozen=True):
         return CheckpointInfo(self.key, self.size, self.attempt, self.updated_at_ms)
 
 
+class LimitKey(Struct, frozen=True):
+    """The counter of one key of a limit."""
+
+    key: str  #: the value of the argument as text; a long or unprintable value is shortened and ends with a digest
+    running: int  #: as in `LimitInfo`, and so are the other fields
+    recent_starts: int
+    queued: int
+    held_by: str
+
+
+class LimitCaller(Struct, frozen=True):
+    """The queued calls of one function or program."""
+
+    name: str  #: name of the function, or the first word of the command
+    queued: int  #: number of calls
+    job_id: str  #: id of the job with the oldest call
+    since_ms: Millis | None  #: when that call began to wait; see `LimitInfo.oldest_at_ms`
+
+
 class LimitInfo(Struct, frozen=True):
     """A limit, with the values that apply now and its use. The numbers are sums over its keys."""
 
@@ -647,6 +678,18 @@ class LimitInfo(Struct, frozen=True):
     running: int  #: attempts and workflows that hold the limit
     waiting: int  #: calls that need the limit and have not started, for whatever reason
     recent_starts: int  #: starts within the window of the rate; 0 without a rate
+    queued: int = 0  #: `waiting`, without the calls of jobs that are paused, delayed, or wait for earlier groups
+    #: pause, concurrency or rate if that holds back the queue, or the queue of one of `keys`. "" if the limit has
+    #: room, so that queued calls wait for executors or for other limits
+    held_by: str = ""
+    #: when the oldest queued call began to wait; None if unknown. The cluster does not record this time for the
+    #: first attempts of a script's `submit` and `map`, and of groups with `after`
+    oldest_at_ms: Millis | None = None
+    clears_in_ms: Millis | None = None  #: shortest time in which the rate lets all queued calls start; None: unknown
+    callers: tuple[LimitCaller, ...] = ()  #: the ten functions or programs with the most queued calls
+    keys: tuple[LimitKey, ...] = ()  #: the ten busiest keys, by their queued calls, running attempts and starts
+    keys_read: int = 0  #: calls from the front of the queue that `keys` counts; less than `queued` in a long queue
+    is_overridden: bool = False  #: whether a user has set the concurrency or the rate, so that the code has no effect
 
 
 class SecretInfo(Struct, frozen=True):

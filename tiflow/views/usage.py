@@ -17,6 +17,7 @@ class Usage(Struct, frozen=True):
     requested_cpu_cores: float = 0.0  #: the option `cpu`; 0 if it is not set
     requested_memory_bytes: int = 0  #: the option `memory`; 0 if it is not set
     tasks: int = 0  #: number of tasks that the amounts are for
+    gpus: tuple[str, ...] = ()  #: the devices of a single task, as in `GpuUsage.device`; empty in sums
 
     def __add__(self, other: "Usage") -> "Usage":
         return Usage(
@@ -26,3 +27,14 @@ class Usage(Struct, frozen=True):
             self.requested_memory_bytes + other.requested_memory_bytes,
             self.tasks + other.tasks,
         )
+
+
+class GpuUsage(Struct, frozen=True):
+    """One GPU of an executor. The measurements come from NVML and include all processes; None means unknown."""
+
+    device: str  #: its number or UUID, as in CUDA_VISIBLE_DEVICES
+    requested: int  #: thousandths of the device that running tasks have
+    model: str = ""  #: "" if unknown
+    busy_percent: int | None = None  #: share of the last second in which the device has computed
+    memory_bytes: int | None = None  #: memory of the device that is in use
+    memory_total_bytes: int | None = None  #: all memory of the device

@@ -8,12 +8,14 @@ import click
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.job_file import project_option
-from tiflow.cli.common.output import note, print_data, print_table
+from tiflow.cli.common.output import echo, note, print_data, print_table, shows_live_values, span, when
+from tiflow.errors import NotFound
 
 if TYPE_CHECKING:
     from tiflow.views.records import LimitInfo
 
-_COLUMNS = ("PROJECT", "NAME", "STATE", "CONCURRENCY", "RATE", "KEY", "RUNNING", "WAITING", "STARTS")
+_USE = ("RUNNING", "WAITING", "STARTS")
+_COLUMNS = ("PROJECT", "NAME", "STATE", "CONCURRENCY", "RATE", "KEY", *_USE, "QUEUED", "HELD-BY", "OLDEST", "CLEARS")
 
 
 @click.group(cls=Group)
@@ -26,17 +28,28 @@ def limit() -> None:
 
 
 @limit.command(name="list", reads=True)
-def list_() -> None:
-    """List limits, with their running and waiting calls.
+@click.argument("name", default="")
+def list_(name: str) -> None:
+    """List limits with their use and their queues. With NAME, also show who waits, and the busiest keys.
 
-    STARTS counts the attempts that have started within the window of the rate.
+    STARTS counts the attempts that have started within the window of the rate. QUEUED is WAITING without the calls
+    of paused and delayed jobs. HELD-BY says whether the limit holds the queue back, and CLEARS is the shortest time
+    in which its rate lets the whole queue start.
 
     \b
-    Example: tiflow limit list
+    Examples:
+      tiflow limit list
+      tiflow limit list mail
     """
-    limits = connect().limits.list()
-    if not print_data(limits):
-        _print_limits(limits)
+    limits = connect().limits.list(name)
+    if name and not limits:
+        raise NotFound(f"limit {name} not found; `tiflow limit list` lists the limits")
+    if print_data(limits):
+        return
+    _print_limits(limits)
+    if name:
+        for one in limits:
+            _print_queue(one)
 
 
 @limit.command(name="set")
@@ -72,8 +85,25 @@ def _print_limits(limits: Iterable["LimitInfo"]) -> None:
         concurrency = _with_declared(one.concurrency, one.declared_concurrency)
         rate = _with_declared(one.rate, one.declared_rate)
         numbers = map(str, (one.running, one.waiting, one.recent_starts))
-        rows.append((one.project, one.name, state, concurrency, rate, one.key or "-", *numbers))
+        clears = "-"
+        if one.clears_in_ms is not None and shows_live_values():
+            clears = f"in {span(one.clears_in_ms / 1_000)}"
+        queue = (one.queued, one.held_by or "-", when(one.oldest_at_ms), clears)
+        rows.append((one.project, one.name, state, concurrency, rate, one.key or "-", *numbers, *queue))
     print_table(_COLUMNS, rows)
+
+
+def _print_queue(info: "LimitInfo") -> None:
+    if info.callers:
+        echo()
+        callers = [(one.name, one.queued, when(one.since_ms), one.job_id) for one in info.callers]
+        print_table(("CALLER", "QUEUED", "OLDEST", "JOB"), callers)
+    if info.keys:
+        echo()
+        keys = [(one.key, one.running, one.recent_starts, one.queued, one.held_by or "-") for one in info.keys]
+        print_table(("KEY", "RUNNING", "STARTS", "QUEUED", "HELD-BY"), keys)
+        if info.keys_read < info.queued:
+            note(f"the keys count only the first {info.keys_read:,} of {info.queued:,} queued calls")
 
 
 def _with_declared(value: int | str, declared: int | str) -> str:

@@ -25,7 +25,8 @@ from tiflow.cli.common.output import (
 from tiflow.cli.common.several import for_each
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.executors import by_name, find
-from tiflow.views.records import ExecutorInfo
+from tiflow.views.records import ExecutorInfo, ReservedRoom
+from tiflow.views.usage import GpuUsage, Usage
 
 REASONS_MAX = 10  #: lines below the list
 
@@ -51,7 +52,8 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     """List executors, including those that are gone.
 
     CPU (in cores) and MEMORY are what an executor offers. USED is what its tasks and warm worker processes use now,
-    and REQ is what its tasks have requested. GPU and GPU-REQ appear if an executor has GPUs.
+    and REQ is what its tasks have requested. The GPU columns appear if an executor has GPUs, and RESERVED
+    appears if an executor keeps room free for a job.
 
     -o wide adds addresses, all resources, the size of stored data, and the labels that executors set by themselves.
 
@@ -64,7 +66,8 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     if print_data(executors):
         return
     wide = ("ADDRESS", "RESOURCES", "DATA", "REGISTERED")
-    gpus = ("GPU", "GPU-REQ") if any("gpu" in one.capacity for one in executors) else ()
+    gpus = ("GPU", "GPU-USED", "GPU-REQ") if any("gpu" in one.capacity for one in executors) else ()
+    reserved = ("RESERVED",) if any(one.reservations for one in executors) else ()
     rows = [
         (
             one.name,
@@ -73,7 +76,8 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
             one.running,
             *_resource_cells(one, "cpu"),
             *_resource_cells(one, "memory"),
-            *(_gpu_cells(one) if gpus else ()),
+            *(_resource_cells(one, "gpu") if gpus else ()),
+            *(",".join(map(_owner, one.reservations or ())) or "-" for _ in reserved),
             one.version,
             one.address,
             _other_resources(one),
@@ -83,7 +87,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         )
         for one in executors
     ]
-    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ", *gpus)
+    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ", *gpus, *reserved)
     print_table(("NAME", "STATE", "SLOTS", "TASKS", *resources, "VERSION", *wide, "LABELS"), rows, wide)
     troubled = [one for one in executors if _conditions(one).keys() - {"drained", "health-unknown"}]
     for one in troubled[:REASONS_MAX]:
@@ -105,7 +109,7 @@ class ExecutorDetails(ExecutorInfo, frozen=True, kw_only=True):
 @click.option("--log", is_flag=True, help="Print the last 256 KiB of the executor's own log. Needs the role admin.")
 @click.option("--tail", type=click.IntRange(1), metavar="N", help="With --log: print only the last N lines.")
 def get(names: tuple[str, ...], log: bool, tail: int | None) -> int:
-    """Show executors with their resources, health and tasks.
+    """Show executors with their resources, GPUs, reservations, health and tasks.
 
     \b
     Examples:
@@ -134,15 +138,32 @@ def _show(info: ExecutorDetails) -> None:
     print_fields(_fields(info))
     if info.tasks:
         echo()
-        print_table(
-            ("JOB", "TASK", "ATTEMPT", "STATE", "PLACED"),
-            [
-                (one.job_id, f"{one.group}/{one.index}", one.attempt, one.state, when(one.placed_at_ms))
-                for one in info.tasks
-            ],
-        )
+        columns = ("JOB", "TASK", "ATTEMPT", "STATE", "PLACED", "CPU", "MEMORY", "DETAILS", "RUNS")
+        print_table(columns, map(_task_row, info.tasks))
     if projects := ", ".join(connect().admin.whoami().projects):
         note(f"you see only the tasks of your projects ({projects}); executor {info.name} may have others")
+
+
+def _task_row(task: PlacedTask) -> tuple[object, ...]:
+    used, amounts = _used(task.usage), []
+    for name in ("cpu", "memory"):
+        text = used.get(name, "-")
+        if name in task.requested:
+            text += f" of {_amount(name, task.requested[name])}"
+        amounts.append(text)
+    details = [
+        f"{name}={_amount(name, need)}" for name, need in task.requested.items() if name not in ("cpu", "memory")
+    ]
+    if task.usage is not None and task.usage.gpus:
+        details.append(f"device {','.join(task.usage.gpus)}")
+    if task.gang_size:
+        details.append(f"rank {task.index} of {task.gang_size}")
+    if task.image:
+        details.append(f"image {task.image}")
+    if task.preemptible:
+        details.append("preemptible")
+    attempt = (task.job_id, f"{task.group}/{task.index}", task.attempt, task.state, when(task.placed_at_ms))
+    return *attempt, *amounts, ", ".join(details) or "-", task.work
 
 
 def describe(info: ExecutorInfo) -> str:
@@ -174,7 +195,7 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
     from tiflow.base.values import show_offset
 
     is_up, offset_ms = info.state != "gone", info.clock_offset_ms
-    resources, used = [], _used(info)
+    resources, used = [], _used(info.usage, info.gpus)
     for name, amount in info.capacity.items():
         text = f"{_amount(name, info.requested.get(name, 0))} of {_amount(name, amount)} requested by tasks"
         if name in used:
@@ -189,6 +210,8 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
         ("address", info.address),
         ("tasks", f"{info.running} on {plural(info.slots, 'slot')}"),
         *resources,
+        *((f"gpu {one.device}", _gpu_text(one)) for one in info.gpus or ()),
+        ("reserved", "\n".join(map(_reserved_text, info.reservations or ()))),
         ("data", known_size(info.data_bytes) if is_up else ""),
         ("failed attempts", failed),
         ("crashes", f"{info.failures}, last: {info.failure}" if info.failures else ""),
@@ -201,19 +224,43 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
     ]
 
 
-def _used(info: ExecutorInfo) -> dict[str, str]:
-    if info.usage is None or not shows_live_values():
+def _gpu_text(gpu: GpuUsage) -> str:
+    parts = [gpu.model, f"{_amount('gpu', gpu.requested)} requested"]
+    if gpu.busy_percent is None:
+        parts.append("use unknown")
+    elif shows_live_values():
+        parts.append(f"{gpu.busy_percent}% busy")
+    if gpu.memory_bytes is not None and shows_live_values():
+        parts.append(f"{size(gpu.memory_bytes)} of {known_size(gpu.memory_total_bytes)} in use")
+    return ", ".join(filter(None, parts))
+
+
+def _owner(room: ReservedRoom) -> str:
+    return room.job_id or "(another project)"
+
+
+def _reserved_text(room: ReservedRoom) -> str:
+    amounts = [f"{name}={_amount(name, amount)}" for name, amount in room.resources.items()]
+    text = f"{', '.join([plural(room.tasks, 'slot'), *amounts])} for job {_owner(room)}"
+    if room.free_in_ms and shows_live_values():
+        text += f"; free in at most {span(room.free_in_ms / 1_000)}"
+    return text
+
+
+def _used(usage: Usage | None, gpus: tuple[GpuUsage, ...] | None = None) -> dict[str, str]:
+    """Return what is known to be in use, by resource. Two devices that are half busy count as one."""
+    if usage is None or not shows_live_values():
         return {}
-    return {"cpu": cores(info.usage.cpu_cores), "memory": size(info.usage.memory_bytes)}
+    used = {"cpu": cores(usage.cpu_cores), "memory": size(usage.memory_bytes)}
+    if gpus and all(one.busy_percent is not None for one in gpus):
+        used["gpu"] = cores(sum(one.busy_percent or 0 for one in gpus) / 100)
+    return used
 
 
 def _resource_cells(info: ExecutorInfo, name: str) -> tuple[str, str, str]:
     """Return how much of a resource an executor offers, uses and has promised to tasks."""
-    return _amount(name, info.capacity.get(name)), _used(info).get(name, "-"), _amount(name, info.requested.get(name))
-
-
-def _gpu_cells(info: ExecutorInfo) -> tuple[str, str]:
-    return _amount("gpu", info.capacity.get("gpu")), _amount("gpu", info.requested.get("gpu"))
+    used = _used(info.usage, info.gpus).get(name, "-")
+    return _amount(name, info.capacity.get(name)), used, _amount(name, info.requested.get(name))
 
 
 def _amount(name: str, amount: int | None) -> str:

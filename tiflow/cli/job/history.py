@@ -110,7 +110,7 @@ def _clock(at_ms: int) -> str:
 
 def _show_attempts(attempts: Sequence[Attempt]) -> None:
     print_table(
-        ("TASK", "ATTEMPT", "OUTCOME", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED),
+        ("TASK", "ATTEMPT", "OUTCOME", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED, "GPU"),
         [
             (
                 _label(one),
@@ -119,10 +119,11 @@ def _show_attempts(attempts: Sequence[Attempt]) -> None:
                 one.executor,
                 *map(when, (one.placed_at_ms, one.started_at_ms, one.ended_at_ms)),
                 *measured(one),
+                one.gpus or "-",
             )
             for one in attempts
         ],
-        wide=("PLACED", "ENDED"),
+        wide=("PLACED", "ENDED") if any(one.gpus for one in attempts) else ("PLACED", "ENDED", "GPU"),
     )
     if not attempts:
         note("no attempt has run")

@@ -18,9 +18,14 @@ class Limits:
     def __init__(self, client: Connection) -> None:
         self._client = client
 
-    def list(self) -> tuple[LimitInfo, ...]:
-        """List the limits of all projects that you may see, with their use, sorted by project and name."""
-        return self._client._masters.call(api.ListLimits())
+    def list(self, name: str = "") -> tuple[LimitInfo, ...]:
+        """List the limits of all projects that you may see, with their use and queues, sorted by project and name.
+
+        Args:
+            name: Only the limits with this name. More keys of their queues are read then.
+        """
+        check_type("name", name, str)
+        return self._client._masters.call(api.ListLimits(name))
 
     def set(
         self,

@@ -85,6 +85,7 @@ class EndedAttempt(Struct, frozen=True):
     exit_code: int | None
     cpu_us: int = 0
     memory_bytes: int = 0
+    devices: tuple[str, ...] = ()
 
 
 class CallEnd(Struct, frozen=True):

@@ -531,7 +531,7 @@ class Agent:
         process.is_closed |= is_closed or bool(refused)
         for end in ends:
             if (call := process.calls.pop(end.call, None)) is not None:
-                actions += self._end_call(call, end, verdict_of(call, end))
+                actions += self._end_call(process, call, end, verdict_of(call, end))
         for id in reversed(refused):
             if (call := process.calls.pop(id, None)) is not None and (batch := self._take_call(call)) is not None:
                 self._put_back(batch, call.index)
@@ -548,13 +548,15 @@ class Agent:
         process = self._shared.pop(slot, None)
         if process is not None:
             for call, verdict in process.verdicts(death):
-                actions += self._end_call(call, CallEnd(call.id, None, int((now - call.since) * 1e6)), verdict)
+                end = CallEnd(call.id, None, int((now - call.since) * 1e6))
+                actions += self._end_call(process, call, end, verdict)
         return actions + self._fill(now)
 
-    def _end_call(self, call: Call, end: CallEnd, verdict: Verdict | None) -> list[Action]:
+    def _end_call(self, process: SharedProcess, call: Call, end: CallEnd, verdict: Verdict | None) -> list[Action]:
         batch = self._take_call(call)
         if batch is None:
             return []
+        batch.devices = process.devices
         actions: list[Action] = []
         used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
         if verdict is not None:
@@ -1014,7 +1016,10 @@ class Agent:
     ) -> None:
         if (placement := batch.placement).ending != "forgotten":
             assigned = placement.assignment, placement.assigned_at
-            self.ended.append(EndedAttempt(*assigned, batch.next, tasks, kind, run_us, error, code, **used))
+            ended = EndedAttempt(
+                *assigned, batch.next, tasks, kind, run_us, error, code, devices=batch.devices, **used
+            )
+            self.ended.append(ended)
 
     def _report_success(self, batch: _Batch, results: Sequence[Result], run_us: int, used: Used) -> list[Action]:
         placement = batch.placement

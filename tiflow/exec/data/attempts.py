@@ -37,7 +37,7 @@ _SCHEMA = """
     PRAGMA journal_mode = TRUNCATE;
     CREATE TABLE IF NOT EXISTS attempts (
         job, cluster, grp, start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us, cpu_us,
-        memory_bytes, exit_code, reason
+        memory_bytes, exit_code, reason, gpus
     );
     CREATE INDEX IF NOT EXISTS by_task ON attempts (job, grp, start);
 """
@@ -46,7 +46,7 @@ _USED_BYTES = """SELECT (page_count - freelist_count) * page_size
 _DROP_OLDEST = "DELETE FROM attempts WHERE rowid < (SELECT min(rowid) + 256 FROM attempts)"
 #: the fields of `Attempt` after the executor
 _EACH = """grp, start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us / tasks / 1e3,
-    nullif(cpu_us, 0) / tasks / 1e6, nullif(memory_bytes, 0), exit_code, reason"""
+    nullif(cpu_us, 0) / tasks / 1e6, nullif(memory_bytes, 0), exit_code, reason, gpus"""
 _MERGED = "'', 0, sum(tasks), 0, outcome, min(placed_ms), min(started_ms), max(ended_ms)"
 _OF_JOB = "FROM attempts WHERE job = ? AND cluster = ?"  # another cluster may have used the same uid
 
@@ -71,7 +71,7 @@ class AttemptStore:
             placed_ms = now_ms - int((now - one.assigned_at) * 1_000)
             times = (placed_ms, max(placed_ms, now_ms - one.run_us // 1_000), now_ms)
             end = (one.run_us, one.cpu_us, one.memory_bytes, one.exit_code, elided(one.error, REASON_CHARS_MAX))
-            self._pending.append((*task, one.assignment.attempt, one.kind, *times, *end))
+            self._pending.append((*task, one.assignment.attempt, one.kind, *times, *end, ",".join(one.devices)))
         if self._writing is None or self._writing.done():
             self._writing = self._tasks.spawn(self._write_soon())
 

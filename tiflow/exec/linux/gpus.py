@@ -36,6 +36,13 @@ class Card(NamedTuple):
     memory_bytes: int
 
 
+class Measured(NamedTuple):
+    """What all processes use of a device. None: NVML does not tell it."""
+
+    memory_bytes: int | None = None
+    busy_percent: int | None = None
+
+
 class Gpus(NamedTuple):
     """The devices of an executor."""
 
@@ -59,6 +66,9 @@ class Gpus(NamedTuple):
         if len(models) == 1:
             labels["gpu.model"] = models.pop()
         return labels
+
+    def card_of(self, device: str) -> Card | None:
+        return _card_named(device, self.cards)
 
     def variables(self, devices: Sequence[str]) -> dict[str, str]:
         """Return the environment variables of a process that may use exactly these devices."""
@@ -131,7 +141,7 @@ def _visible(vendor: str, cards: list[Card], count: int, environ: Mapping[str, s
     return tuple(dict.fromkeys(devices))
 
 
-def _card_named(name: str, cards: list[Card]) -> Card | None:
+def _card_named(name: str, cards: Sequence[Card]) -> Card | None:
     for card in cards:
         if name == card.number or (name.startswith("GPU-") and card.uuid.startswith(name)):
             return card
@@ -161,6 +171,23 @@ def _ask_nvml() -> list[Card]:
     finally:
         pynvml.nvmlShutdown()
     return cards
+
+
+def measure(cards: Sequence[Card]) -> dict[Card, Measured]:
+    """Return the use of each card. This may block."""
+    import pynvml
+
+    found = dict.fromkeys(cards, Measured())
+    with contextlib.suppress(pynvml.NVMLError):
+        pynvml.nvmlInit()  # each time, because an open library would keep operators from resetting a device
+        for card in cards:
+            with contextlib.suppress(pynvml.NVMLError):
+                handle = pynvml.nvmlDeviceGetHandleByIndex(int(card.number))
+                memory_bytes = pynvml.nvmlDeviceGetMemoryInfo(handle).used
+                found[card] = Measured(memory_bytes)  # the next call fails on a device that MIG has divided
+                found[card] = Measured(memory_bytes, pynvml.nvmlDeviceGetUtilizationRates(handle).gpu)
+        pynvml.nvmlShutdown()
+    return found
 
 
 def prepare_device_files(gpus: Gpus) -> None:

@@ -1,4 +1,4 @@
-"""Measures the CPU and the memory that running attempts use. The next heartbeat takes the sample to the leader."""
+"""Measures what running attempts use of CPU, memory and GPUs. The next heartbeat takes the sample to the leader."""
 
 import asyncio
 import os
@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from itertools import islice
 
 from tiflow.daemon.eventloop import next_round
+from tiflow.exec.agent.devices import load_of
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.linux.gpus import Card, Measured, measure
 from tiflow.exec.linux.usage import Reading, read_trees
 from tiflow.exec.run.driver import RunningTasks
 from tiflow.exec.run.runner import Runner
@@ -27,6 +29,7 @@ class Sampler:
     def __init__(self, context: ExecutorContext, runner: Runner) -> None:
         self._guardian = context.guardian
         self._agent = context.agent
+        self._gpus = context.gpus
         self._runner = runner
         self._usage = context.usage
         self._readings: dict[int, Reading] = {}  #: of the previous sample, by pid
@@ -58,15 +61,24 @@ class Sampler:
             running.setdefault(batch.process.token, []).append(batch)
         pids = await self._guardian.pids()
         root = self._guardian.pid
-        readings, cost_s = await asyncio.to_thread(_timed_read, root)
+        readings, of_cards, cost_s = await asyncio.to_thread(_timed_read, root, self._gpus.cards)
         if root in readings and root in self._readings:
             attempts = islice(self._attempts(running, pids, readings), ATTEMPTS_MAX)
             cpu_cores = _cores(self._readings[root], readings[root])
-            self._usage.put(
-                pb.Usage(cpu_cores=cpu_cores, memory_bytes=readings[root].memory_bytes, attempts=attempts)
-            )
+            memory_bytes, gpus = readings[root].memory_bytes, self._devices(of_cards)
+            self._usage.put(pb.Usage(cpu_cores=cpu_cores, memory_bytes=memory_bytes, attempts=attempts, gpus=gpus))
         self._readings, self._running = readings, running
         return cost_s
+
+    def _devices(self, of_cards: dict[Card, Measured]) -> Iterator[pb.GpuUsage]:
+        load = load_of(holder.share for holder in self._agent.holders().values())
+        for device in self._gpus.devices:
+            usage = pb.GpuUsage(device=device, requested=load[device])
+            if card := self._gpus.card_of(device):
+                memory_bytes, busy_percent = of_cards[card]
+                usage.MergeFrom(pb.GpuUsage(memory_bytes=memory_bytes, busy_percent=busy_percent))
+                usage.model, usage.memory_total_bytes = card.model, card.memory_bytes
+            yield usage
 
     def _attempts(
         self, running: dict[str, list[RunningTasks]], pids: dict[str, int], readings: dict[int, Reading]
@@ -87,12 +99,14 @@ class Sampler:
                         cpu_cores=cpu_cores,
                         memory_bytes=readings[pid].memory_bytes,
                         calls=calls,
+                        gpus=run.devices,
                     )
 
 
-def _timed_read(root: int) -> tuple[dict[int, Reading], float]:
+def _timed_read(root: int, cards: tuple[Card, ...]) -> tuple[dict[int, Reading], dict[Card, Measured], float]:
     began_s = time.thread_time()
-    return read_trees(root), time.thread_time() - began_s
+    of_cards = measure(cards) if cards else {}
+    return read_trees(root), of_cards, time.thread_time() - began_s
 
 
 def _cores(before: Reading, after: Reading) -> float:

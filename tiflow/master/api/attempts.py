@@ -2,7 +2,7 @@
 requests on to running members."""
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 
@@ -11,7 +11,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import in_slices, next_turn
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.auth.redaction import shown_tasks
 from tiflow.master.context import Context
@@ -20,12 +20,12 @@ from tiflow.master.views import usage
 from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.item_pages import Pages
 from tiflow.master.views.jobs import check_task
+from tiflow.master.views.placed import placed_tasks
 from tiflow.master.views.tasks import LIST_MAX, list_tasks
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.sched.apply.executors import find_executor
-from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Placement
@@ -155,17 +155,11 @@ class AttemptService:
 
     async def list_executor_tasks(self, request: api.ListExecutorTasks, caller: Caller) -> list[PlacedTask]:
         state = await self._context.read()
-        placements = list(state.placements_on(find_executor(state, request.name).uid))
-        placements = [one for one in placements if caller.principal.sees(state.jobs[one.job_id].spec.project)]
-
-        def tasks() -> Iterator[PlacedTask]:
-            for one in sorted(placements, key=lambda one: one.id):
-                for index in (index for run in runs(one.left, one.start) for index in range(*run)):
-                    if (one.id, index) >= request.start:
-                        kind = "running" if bitsets.has_bit(one.started, index - one.start) else "placed"
-                        yield PlacedTask(one.job_id, one.group, index, one.attempt, kind, one.placed_at_ms, one.id)
-
-        return await offload(lambda: list(islice(tasks(), min(request.limit, LIST_MAX))))
+        uid, leader = find_executor(state, request.name).uid, self._context.reading_leader
+        session = leader.sessions.get(uid) if leader else None
+        ids = sorted(one.id for one in state.placements_on(uid))
+        tasks = placed_tasks(state, session, ids, caller.principal, request.start)
+        return [task async for task in in_slices(islice(tasks, min(request.limit, LIST_MAX)))]
 
     async def _find(self, job_id: str, uid: int) -> tuple[State, Job]:
         return await self._context.find(await self._context.read(), job_id, uid)

@@ -7,6 +7,7 @@ from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.views.jobs import executor_info
+from tiflow.master.views.placed import reserved_rooms
 from tiflow.rpc import api
 from tiflow.sched.apply.executors import find_executor
 from tiflow.sched.state.commands import (
@@ -36,12 +37,14 @@ class ExecutorService:
             self._activity.failures(self._context.clocks.own.now_ms()),
         )
         census = leader.blobs.census if leader else None
+        reserved = reserved_rooms(state, leader.placer.reservations, caller.principal, now_ms) if leader else {}
         return [
             replace(
                 _with_blobs(executor_info(state, executor, sessions.get(executor.uid), now_ms), leader),
                 lease_age_ms=ages_ms.get(executor.uid),
                 failed_last_hour=failed[executor.uid],
                 data_bytes=census.holder_bytes(executor.uid) if census and executor.uid in sessions else None,
+                reservations=tuple(reserved.get(executor.uid, ())) if leader else None,
             )
             async for executor in in_slices(sorted(state.executors.values(), key=lambda executor: executor.name))
         ]

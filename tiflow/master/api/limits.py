@@ -1,14 +1,13 @@
 """The handlers of the requests about limits."""
 
-from tiflow.base.values import show_duration
 from tiflow.master.context import Context
+from tiflow.master.views.limits import LimitViews
 from tiflow.rpc import api
-from tiflow.sched.query.limits import usage
 from tiflow.sched.state.commands import SetLimit
 from tiflow.sched.state.model import Limit
 from tiflow.security.principal import Caller
 from tiflow.spec.limit_option import parse_rate
-from tiflow.spec.limits import NO_RATE, Rate
+from tiflow.spec.limits import NO_RATE
 from tiflow.views.records import LimitInfo
 
 
@@ -19,7 +18,8 @@ class LimitService:
     async def list_limits(self, request: api.ListLimits, caller: Caller) -> list[LimitInfo]:
         state = await self._context.read()
         limits = (state.limits[id] for id in sorted(state.limits))
-        return [self._info(limit) for limit in limits if caller.principal.sees(limit.project)]
+        found = [one for one in limits if request.name in ("", one.name) and caller.principal.sees(one.project)]
+        return await self._describe(found)
 
     async def set_limit(self, request: api.SetLimit, caller: Caller) -> LimitInfo:
         leader = self._context.leader
@@ -29,27 +29,9 @@ class LimitService:
         command = SetLimit(request.project, request.name, request.concurrency, rate, request.paused, request.reset)
         limit = await self._context.proposer.propose(command)
         leader.wake()
-        return self._info(limit)
+        (info,) = await self._describe([limit])
+        return info
 
-    def _info(self, limit: Limit) -> LimitInfo:
-        state = self._context.state
-        numbers = usage(state, limit, max(state.now_ms, self._context.proposer.now_ms()))
-        return LimitInfo(
-            name=limit.name,
-            project=limit.project,
-            concurrency=limit.concurrency,
-            rate=_rate_text(limit.rate),
-            key=limit.declared.key,
-            paused=limit.paused,
-            declared_concurrency=limit.declared.concurrency,
-            declared_rate=_rate_text(limit.declared.rate),
-            running=numbers.running,
-            waiting=numbers.waiting,
-            recent_starts=numbers.starts,
-        )
-
-
-def _rate_text(rate: Rate | None) -> str:
-    if rate is None:
-        return ""
-    return f"{rate.count}/{show_duration(rate.window_ms)}"
+    async def _describe(self, limits: list[Limit]) -> list[LimitInfo]:
+        state, proposer = self._context.state, self._context.proposer
+        return await LimitViews(state, max(state.now_ms, proposer.now_ms()), proposer.wall_ms()).of(limits)

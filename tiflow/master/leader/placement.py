@@ -35,6 +35,7 @@ from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.limited_tasks import Avoided
 from tiflow.sched.plan.locality import Holders
 from tiflow.sched.plan.planner import backfill, first_places, plan
+from tiflow.sched.plan.reservations import Reservations
 from tiflow.sched.plan.reserver import Reserver
 from tiflow.sched.state.commands import Place, PlaceTasks, RebindJobs, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
@@ -119,6 +120,10 @@ class Placer:
 
     def _backlog(self, uid: int, group: str) -> int:
         return self.times.backlog(self._machine.state, uid, group)
+
+    @property
+    def reservations(self) -> Reservations:
+        return self._reserver.reservations
 
     def explain(self, uid: int) -> Iterator[Explanation]:
         """Explain why the waiting tasks of a job are not placed, by the rules of the next plan."""

@@ -8,12 +8,15 @@ import time
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 
+from msgspec.structs import replace
+
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.model import Placement
 from tiflow.spec.model import AMOUNT_MAX
-from tiflow.views.usage import ATTEMPTS_MAX, SAMPLE_AGE_S_MAX, Usage
+from tiflow.views.usage import ATTEMPTS_MAX, SAMPLE_AGE_S_MAX, GpuUsage, Usage
 
 CORES_MAX = 1e6
+GPUS_MAX, NAME_CHARS_MAX = 128, 100
 
 
 class Sample:
@@ -30,6 +33,11 @@ class Sample:
             return None
         return _usage(self._message, requested, tasks=tasks, share=1)
 
+    def gpus(self) -> tuple[GpuUsage, ...] | None:
+        if self._message is None or time.monotonic() > self._until_s:
+            return None
+        return tuple(map(_gpu, self._message.gpus[:GPUS_MAX]))
+
     def of_tasks(self, placement: Placement, resources: dict[str, int], indexes: range) -> Iterator[Usage]:
         """Yield the usage of the tasks with these indexes that were measured and have not ended."""
         if time.monotonic() > self._until_s:
@@ -40,7 +48,10 @@ class Sample:
             if start < stop and _is_valid(attempt):
                 tasks = ((placement.left & ((1 << stop) - 1)) >> start).bit_count()
                 if tasks:
-                    yield _usage(attempt, resources, tasks=tasks, share=tasks / max(tasks, attempt.calls))
+                    usage = _usage(attempt, resources, tasks=tasks, share=tasks / max(tasks, attempt.calls))
+                    if attempt.gpus:
+                        usage = replace(usage, gpus=tuple(one[:NAME_CHARS_MAX] for one in attempt.gpus[:GPUS_MAX]))
+                    yield usage
 
     @cached_property
     def _by_placement(self) -> dict[int, list[pb.AttemptUsage]]:
@@ -63,6 +74,17 @@ def total_used(samples: Iterable[Sample]) -> tuple[float, int]:
 
 def _is_valid(measured: pb.Usage | pb.AttemptUsage) -> bool:
     return 0 <= measured.cpu_cores <= CORES_MAX and measured.memory_bytes <= AMOUNT_MAX
+
+
+def _gpu(reported: pb.GpuUsage) -> GpuUsage:
+    return GpuUsage(
+        reported.device[:NAME_CHARS_MAX],
+        reported.requested,
+        reported.model[:NAME_CHARS_MAX],
+        reported.busy_percent if reported.HasField("busy_percent") else None,
+        reported.memory_bytes if reported.HasField("memory_bytes") else None,
+        reported.memory_total_bytes or None,
+    )
 
 
 def _usage(measured: pb.Usage | pb.AttemptUsage, requested: dict[str, int], *, tasks: int, share: float) -> Usage:

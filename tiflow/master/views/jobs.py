@@ -237,6 +237,7 @@ def executor_info(state: Tables, executor: Executor, session: Session | None, no
         trouble=trouble_of(state, executor, session, now_ms),
         gone_at_ms=None if executor.alive else executor.ended_at_ms,
         usage=session.usage.of_executor(requested, state.running(executor.uid)) if session is not None else None,
+        gpus=session.usage.gpus() if session is not None else None,
     )
 
 

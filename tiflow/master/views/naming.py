@@ -18,7 +18,19 @@ from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionErro
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.events import ClusterEvent, EventBatch
 from tiflow.views.overview import Overview, Problem
-from tiflow.views.records import FollowUpInfo, JobChange, JobInfo, JobPage, JobUpdate, RunInfo, ScheduleInfo
+from tiflow.views.records import (
+    ExecutorInfo,
+    FollowUpInfo,
+    JobChange,
+    JobInfo,
+    JobPage,
+    JobUpdate,
+    LimitCaller,
+    LimitInfo,
+    ReservedRoom,
+    RunInfo,
+    ScheduleInfo,
+)
 from tiflow.views.schedule_grid import GridColumn, ScheduleGrid
 
 T = TypeVar("T")
@@ -29,6 +41,7 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     Deployment: ("name",),
     ClusterEvent: ("name",),
     EventBatch: ("events",),
+    ExecutorInfo: ("reservations",),
     FollowUpInfo: ("id",),
     FunctionDetails: ("app", "errors"),
     FunctionError: ("examples",),
@@ -41,6 +54,9 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     Problem: ("name", "notification"),
     GridColumn: ("id",),
     ScheduleGrid: ("columns",),
+    LimitCaller: ("job_id",),
+    LimitInfo: ("callers",),
+    ReservedRoom: ("job_id",),
     RunInfo: ("id",),
     ScheduleInfo: ("name", "runs", "follow_up", "app"),
     Step: ("child_id",),

@@ -19,6 +19,7 @@ from tiflow.spec.model import (
     JobSpec,
     Python,
     Result,
+    Work,
     decode_exception,
     decode_results,
 )
@@ -33,6 +34,15 @@ def command_of(spec: JobSpec) -> str:
     if len(spec.groups) == 1 and isinstance(work := spec.groups[0].work, Command):
         return texts.command_text(work.argv)
     return ""
+
+
+def work_text(work: Work, words: int | None = None) -> str:
+    """Return the name of a function or a job type, or a command. `words` limits the words of the command."""
+    if isinstance(work, Command):
+        return texts.command_text(work.argv[:words])
+    if isinstance(work, Python):
+        return (work.deployed or work.function)[:TEXT_CHARS_MAX]
+    return work.type
 
 
 def job_arguments(spec: JobSpec) -> str:

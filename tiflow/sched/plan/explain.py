@@ -130,6 +130,7 @@ class _Obstacle(NamedTuple):
     cause: str
     text: str
     waits_for: str = ""  #: "": the text is short enough
+    limit: str = ""
 
 
 def _explain_placing(
@@ -247,7 +248,7 @@ def _explain(
             candidates = [executor for executor in candidates if executor.uid not in removed]
         filters.append(Filter(name, wants, len(removed), len(candidates)))
     if obstacle is not None:
-        cause, text, waits_for = obstacle
+        cause, text, waits_for, _ = obstacle
     elif candidates:
         cause, waits_for = "placement", "an executor to start it"
         text = f"{len(candidates)} of {len(alive)} executors have room; they are about to be placed"
@@ -268,6 +269,7 @@ def _explain(
         cause=cause,
         reason=_sentence(unmet, len(alive)) if unmet else text,
         waits_for=waits_for or text,
+        limit=obstacle.limit if obstacle else "",
     )
 
 
@@ -416,7 +418,7 @@ def _limit_obstacle(state: State, bucket: Bucket, now_ms: Millis) -> _Obstacle:
         text = f"{name}: its rate of {limit.rate} is used up"
         if (at_ms := grants.next_start_ms(bucket)) is not None:
             text += f"; the next start is allowed in {span((at_ms - now_ms) / 1_000)}"
-    return _Obstacle("limit", text, f"{name} (paused)" if limit.paused else name)
+    return _Obstacle("limit", text, f"{name} (paused)" if limit.paused else name, limit.name)
 
 
 def _awaits_step(state: State, group: Group) -> bool:

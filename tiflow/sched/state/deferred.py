@@ -232,7 +232,10 @@ class DeferredJobs:
         """Yield the first job of each lane that is due, and how many jobs of that lane are due."""
         for lane in self.due_lanes(wall_ms):
             if job := self.job(next(self.due_in(lane, wall_ms), 0)):
-                yield job, self.order.count((lane,), (lane, wall_ms + 1))
+                yield job, self.count_due(lane, wall_ms)
+
+    def count_due(self, lane: int, wall_ms: Millis) -> int:
+        return self.order.count((lane,), (lane, wall_ms + 1))
 
     def next_due_ms(self, wall_ms: Millis) -> Millis | None:
         """Return when the next lane becomes due; None: no lane waits for a time."""

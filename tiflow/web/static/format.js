@@ -39,6 +39,8 @@ export function number(value) {
 export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 export const sum = (items, of = (one) => one) => items.reduce((total, one) => total + (of(one) ?? 0), 0);
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+/** For a shell. */
+export const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 /** Never rounds to 0 % or 100 %. */
 export function percent(part, whole) {

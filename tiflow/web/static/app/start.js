@@ -2,7 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { pathOf, send } from "../api.js";
 import { confirm } from "../confirm.js";
-import { zone } from "../format.js";
+import { zone, quoted } from "../format.js";
 import { href } from "../route.js";
 import { Command } from "../ui.js";
 import { scheduleName } from "./parts.js";
@@ -97,8 +97,6 @@ function callOf(parameters, values) {
   }
   return call;
 }
-
-const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 /** On the command line, a string needs its quotes only if it could be taken for something else. */
 function wordOf(json) {

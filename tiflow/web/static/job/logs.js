@@ -179,6 +179,7 @@ function Attempts({ attempts, chosen }) {
     ["Started", "w2 number muted wide", (one) => html`<${Time} ms=${one.started_at_ms} />`],
     ["Took", "w2 number wide", (one) => measured(one, duration(one.duration_ms))],
     ["CPU, memory", "w4 number wide", (one) => measured(one, usageOf(one))],
+    ...(attempts.some((one) => one.gpus) ? [["GPU", "w1 wrap wide", (one) => one.gpus || "–"]] : []),
     ["End", "wrap", (one) => html`<code>${endOf(one)}</code>`],
   ];
   return html`<${Table} label="Attempts" columns=${columns} rows=${attempts} id=${(one) => one.attempt} />`;

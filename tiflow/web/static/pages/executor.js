@@ -6,18 +6,13 @@ import { Pager } from "../controls.js";
 import { absolute, bytes, capital, duration, number, plural } from "../format.js";
 import { href, taskHref, withQuery } from "../route.js";
 import { Output, Terminal } from "../terminal.js";
-import { Command, Empty, Heading, Icon, Name, Stat, State, Table, Time, loaded } from "../ui.js";
-import { labelsOf, stateOf, usedSlots } from "./executors.js";
+import { Command, Empty, Heading, Icon, Name, Section, Stat, State, Table, Time, loaded, useStyle } from "../ui.js";
+import { Gauge, GaugeLegend, Load, amount, isOver, labelsOf, stateOf, usedOf, usedSlots } from "./executors.js";
 
 const RESOURCE_NAMES = new Map([
   ["cpu", "CPU cores"],
   ["gpu", "GPUs"],
 ]);
-
-function amount(resource, value) {
-  if (resource === "memory") return bytes(value);
-  return number(resource === "cpu" || resource === "gpu" ? value / 1000 : value);
-}
 
 const drain = ({ name, running }) =>
   confirm({
@@ -45,16 +40,36 @@ const undrain = ({ name, slots }) =>
     },
   });
 
-const nameCell = ({ job_id, group, index }) =>
-  html`<${Name} href=${taskHref(job_id, group, index)} text="${job_id}/${group}/${index}" />`;
+/** Return amounts as in a job file, for example ["gpu=0.5"]. */
+const needsOf = (resources) => resources.map(([name, value]) => `${name}=${amount(name, value)}`);
+
+const nameCell = ({ job_id, group, index, work }) =>
+  html`<${Name} href=${taskHref(job_id, group, index)} text="${job_id}/${group}/${index}" />
+    <div class="one-line muted" title=${work}><code>${work}</code></div>`;
+
+function detailsOf({ attempt, index, requested, usage, image, gang_size, preemptible }) {
+  const details = [
+    ...needsOf(Object.entries(requested).filter(([name]) => name !== "cpu" && name !== "memory")),
+    usage?.gpus.length > 0 && `device ${usage.gpus.join(", ")}`,
+    gang_size > 0 && `rank ${index} of ${gang_size}`,
+    image && `image ${image}`,
+    preemptible && "preemptible",
+    attempt > 1 && `attempt ${attempt}`,
+  ];
+  return details.filter(Boolean).join(" · ");
+}
 
 function TaskTable({ tasks }) {
   if (!tasks.length) return html`<${Empty} title="No tasks are placed here" />`;
   const columns = [
     ["Task", "", nameCell],
-    ["State", "w3", (task) => html`<${State} of=${task.state} />`],
-    ["Attempt", "w2 number wide", (task) => task.attempt],
-    ["Placed", "w3 number muted wide", (task) => html`<${Time} ms=${task.placed_at_ms} />`],
+    ["State", "w3 shape", (task) => html`<${State} of=${task.state} />`],
+    ["CPU", "w3 resource", (task) => html`<${Load} of=${task} resource="cpu" />`],
+    ["Memory", "w4 resource", (task) => html`<${Load} of=${task} resource="memory" />`],
+    ...(tasks.some(detailsOf)
+      ? [["Details", "w4 wrap wide", (task) => html`<p class="small">${detailsOf(task) || "–"}</p>`]]
+      : []),
+    ["Placed", "w2 number muted wide", (task) => html`<${Time} ms=${task.placed_at_ms} />`],
   ];
   const idOf = (task) => `${task.placement}/${task.index}`;
   return html`<${Table} label="Tasks" columns=${columns} rows=${tasks} id=${idOf} />`;
@@ -62,7 +77,7 @@ function TaskTable({ tasks }) {
 
 function Tasks({ name, query }) {
   const path = withQuery(pathOf("executors", name, "tasks"), { page_size: 50, page_token: query.page });
-  const answer = useData(path, { topics: ["revision"] });
+  const answer = useData(path, { topics: ["revision"], everyMs: 3000 });
   return loaded(
     answer,
     (page) => html`<${TaskTable} tasks=${page.tasks} /><${Pager} next=${page.next_page_token} />`,
@@ -86,13 +101,58 @@ function troubleOf({ state, failure, gone_at_ms, trouble, drain_left_ms }) {
   return drain_left_ms > 0 && `Running tasks are moved in ${duration(drain_left_ms)}.`;
 }
 
+function Resource({ of, resource }) {
+  const [used, requested, total] = [usedOf(of, resource), of.requested[resource] ?? 0, of.capacity[resource]];
+  const isMeasured = ["cpu", "memory", "gpu"].includes(resource);
+  const label = RESOURCE_NAMES.get(resource) ?? capital(resource);
+  const value = html`${amount(resource, isMeasured ? used : requested)}
+    <span class="muted"> of ${amount(resource, total)} ${isMeasured ? "in use" : "requested"}</span>`;
+  const excess =
+    isOver(used, requested) && html`<span class="over">, ${amount(resource, used - requested)} more in use</span>`;
+  return html`<${Stat} label=${label} value=${value}>
+    <${Gauge} used=${isMeasured ? used : 0} requested=${requested} total=${total} />
+    ${isMeasured && `${amount(resource, requested)} requested`}${excess}
+  <//>`;
+}
+
+function Gpus({ gpus }) {
+  const busyCell = ({ busy_percent, requested }) =>
+    html`<div class="load">
+      <span>${busy_percent === null ? "unknown" : `${busy_percent} %`}</span>
+      <${Gauge} used=${busy_percent} requested=${requested / 10} total=${100} />
+    </div>`;
+  const memoryCell = ({ memory_bytes, memory_total_bytes }) =>
+    html`<${Load} of=${{ usage: { memory_bytes }, requested: {} }} resource="memory" total=${memory_total_bytes} />`;
+  const columns = [
+    ["Device", "wrap", (gpu) => html`<b>${gpu.device}</b> <span class="muted">${gpu.model}</span>`],
+    ["Requested", "w3 wide", (gpu) => amount("gpu", gpu.requested)],
+    ["Busy", "w4 resource", busyCell],
+    ["Memory", "w4 resource", memoryCell],
+  ];
+  return html`<${Section} title="GPUs"><${Table} label="GPUs" columns=${columns} rows=${gpus} /><//>`;
+}
+
+function Reservations({ rooms }) {
+  const jobCell = ({ job_id }) =>
+    job_id ? html`<${Name} href=${href("jobs", job_id)} text=${job_id} />` : "A job of another project";
+  const freeCell = ({ free_in_ms }) => {
+    if (free_in_ms === null) return "when tasks end";
+    return free_in_ms ? `within ${duration(free_in_ms)}` : "now";
+  };
+  const columns = [
+    ["For job", "wrap", jobCell],
+    ["Room", "wrap", (room) => [plural(room.tasks, "slot"), ...needsOf(Object.entries(room.resources))].join(", ")],
+    ["Free", "w4 wrap number", freeCell],
+  ];
+  return html`<${Section} title="Reservations" aside="Smaller tasks must leave this room free">
+    <${Table} label="Reservations" columns=${columns} rows=${rooms} />
+  <//>`;
+}
+
 function Details({ one, query }) {
   const isGone = one.state === "gone";
   const trouble = troubleOf(one);
-  const resourceStat = ([resource, total]) =>
-    html`<${Stat} label=${RESOURCE_NAMES.get(resource) ?? capital(resource)} value=${amount(resource, total)}>
-      ${amount(resource, one.requested[resource] ?? 0)} requested
-    <//>`;
+  const resources = Object.keys(one.capacity).map((name) => html`<${Resource} of=${one} resource=${name} />`);
   const tabLink = (tab) =>
     html`<a href=${href("executors", one.name, { tab })} aria-current=${tab === (query.tab ?? "") && "page"}>
       ${capital(tab || "tasks")}
@@ -104,18 +164,20 @@ function Details({ one, query }) {
       ${labelsOf(one).map((label) => html`<a class="tag" href=${href("executors", "", { q: label })}>${label}</a>`)}
     </p>
     ${trouble && html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(trouble)}</p></div>`}
+    ${resources.length > 0 && html`<dl class="card stats resources">${resources}</dl><${GaugeLegend} />`}
     <dl class="card stats">
       <${Stat} label="Slots in use" value="${usedSlots(one)} of ${one.slots}">
         ${plural(one.running - usedSlots(one), "task")} queued here
       <//>
-      ${Object.entries(one.capacity).map(resourceStat)}
       <${Stat} label="Data" value=${isGone ? "–" : bytes(one.data_bytes)}>of jobs and clients<//>
       <${Stat} label="Attempts failed" value=${number(one.failed_last_hour)}>in the last hour<//>
       <${Stat} label="Lease" value=${isGone ? "–" : duration(one.lease_age_ms)}>since its renewal<//>
     </dl>
+    ${one.reservations?.length > 0 && html`<${Reservations} rooms=${one.reservations} />`}
+    ${one.gpus?.length > 0 && html`<${Gpus} gpus=${one.gpus} />`}
     <nav class="tabs" aria-label="Executor">
       ${(hasRole("admin") ? ["", "log"] : [""]).map(tabLink)}
-      <${Command} text="tiflow executor list" />
+      <${Command} text="tiflow executor get ${one.name}" />
     </nav>
     <${query.tab === "log" ? Log : Tasks} name=${one.name} query=${query} />`;
 }
@@ -123,9 +185,10 @@ function Details({ one, query }) {
 export default function Executor({ name, query }) {
   const answer = useData(pathOf("executors", name), { topics: ["revision"], everyMs: 3000 });
   const one = answer.data;
+  const isStyled = useStyle("executors");
   const toggleDrain = () => (one.drain ? undrain(one) : drain(one));
   return html`<${Heading} parent="executors" title=${name} state=${one && stateOf(one)}>
       ${one && html`<${Action} needs="operator" text=${one.drain ? "Undrain" : "Drain"} onClick=${toggleDrain} />`}
     <//>
-    ${loaded(answer, () => html`<${Details} one=${one} query=${query} />`)}`;
+    ${loaded(isStyled ? answer : {}, () => html`<${Details} one=${one} query=${query} />`)}`;
 }

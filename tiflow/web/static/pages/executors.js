@@ -2,9 +2,9 @@
 import { html } from "../vendor/preact.js";
 import { get, overview, useData } from "../api.js";
 import { Chips, Field, Select, paged } from "../controls.js";
-import { capital, number, plural } from "../format.js";
+import { bytes, capital, number, plural, sum } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Empty, Heading, Meter, Name, Note, State, Table, loaded, toneOf } from "../ui.js";
+import { Bar, Empty, Heading, Name, Note, State, Table, loaded, toneOf, useStyle } from "../ui.js";
 import { NoExecutors } from "./overview.js";
 
 const PATH = "executors?page_size=1000";
@@ -18,6 +18,7 @@ const byVersion = (a, b) => byName(sortable(a), sortable(b));
 
 export const stateOf = (one) => (one.trouble && one.state === "alive" ? "unhealthy" : one.state);
 export const usedSlots = (one) => Math.min(one.slots, one.running);
+const usedShare = (one, resource) => usedOf(one, resource) / one.capacity[resource] || 0;
 export const labelsOf = (one) =>
   Object.entries(one.labels)
     .filter(([key]) => !key.startsWith("job-type."))
@@ -45,26 +46,81 @@ function patch(known, changes) {
   return next;
 }
 
+const TOLERANCE = 1.1; // measurements vary, so only more than this share of a request counts as too much
+const cores = new Intl.NumberFormat("en-US", { maximumFractionDigits: 2 });
+
+/** Amounts of `cpu` and `gpu` are in thousandths. */
+export function amount(resource, value) {
+  if (value == null) return "unknown";
+  if (resource === "memory") return bytes(value);
+  if (resource !== "cpu" && resource !== "gpu") return number(value);
+  return value < 1000 ? cores.format(value / 1000) : number(value / 1000);
+}
+
+/** Return what an executor or a task uses, in the units of `amount`; null if that is unknown. */
+export function usedOf({ usage, gpus }, resource) {
+  if (usage && resource === "cpu") return 1000 * usage.cpu_cores;
+  if (usage && resource === "memory") return usage.memory_bytes;
+  const isMeasured = resource === "gpu" && gpus?.length && gpus.every((one) => one.busy_percent !== null);
+  return isMeasured ? sum(gpus, (one) => 10 * one.busy_percent) : null;
+}
+
+export const isOver = (used, requested) => requested > 0 && used > TOLERANCE * requested;
+
+export function Gauge({ used, requested = 0, total }) {
+  const share = (value) => `${100 * Math.min(1, value / total)}%`;
+  return html`<span class="gauge ${used === null ? "unknown" : ""}" aria-hidden="true">
+    ${requested > 0 && html`<i class="requested" style=${{ width: share(requested) }} />`}
+    ${isOver(used, requested) && html`<i class="warn" style=${{ width: share(used) }} />`}
+    ${used > 0 && html`<i class="run" style=${{ width: share(isOver(used, requested) ? requested : used) }} />`}
+  </span>`;
+}
+
+/** A cell with the use of a resource. Without a `total`, as for a task, the use is compared with the request. */
+export function Load({ of, resource, total = 0 }) {
+  const [used, requested] = [usedOf(of, resource), of.requested[resource] ?? 0];
+  const whole = total || requested;
+  const tone = used === null ? "muted" : isOver(used, requested) && "over";
+  const request = requested ? `${amount(resource, requested)} requested` : "";
+  return html`<div class="load" title=${request}>
+    <span>
+      <span class=${tone || ""}>${amount(resource, used)}</span>
+      ${whole > 0 && html`<span class="muted wide"> of ${amount(resource, whole)}</span>`}
+      <span class="unseen"> ${request}</span>
+    </span>
+    ${whole > 0 && html`<${Gauge} used=${used} requested=${requested} total=${total || Math.max(used, requested)} />`}
+  </div>`;
+}
+
+export const GaugeLegend = () =>
+  html`<p class="gauges" aria-hidden="true">
+    <span><${Gauge} used=${2} total=${3} />in use</span>
+    <span><${Gauge} used=${0} requested=${2} total=${3} />requested by tasks</span>
+    <span><${Gauge} used=${3} requested=${1} total=${3} />more than requested</span>
+    <span><${Gauge} used=${null} total=${1} />use unknown</span>
+  </p>`;
+
 /** A square for each executor. The table has the same data for keyboards and screen readers. */
 function Squares({ executors, fill }) {
   const failedMax = Math.max(1, ...executors.map((one) => one.failed_last_hour));
   const shareOf = (one) => {
     if (fill === "errors") return one.failed_last_hour / failedMax;
-    return fill ? one.requested[fill] / one.capacity[fill] : one.running / one.slots;
+    return fill ? usedShare(one, fill) : one.running / one.slots;
   };
   const square = (one) => {
     const state = stateOf(one);
     const style = { backgroundSize: `100% ${100 * Math.min(1, shareOf(one) || 0)}%` };
+    const letter = LETTERS[state] ?? (fill && fill !== "errors" && !one.usage && "?");
     return html`<i data-name=${one.name} class=${state === "alive" ? "" : toneOf(state)} style=${style}
-      title="${one.name}: ${state}, ${usedSlots(one)} of ${one.slots} slots">${LETTERS[state]}</i>`;
+      title="${one.name}: ${state}, ${usedSlots(one)} of ${one.slots} slots">${letter}</i>`;
   };
   const open = ({ target }) => {
     if (target.dataset.name) location.hash = href("executors", target.dataset.name);
   };
   const fills = [
     ["", "Filled by slots"],
-    ["cpu", "Filled by requested CPU"],
-    ["memory", "Filled by requested memory"],
+    ["cpu", "Filled by used CPU"],
+    ["memory", "Filled by used memory"],
     ["errors", "Filled by errors"],
   ];
   return html`<div class="card figure">
@@ -84,23 +140,35 @@ const SORTS = new Map(
     "": (a, b) => ORDER.indexOf(stateOf(a)) - ORDER.indexOf(stateOf(b)),
     name: () => 0,
     load: (a, b) => usedSlots(b) / b.slots - usedSlots(a) / a.slots,
+    CPU: (a, b) => usedShare(b, "cpu") - usedShare(a, "cpu"),
+    memory: (a, b) => usedShare(b, "memory") - usedShare(a, "memory"),
     errors: (a, b) => b.failed_last_hour - a.failed_last_hour,
     version: (a, b) => byVersion(a.version, b.version),
   }),
 );
 
 function slotsCell(one) {
-  if (one.state === "gone") return null;
-  return html`<${Meter} parts=${{ run: usedSlots(one) }} total=${one.slots}>${usedSlots(one)} of ${one.slots}<//>`;
+  if (one.state === "gone") return "–";
+  return html`<div class="load">
+    <span>${usedSlots(one)}<span class="muted"> of ${one.slots}</span></span>
+    <${Bar} parts=${{ run: usedSlots(one) }} total=${one.slots} />
+  </div>`;
+}
+
+function loadCell(one, resource) {
+  if (one.state === "gone" || !one.capacity[resource]) return html`<span class="muted">–</span>`;
+  return html`<${Load} of=${one} resource=${resource} total=${one.capacity[resource]} />`;
 }
 
 const failedCell = (one) =>
   html`<span class=${one.failed_last_hour ? "error" : "muted"}>${number(one.failed_last_hour)}</span>`;
 
-function detailsCell(one) {
+function nameCell(one) {
   const trouble = one.state === "gone" ? one.failure : one.trouble;
-  const text = trouble || labelsOf(one).join(" ");
-  return html`<span title=${text}>${text}</span>`;
+  const owners = one.reservations?.map((room) => room.job_id || "another project").join(", ");
+  const text = trouble || (owners ? `Keeps room for ${owners}` : labelsOf(one).join(" "));
+  return html`<${Name} href=${href("executors", one.name)} text=${one.name} />
+    <div class="one-line ${trouble || owners ? "" : "muted"}" title=${text}>${text}</div>`;
 }
 
 function ExecutorTable({ executors, sort, leaderVersion }) {
@@ -112,11 +180,13 @@ function ExecutorTable({ executors, sort, leaderVersion }) {
     return isOld ? html`<${State} of="degraded">${version}<//>` : version;
   };
   const columns = [
-    ["Executor", "", (one) => html`<${Name} href=${href("executors", one.name)} text=${one.name} />`],
-    ["State", "w3", (one) => html`<${State} of=${stateOf(one)} />`],
-    ["Slots", "w5 progress", slotsCell],
+    ["Executor", "", nameCell],
+    ["State", "w3 shape", (one) => html`<${State} of=${stateOf(one)} />`],
+    ["Slots", "w2 wide", slotsCell],
+    ["CPU", "w3 resource", (one) => loadCell(one, "cpu")],
+    ["Memory", "w4 resource", (one) => loadCell(one, "memory")],
+    ...(executors.some((one) => one.capacity.gpu) ? [["GPUs", "w3 wide", (one) => loadCell(one, "gpu")]] : []),
     ["Failed, 1 h", "w2 number wide", failedCell],
-    ["Details", "muted wide", detailsCell],
     ["Version", "w2 number muted wide", versionCell],
   ];
   return paged(
@@ -143,14 +213,16 @@ function List({ all, query, masters }) {
     </div>
     <${Note}>${lacksLeader && "Without a leader, it is unknown which executors are connected and healthy."}<//>
     ${shown.length > 0 && all.length >= SQUARES_FROM && html`<${Squares} executors=${shown} fill=${query.fill} />`}
-    <${ExecutorTable} executors=${shown} sort=${query.sort} leaderVersion=${version} />`;
+    <${ExecutorTable} executors=${shown} sort=${query.sort} leaderVersion=${version} />
+    <${GaugeLegend} />`;
 }
 
 export default function Executors({ query }) {
   const answer = useData(PATH, { topics: ["executors"], everyMs: 5000, read, patch, onlyPatch: true });
   const masters = overview.state.value.data?.raft.masters ?? [];
+  const isStyled = useStyle("executors");
   return html`<${Heading} title="Executors" command="tiflow executor list" />
-    ${loaded(answer, (known) => {
+    ${loaded(isStyled ? answer : {}, (known) => {
       const sorted = [...known.values()].sort((a, b) => byName(a.name, b.name) || a.incarnation - b.incarnation);
       const all = [...new Map(sorted.map((one) => [one.name, one])).values()]; // the newest one of each name
       return all.length

@@ -33,6 +33,7 @@ function Reason({ kind, reason, explanation, error }) {
     ${kind !== "job" && `${capital(kind)}: `}
     ${namesGroup && `${explanation.group}: `}
     ${explanation?.reason ?? reason}
+    ${explanation?.limit && html`. <a href=${href("limits", "", { name: explanation.limit })}>Open the limit</a>`}
     ${addsError && html`; ${number(error.count)} × <code title=${error.example}>${error.message}</code>`}
   </p>`;
 }

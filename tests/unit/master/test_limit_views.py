@@ -1,0 +1,48 @@
+"""The view of the queues of limits."""
+
+from msgspec.structs import replace
+
+from tests.unit.sched.support import Cluster
+from tiflow.master.views.limits import CALLS_PER_READ, READS_MAX, LimitViews
+from tiflow.sched.state.commands import PauseJob, SetBounds, SubmitJob
+from tiflow.spec.limits import LimitSpec, LimitUse
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.views.records import LimitInfo
+
+
+def submit(cluster: Cluster, id: str, keys: list[str]) -> None:
+    use = LimitUse(LimitSpec("each", 1, key="customer"), tuple(keys))
+    group = GroupSpec("main", Command(("send",)), len(keys), limits=(use,))
+    cluster.apply(SubmitJob(JobSpec(id, (group,)), f"token of {id}", cluster.now_ms))
+
+
+async def view(cluster: Cluster) -> LimitInfo:
+    state = cluster.state
+    (info,) = await LimitViews(state, cluster.now_ms, state.wall_ms).of(list(state.limits.values()))
+    return info
+
+
+async def test_deferred_calls_are_in_the_queue_and_paused_jobs_are_not():
+    cluster = Cluster()
+    cluster.apply(SetBounds(replace(cluster.state.bounds, front_jobs_max=2)))
+    for number, key in enumerate("abbbbcc"):
+        submit(cluster, f"call-{number}", [key])
+    submit(cluster, "paused", ["c"] * 9)
+    cluster.apply(PauseJob("paused"))
+    assert cluster.state.deferred
+
+    info = await view(cluster)
+
+    assert (info.waiting, info.queued, info.held_by) == (16, 7, "")  # they wait for executors
+    assert [(one.key, one.queued) for one in info.keys] == [("b", 4), ("c", 2), ("a", 1)]
+    assert [(one.name, one.queued, one.job_id) for one in info.callers] == [("send", 7, "call-0")]
+
+
+async def test_only_the_front_of_a_long_queue_is_read():
+    cluster, most = Cluster(), READS_MAX * CALLS_PER_READ
+    submit(cluster, "map", [*map(str, range(most - 3)), *["hot"] * 10])
+
+    info = await view(cluster)
+
+    assert (info.queued, info.keys_read, len(info.keys)) == (most + 7, most, 10)
+    assert (info.keys[0].key, info.keys[0].queued) == ("hot", 3)
