@@ -27,6 +27,8 @@ else:  # most commands do not need them
     job_file = Deferred("tiflow.spec.job_file")
     shipping = Deferred("tiflow.client.shipping.ship")
 
+GRID_REQUESTS_MAX = 120  #: each waits half a second for large runs to be read
+
 
 class Schedules:
     """The schedules of a cluster, which start jobs at the times of a cron expression.
@@ -136,10 +138,10 @@ class Schedules:
             NotFound: There is no such schedule.
         """
         request = api.GetScheduleGrid(name, columns, before_ms)
-        grid = self._masters.call(request)
-        for _ in range(columns):  # each request reads at least one more run
-            if grid.is_partial:
-                grid = self._masters.call(request)
+        for _ in range(GRID_REQUESTS_MAX):
+            grid = self._masters.call(request)
+            if not grid.is_partial:
+                break
         return grid
 
     def list(self) -> tuple[ScheduleInfo, ...]:

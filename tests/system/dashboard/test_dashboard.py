@@ -58,7 +58,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     )
     assert (len(sizes) <= 8, 0 < sum(sizes) <= 60_000) == (True, True), sizes
     http("POST", "jobs", {"id": "nightly", "group": groups})
-    person.sees("Needs attention Failed nightly 1 of 5 tasks failed; 1*exit code 3: cannot open file")
+    person.sees("Needs attention*Failed nightly 1 of 5 tasks failed; 1*exit code 3: cannot open file")
     person.finds_it_accessible()
 
     person.presses("j", "Enter")

@@ -68,7 +68,7 @@ def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cl
     person.presses("Escape")
     person.tabs_to(cell(person, "2025-03-02 02:30, extract: 1 succeeded"))
     person.presses("ArrowDown", "Enter")
-    person.sees("transform of 2025-03-02 02:30*1 failed, 1 succeeded*Failed Step 3*<img src=x> is broken")
+    person.sees("transform of 2025-03-02 02:30*1 failed, 1 succeeded*Failed Step 3*eu*<img src=x> is broken")
     person.finds_it_accessible()
     shown = cluster.cli("schedule", "get", "etl.nightly", check=True).stdout.split()
     assert "(run) +X_+ extract ++.+ transform +X.+" in " ".join(shown)

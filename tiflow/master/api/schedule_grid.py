@@ -4,6 +4,7 @@ The id of a run contains its time, so the runs are found by their ids, in the st
 a run is cached until the run changes, because a run can have 50,000 steps.
 """
 
+import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -16,6 +17,8 @@ from msgspec.structs import replace
 from tiflow.base.parts import in_parts
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
+from tiflow.daemon.tasks import Scope
+from tiflow.errors import TiflowError
 from tiflow.master.archive.archive import Archive
 from tiflow.master.views.jobs import first_error, job_info, open_steps
 from tiflow.meta.queries import History
@@ -29,7 +32,7 @@ from tiflow.views.schedule_grid import ROWS_MAX, WORST_FIRST, GridCell, GridColu
 from tiflow.views.steps import state_of
 
 CACHED_MAX = 500  #: columns
-READ_S_MAX = 0.5  #: after this time, a request reads no further runs
+READ_S_MAX = 0.5  #: how long a request waits for runs to be read
 SLICE_STEPS = 500
 GAP_TIMES_MAX = 7  #: more times in a row without a run share one column
 END_OF_TIME_MS = 4_102_444_800_000
@@ -45,6 +48,8 @@ class Grids:
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._cached: dict[int, tuple[object, GridColumn]] = {}  #: by uid, with the version of the run
+        self._tasks = Scope("schedule grids")
+        self._reading: asyncio.Task[None] | None = None  #: one run at a time, however many people are looking
 
     async def page(self, schedule: Schedule, archive: Archive | None, before_ms: Millis, count: int) -> ScheduleGrid:
         """Return the last `count` columns before a time; 0 means the latest columns. Raises Unavailable."""
@@ -56,7 +61,7 @@ class Grids:
         for column in times[:count]:
             if own := runs.get(column.at_ms):
                 newest = max(own, key=lambda run: run.uid)
-                read = await self._column(newest, archive, may_read=time.monotonic() < until_s)
+                read = await self._column(newest, archive, until_s)
                 column = replace(read, at_ms=column.at_ms, local=column.local, runs=len(own))
             columns.append(column)
         rows = _row_names(columns)
@@ -88,27 +93,39 @@ class Grids:
                 runs[at_ms].append(run)
         return runs
 
-    async def _column(self, run: _Run, archive: Archive | None, *, may_read: bool) -> GridColumn:
-        """Return the column of a run, without its time."""
-        state: State | None = self._machine.state
+    async def _column(self, run: _Run, archive: Archive | None, until_s: float) -> GridColumn:
+        """Return the column of a run, without its time. A read that takes longer than `until_s` continues for the
+        next request; until then, the run keeps its previous column."""
+        state = self._machine.state
         version: object = run.revision
-        if job := self._machine.state.job_of(run.uid):
-            version = job_info(self._machine.state, job).revision, self._machine.state.steps.of(run.uid).order
-        known_version, column = self._cached.get(run.uid, (None, GridColumn(0, "", "loading", run.id)))
-        if known_version == version:
-            return column
-        if not may_read:
-            return GridColumn(0, "", "loading", run.id)
-        if job is None:
-            state = await archive.job(run.id, run.uid) if archive else None
-        if state is None:  # it has just been retried or deleted
-            return GridColumn(0, "", "loading", run.id)
-        column = await _read_column(state, state.jobs[run.id])
+        if job := state.job_of(run.uid):
+            version = job_info(state, job).revision, state.steps.of(run.uid).order
+        loading = None, GridColumn(0, "", "loading", run.id)
+        if self._cached.get(run.uid, loading)[0] != version and time.monotonic() < until_s:
+            if self._reading is not None:
+                await asyncio.wait([self._reading], timeout=until_s - time.monotonic())
+            if self._reading is None or self._reading.done():
+                reading = self._tasks.spawn_contained(self._read(run, version, archive), expected=(TiflowError,))
+                self._reading = reading
+                await asyncio.wait([reading], timeout=until_s - time.monotonic())
+                if reading.done():
+                    reading.result()
+        return self._cached.get(run.uid, loading)[1]
+
+    async def _read(self, run: _Run, version: object, archive: Archive | None) -> None:
+        if run.uid in self._cached and self._cached[run.uid][0] == version:  # another request was faster
+            return
+        state = self._machine.state
+        if state.job_of(run.uid) is None and archive is not None:
+            state = await archive.job(run.id, run.uid) or state
+        job = state.job_of(run.uid)
+        if job is None:  # it has just been deleted
+            return
+        column = await _read_column(state, job)
         self._cached.pop(run.uid, None)  # moves it to the end
         self._cached[run.uid] = version, column
         if len(self._cached) > CACHED_MAX:
             del self._cached[next(iter(self._cached))]
-        return column
 
 
 def _times(schedule: Schedule, run_times: list[Millis], before_ms: Millis) -> Iterator[GridColumn]:
