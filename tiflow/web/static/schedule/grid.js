@@ -103,7 +103,10 @@ export function Grid({ grid: { rows, columns }, column, row }) {
   const heading = (label, at) =>
     html`<th scope="col" class="shape">${unseen(timeOf(columns[at]))}<span aria-hidden="true">${label}</span></th>`;
   const stepRow = (name) =>
-    html`<tr key=${name}><th scope="row">${name}</th>${columns.map((run) => stepCell(run, name))}</tr>`;
+    html`<tr key=${name}>
+      <th scope="row">${name.split(/(?<=[_.])/).map((part) => html`${part}<wbr />`)}</th>
+      ${columns.map((run) => stepCell(run, name))}
+    </tr>`;
 
   return html`<div class="card nights" ref=${scroller}>
       <table aria-label="Runs by steps" style=${{ "--columns": columns.length }}>
