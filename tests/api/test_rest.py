@@ -72,6 +72,7 @@ def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
         "kind": "task",
         "name": "again/main/9000",
         "state": "failed",
+        "call": "-1",
     }
 
 

@@ -225,6 +225,13 @@ class JobInfo(Struct, frozen=True):
     traceback: str = ""  #: the shortened traceback of a call or a workflow that has failed; only from `Job.info`
 
     @property
+    def call(self) -> str:
+        """The function with its arguments, or the command; "" if the job runs several different ones."""
+        if self.arguments:  # the module would leave little room for them
+            return f"{self.function.rpartition(':')[2]}({self.arguments})"
+        return self.function or self.command
+
+    @property
     def durable(self) -> bool:
         """Whether the job is a function of `tiflow.workflow`. Its numbers of tasks say nothing about its progress."""
         return self.type == "workflow"

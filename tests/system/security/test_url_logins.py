@@ -38,7 +38,7 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
             admin.command(["true", package], packages=[package], retries=0, on_failure=hook).wait(timeout=120)
         large = start_map(admin, "builtins:bytes", [1_000], retries=0)
         assert large.wait(timeout=60).state == "succeeded"
-        eventually(lambda: sum(job.state == "failed" for job in viewer.jobs()) == 2 * len(packages))
+        eventually(lambda: len(viewer.jobs(type="notification", state="failed")) == len(packages))
 
         raising = start(admin, int, f"http://{LOGIN}/")
         with pytest.raises(ValueError, match=SECRET):
@@ -54,7 +54,7 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
             viewer._masters.call(api.GetResultStore()),
         ]
         seen += [cluster.log("m1"), cluster.log("e1"), cluster.get("m1"), cluster.cli("status", "-o", "wide").stdout]
-        for job in viewer.jobs():
+        for job in (*viewer.jobs(), *viewer.jobs(type="notification")):
             seen += [
                 viewer.job(job.id).info(),
                 spec_of(viewer.job(job.id)),

@@ -138,7 +138,7 @@ def _show_job(info: JobDetails) -> None:
     if info.failed and not info.has_members:
         echo()
     if info.traceback:
-        echo(f"\n{info.traceback.rstrip()}")
+        echo(f"\n{info.traceback.rstrip()}" if info.has_members else info.traceback.rstrip())
     print_errors(info, err=False)
 
 

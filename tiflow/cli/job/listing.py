@@ -37,7 +37,7 @@ ORDERS: dict[str, Callable[[JobInfo], Any]] = {
 def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: Any) -> None:
     """List jobs, newest first, including archived ones.
 
-    RUNS is the function with its arguments, or the command.
+    CALL is the function with its arguments, or the command.
 
     PROGRESS counts the tasks that succeeded, or shows what a running call reports. --sort puts the latest time or the
     highest number first. It sorts the newest 1,000 jobs that match, and warns if there are more; with --limit 0 it
@@ -87,16 +87,10 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
         "TOOK": took,
         "LABELS": lambda job: ",".join(map("=".join, job.labels.items())) or "-",
         "WAITS FOR": _waits_for,
-        "RUNS": lambda job: long_cell(_what_runs(job)),
+        "CALL": lambda job: long_cell(job.call),
     }
     wide = {"UID", "TYPE", "STARTED", "ENDED", "LABELS"} | (set() if with_project else {"PROJECT"})
     print_table(list(columns), ([cell(job) for cell in columns.values()] for job in jobs), wide)
-
-
-def _what_runs(job: JobInfo) -> str:
-    if job.arguments:
-        return f"{job.function}({job.arguments})"
-    return job.function or job.command
 
 
 def _progress(job: JobInfo) -> str:

@@ -50,11 +50,11 @@ def _for_viewers(group: GroupSpec) -> GroupSpec:
 
 
 def shown_tasks(tasks: list[TaskInfo], spec: JobSpec, principal: Principal) -> list[TaskInfo]:
-    """The item of a command has no name by which a secret could be recognized."""
-    commands = {group.name for group in spec.groups if isinstance(group.work, Command)}
-    if principal.has_role(SUBMITTER) or not commands:
+    """Viewers do not see the items of commands and of job files, such as the URL of a notification. They have no
+    names by which a secret could be recognized."""
+    if principal.has_role(SUBMITTER) or spec.is_call or spec.durable or spec.parameters:
         return tasks
-    return [replace(task, item="") if task.group in commands else task for task in tasks]
+    return [replace(task, item="") for task in tasks]
 
 
 def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:

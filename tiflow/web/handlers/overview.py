@@ -36,6 +36,7 @@ class Hit(Struct, frozen=True):
     kind: Literal["job", "task", "executor", "schedule"]
     name: str
     state: str
+    call: str = ""  #: of a job: its function with its arguments, or its command; of a task: its item
 
 
 class Hits(Struct, frozen=True):
@@ -56,15 +57,15 @@ async def search(call: Call) -> Hits:
     if named := _TASK.fullmatch(text):
         with suppress(NotFound, InvalidArgument, Unavailable):
             job = await call.ask(api.GetJob(named[1]))
-            exact.append(Hit("job", job.id, job.state))
+            exact.append(Hit("job", job.id, job.state, job.call))
             if named[3] and job.groups:
                 (task,) = await call.ask(api.ListTasks(job.id, named[2] or job.groups[0].name, int(named[3]), 1))
-                exact.insert(0, Hit("task", f"{job.id}/{task.group}/{task.index}", task.state))
+                exact.insert(0, Hit("task", f"{job.id}/{task.group}/{task.index}", task.state, task.item))
     page = await find_jobs(call, JobFilter(q=text), 0, HITS_MAX)
     unsorted = await call.ask(api.ListExecutors())
     executors = sorted(unsorted, key=lambda one: (one.name, one.incarnation))
     kinds = (
-        [Hit("job", one.id, one.state) for one in page.jobs],
+        [Hit("job", one.id, one.state, one.call) for one in page.jobs],
         list({one.name: Hit("executor", one.name, one.state) for one in executors}.values()),
         [
             Hit("schedule", one.name, "paused" if one.paused else "active")

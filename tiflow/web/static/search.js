@@ -25,7 +25,10 @@ const find = (text) => get(withQuery("search", { q: text })).catch(({ message })
 const Hit = ({ id, hit, isSelected }) =>
   html`<li id=${id} role="option" aria-selected=${isSelected} onClick=${() => go(hit)}>
     <span class="muted">${capital(hit.kind)}</span>
-    <b>${hit.state ? hit.name : `Search older jobs for “${hit.name}”`}</b>
+    <span class="found">
+      <b>${hit.state ? hit.name : `Search older jobs for “${hit.name}”`}</b>
+      ${hit.call && html`<code class="muted">${hit.call}</code>`}
+    </span>
     ${hit.state && html`<${State} of=${hit.state} />`}
   </li>`;
 

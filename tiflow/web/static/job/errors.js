@@ -34,11 +34,12 @@ function NoErrors({ job }) {
 }
 
 function ErrorRow({ job, error, isDetailed }) {
-  const { count, message, example, executors, group, index } = error;
+  const { count, message, example, executors, group, index, item } = error;
   return html`<li>
     <b class="error">${number(count)} ×</b>
     <div>
       <code>${message}</code>
+      ${item && html`<p class="muted">${count > 1 ? "First for" : "For"} <code>${item}</code></p>`}
       <${Where} executors=${executors} count=${count} />
       ${isDetailed && example !== message && html`<p class="muted">For example: <code>${example}</code></p>`}
     </div>

@@ -36,20 +36,21 @@ export const NoTasks = ({ job }) =>
 
 const tookCell = ({ duration_ms, missing }) =>
   duration_ms !== null || missing ? html`<span title=${missing}>${duration(duration_ms)}</span>` : "–";
-const itemCell = ({ item, reason }) =>
-  html`<code title="${item} ${reason}">${item} <span class="muted">${reason}</span></code>`;
+const textCell = (text, classes = "") => html`<code class=${classes} title=${text}>${text}</code>`;
+const outcomeCell = ({ state, result, reason }) => textCell(result || reason, state === "failed" ? "error" : "muted");
 
 function TaskTable({ job, tasks }) {
   if (!tasks.length) return html`<${Empty} title="No task matches">Choose another state, or zoom out.<//>`;
   const nameCell = ({ group, index }) =>
     html`<${Name} href=${taskHref(job.id, group, index)} text="${group}/${index}" />`;
   const columns = [
-    ["Task", "w4", nameCell],
-    ["State", "w3", (task) => html`<${State} of=${task.state} />`],
-    ["Executor", "w3", (task) => executorLink(task.executor)],
+    ["Task", tasks[0].group.length > 6 ? "w4" : "w3", nameCell],
+    ["State", "w3 shape", (task) => html`<${State} of=${task.state} />`],
+    ...(tasks.some((task) => task.item) ? [["Arguments", "", (task) => textCell(task.item)]] : []),
+    ...(tasks.some((task) => task.result || task.reason) ? [["Result or reason", "wide", outcomeCell]] : []),
+    ["Took", "w2 number wide", tookCell],
+    ["Executor", "w3 wide", (task) => executorLink(task.executor)],
     ["Attempt", "w2 number wide", (task) => task.attempt || "–"],
-    ["Took", "w3 number wide", tookCell],
-    ["Item and reason", "wide", itemCell],
   ];
   return html`<${Table} label="Tasks" columns=${columns} rows=${tasks} id=${(task) => task.index} />`;
 }

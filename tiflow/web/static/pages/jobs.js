@@ -101,9 +101,6 @@ const SelectionBar = ({ jobs, query }) =>
     <a class="button" href=${here(noSelection(query))}>Clear</a>
   </div>`;
 
-const functionLink = ({ function: name }) =>
-  name && html`<a href=${here({ function: name, page: "" })} title=${name}>${name}</a>`;
-const FUNCTION_COLUMN = ["Function", "w5 wide", functionLink];
 const reasonCell = (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job)}</span>`;
 const describeCount = ({ jobs, total }) =>
   total > jobs.length ? `${jobs.length} of ${plural(total, "job")}` : plural(jobs.length, "job");
@@ -126,12 +123,10 @@ function List({ query, list }) {
   const boxes = [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])];
   const columns = [
     ...(hasRole("submitter") ? [boxes] : []),
-    ...JOB_COLUMNS.slice(0, 1),
-    ...(list.jobs.some((job) => job.function) ? [FUNCTION_COLUMN] : []),
-    ...JOB_COLUMNS.slice(1, 3),
+    ...JOB_COLUMNS.slice(0, 4),
     ["Failed", "w1 number wide error", (job) => countsOf(job).failed > 0 && number(countsOf(job).failed)],
-    ["Waits for", "w5 muted wide wrap small", reasonCell],
-    ...JOB_COLUMNS.slice(3),
+    ...(list.jobs.some(shortReason) ? [["Waits for", "w5 muted wide wrap small", reasonCell]] : []),
+    ...JOB_COLUMNS.slice(4),
   ];
   const table = html`<${Table} label="Jobs" columns=${columns} rows=${list.jobs} id=${(job) => job.uid} />`;
   return html`<${Note}>${capital(list.warning)}<//>

@@ -178,8 +178,17 @@ function progressCell(job) {
   return html`<${Progress} of=${counts} />`;
 }
 
+/** The module or the app is left to the tooltip, so that there is room for the arguments. */
+function callCell({ function: name, arguments: given, command }) {
+  if (!name) return html`<code title=${command}>${command}</code>`;
+  const rest = given && `(${given})`;
+  const link = html`<a href=${href("jobs", "", { function: name })}>${name.split(/[/:.]/).at(-1)}</a>`;
+  return html`<code title=${name + rest}>${link}<span class="muted">${rest}</span></code>`;
+}
+
 export const JOB_COLUMNS = [
   ["Job", "", (job) => html`<${Name} href=${href("jobs", job.id)} text=${job.id} />`],
+  ["Call", "wide", callCell],
   ["State", "w3 shape", (job) => html`<${State} of=${job.state} />`],
   ["Progress", "w4 progress", progressCell],
   ["Submitted", "w2 number muted wide", (job) => html`<${Time} ms=${job.submitted_at_ms} />`],

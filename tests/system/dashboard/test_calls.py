@@ -1,0 +1,39 @@
+"""The lists of the dashboard show calls with their arguments."""
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.support.cluster import Cluster
+from tests.system.dashboard.browser import Person
+from tiflow.client import starting
+
+pytestmark = pytest.mark.tier(2)
+
+HOSTILE = "<img src=x onerror=alert(1)>\x1b[2J"
+
+
+def test_lists_show_the_call_and_the_arguments_of_a_failed_item(cluster: Cluster, person: Person):
+    def transform(region: str, password: str = "") -> str:
+        if region == "asia":
+            raise ValueError("bad amount")
+        return region.upper()
+
+    client = cluster.client()
+    call = starting.start_call(client, transform, [HOSTILE, "hunter2"], {}, {})
+    regions = starting.start_map(client, transform, [["eu", "asia"]], {}, {})
+    for job in (call, regions, client.command(["echo", "--token", "hunter2"])):
+        job.wait()
+    shown = r"(region='<img src=x onerror=alert(1)>\x1b[2J', password=******)"
+
+    person.opens("jobs", f"transform{shown}", "echo --token ******")
+    person.finds_it_accessible()
+    person.presses("/")
+    person.page.get_by_role("combobox", name="Search").fill(call.id)
+    expect(person.page.get_by_role("option").filter(has_text=shown)).to_be_visible()
+    expect(person.page.locator('img[src="x"]')).to_have_count(0)
+    person.presses("Escape")
+
+    person.opens(f"jobs/{regions.id}?tab=errors", "For region='asia'")
+    person.opens(f"jobs/{regions.id}?tab=tasks", "region='eu'", "'EU'")
+    expect(person.page.get_by_role("row").filter(has_text="region='asia'")).to_contain_text("ValueError: bad amount")
+    person.finds_it_accessible()
