@@ -178,7 +178,7 @@ def test_many_running_tasks_are_canceled_only_with_their_number(visit, new_clust
 
 
 def test_executors_schedules_and_projects_are_managed(person: Person, http: Http):
-    person.opens("executors", "e1 Alive 0 of 2")
+    person.opens("executors", "e1*Alive 0 of 2")
     person.finds_it_accessible()
     person.presses("j", "Enter")
     for verb, state in {"Drain": "Drained", "Undrain": "Alive"}.items():
@@ -288,7 +288,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
         "": "Tasks per second unknown",
         "jobs": "tail Running",
         "jobs/tail": "1 running",
-        "executors": f"it is unknown*{executor} Gone",
+        "executors": f"it is unknown*{executor}*Gone",
         "schedules": "There are no schedules",
         "projects": "default 1",
         "masters": "Unreachable*Unreachable*Leaders",
