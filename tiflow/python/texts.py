@@ -41,7 +41,8 @@ _BRACKETS: dict[Any, str] = {list: "[%s]", tuple: "(%s)", set: "{%s}", frozenset
 _TIMES = (datetime.date, datetime.time, datetime.datetime, datetime.timedelta)
 _SHOWN_AS_STRING = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")  #: modules of the standard library
 _HAVE_SHAPES = ("numpy", "pandas", "polars", "pyarrow", "scipy", "torch", "xarray")
-_is_harmless = re.compile(r"(\w[\w./-]{0,30})?").fullmatch  #: too short and simple for any pattern of a secret
+#: strings that are too short and simple for any pattern of a secret
+_is_harmless = re.compile(r"\w[\w./-]{0,30}|[\w ,.]{0,22}").fullmatch
 _is_secret_name = lru_cache(1_024)(is_secret_key)
 
 

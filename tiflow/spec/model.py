@@ -28,6 +28,7 @@ DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_resu
 URL_CHARS_MAX = 2_000  #: length of the URL of a result in a shared store
 ERROR_CHARS_MAX = 1_000
 TRACEBACK_CHARS_MAX = 32 << 10
+# The next two are a part of the format: they also apply when a log or a snapshot is read.
 TEXT_CHARS_MAX = 200  #: of the text for the arguments or the result of a call; see `tiflow.python.texts`
 KEPT_TEXT_CHARS_MAX = 4_000  #: of the text that stands in for a large result or exception
 BLOCKED_MAX = 100  #: blocked tasks per executor, in addition to one per slot; each is a process

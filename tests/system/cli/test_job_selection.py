@@ -94,7 +94,7 @@ def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
     assert shown.stdout == "red:old-red\n"
     row = cluster.cli("job", "list", "--search", "new-l", "--since", "1h", "--no-headers").stdout
     assert row.split()[:4] == ["new-label", "waiting", "0%", "0/1"]
-    assert row.endswith("  an executor\n")
+    assert row.endswith("  an executor  true\n")
 
 
 @pytest.mark.parametrize(

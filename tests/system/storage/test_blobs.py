@@ -217,8 +217,8 @@ def test_long_lists_of_items_are_pages_whose_items_are_still_shown(cluster: Clus
     job = start_map(client, int, items)
     assert stores.log_bytes(cluster) - before < 500_000
     assert list(job.results()) == list(range(50_000))
-    assert [task.item for task in client.job(job.id).tasks(group="main", start=40_000, limit=2)] == items[
-        40_000:40_002
+    assert [task.item for task in client.job(job.id).tasks(group="main", start=40_000, limit=2)] == [
+        repr(item) for item in items[40_000:40_002]
     ]
 
     items = [letter * 30_000 for letter in "abc"]

@@ -247,7 +247,7 @@ async def test_a_large_result_stays_on_the_executor_and_can_be_fetched(start, le
     await leader.until(lambda: leader.ends())
 
     data = msgpack.encode("x" * 1_000_000)
-    assert leader.results(1) == {0: [len(data), hashlib.sha256(data).hexdigest(), "", False]}
+    assert leader.results(1) == {0: [len(data), hashlib.sha256(data).hexdigest(), "", False, "<977 KiB>"]}
     async with grpc.aio.insecure_channel(executor.address) as channel:
         stub = ExecutorStub(channel)
         request = pb.FetchRequest(job_uid=1, group="g", index=0, attempt=1)

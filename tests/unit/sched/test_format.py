@@ -152,7 +152,9 @@ def test_apply_uses_no_limit_of_the_release():
     """Limits may differ between releases. Those that `apply` needs are in the state (`Bounds`)."""
     done = subprocess.run([sys.executable, "-c", IMPORTED], capture_output=True, text=True, check=True)
 
-    assert set(done.stdout.split()) <= {"AMOUNT_MAX", *SIZES}, "a constant of msgpack, and those of the format"
+    assert set(done.stdout.split()) <= {"AMOUNT_MAX", "TEXT_CHARS_MAX", "KEPT_TEXT_CHARS_MAX", *SIZES}, (
+        "a constant of msgpack, and those of the format"
+    )
 
 
 def test_the_sizes_of_records_are_a_part_of_the_format():
