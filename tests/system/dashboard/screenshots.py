@@ -47,7 +47,7 @@ def run_app(cluster: Cluster) -> None:
     client = cluster.client()
     client.apps.deploy(SHOP)
     client.function("shop/catalog").options(id="catalog-spring").start(49_000).wait()
-    cluster.cli("backfill", "nightly", "--from", "2026-11-01", "--to", "2026-11-30", "--concurrency", "3")
+    cluster.cli("backfill", "nightly", "--from", "2026-11-01", "--to", "2026-11-30", "--concurrency", "3", timeout_s=600)
     client.function("shop/catalog").options(id="catalog-sample").start(40)
     for order in range(400):
         customer = CUSTOMERS[order % len(CUSTOMERS)]
@@ -57,7 +57,7 @@ def run_app(cluster: Cluster) -> None:
 
 def make_busy(http: Http, seconds: float) -> None:
     def submit(id: str, *, waits: bool = False, **job: object) -> None:
-        http("POST", "jobs", {"id": id, **job})
+        id = http("POST", "jobs", {"id": id, **job})["id"]
         while waits and not http("GET", f"jobs/{id}?wait=30s")["ended_at_ms"]:
             pass
 
