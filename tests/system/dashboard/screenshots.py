@@ -31,7 +31,7 @@ BUSY = {
     "call": "jobs/invoice-5",
     "app": "apps/shop",
     "function": "functions/shop%2Fsend_invoice",
-    "schedule": "schedules/nightly",
+    "schedule": "schedules/shop.nightly",
     "executor": "executors/e1",
     **{page: page for page in ("jobs", "apps", "schedules", "limits", "executors", "masters", "projects", "api")},
 }
@@ -47,7 +47,8 @@ def run_app(cluster: Cluster) -> None:
     client = cluster.client()
     client.apps.deploy(SHOP)
     client.function("shop/catalog").options(id="catalog-spring").start(49_000).wait()
-    cluster.cli("backfill", "nightly", "--from", "2026-11-01", "--to", "2026-11-30", "--concurrency", "3", timeout_s=600)
+    november = ("--from", "2026-11-01", "--to", "2026-11-30")
+    cluster.cli("backfill", "shop.nightly", *november, "--concurrency", "3", timeout_s=600)
     client.function("shop/catalog").options(id="catalog-sample").start(40)
     for order in range(400):
         customer = CUSTOMERS[order % len(CUSTOMERS)]

@@ -37,7 +37,7 @@ def load(parts: list[int]) -> int:
     return sum(parts)
 
 
-@tiflow.workflow(cron="30 2 * * *", timezone="Europe/Berlin")
+@tiflow.workflow(cron="30 2 * * *", timezone="Europe/Berlin", overlap="allow")
 def nightly(day: datetime.date = tiflow.SCHEDULED) -> int:
     """Load the orders of one day into the warehouse."""
     regions = list_regions(day)

@@ -17,16 +17,13 @@ import {
   isLongRunning,
 } from "../ui.js";
 import { paged } from "../controls.js";
-import { Call } from "./call.js";
 import { Errors } from "./errors.js";
-import { FollowUp } from "./follow-up.js";
 import { Grid } from "./grid.js";
-import { Panel } from "./panel.js";
+import { Call, Explanation, FollowUp, Panel } from "./sections.js";
 import { JobStatus, textOf } from "./status.js";
 import { Steps } from "./steps.js";
 import { useGroup, executorLink } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
-import { Explanation } from "./waiting.js";
 
 const stateOf = (group) =>
   ["running", "waiting", "failed", "canceled", "skipped"].find((state) => group[state]) ?? "succeeded";

@@ -13,8 +13,6 @@ import { Empty, Heading, Note, Section, Stat, Table, loaded, useStyle } from "..
 import { JOB_COLUMNS } from "./overview.js";
 
 const JOBS_SHOWN = 10;
-const argumentsCell = (job) => html`<code title=${job.arguments}>${job.arguments}</code>`;
-const COLUMNS = JOB_COLUMNS.toSpliced(1, 0, ["Arguments", "w6 muted wide", argumentsCell]);
 const WINDOWS = [
   ["", "15 minutes"],
   ["60", "1 hour"],
@@ -76,7 +74,7 @@ function RecentJobs({ app, name, project }) {
   const answer = useData(path, { topics: ["jobs"], pauseMs: 2000 });
   const show = ({ jobs }) => {
     if (jobs.length)
-      return html`<${Table} label="Recent jobs" columns=${COLUMNS} rows=${jobs} id=${(job) => job.uid} />`;
+      return html`<${Table} label="Recent jobs" columns=${JOB_COLUMNS} rows=${jobs} id=${(job) => job.uid} />`;
     return html`<${Empty} title="No recent jobs">Calls that are steps belong to the jobs of their workflows.<//>`;
   };
   return html`<${Section} title="Recent jobs" aside=${html`<a href=${href("jobs", "", filter)}>All jobs</a>`}>

@@ -2,10 +2,10 @@
 import { html } from "../vendor/preact.js";
 import { caller, get, hasRole, useData } from "../api.js";
 import { Chips, Field, Pager, Select, unseen } from "../controls.js";
-import { absolute, capital, now, number, plural, sum } from "../format.js";
+import { absolute, capital, now, plural, sum } from "../format.js";
 import { Orders, merged, noSelection } from "../job/actions.js";
 import { countIn, here, setQuery, withQuery } from "../route.js";
-import { Empty, Heading, Note, Table, countsOf, loaded, shortReason } from "../ui.js";
+import { Empty, Heading, Note, Table, loaded } from "../ui.js";
 import { JOB_COLUMNS, NoJobs } from "./overview.js";
 
 const ROWS = 50;
@@ -101,7 +101,6 @@ const SelectionBar = ({ jobs, query }) =>
     <a class="button" href=${here(noSelection(query))}>Clear</a>
   </div>`;
 
-const reasonCell = (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job)}</span>`;
 const describeCount = ({ jobs, total }) =>
   total > jobs.length ? `${jobs.length} of ${plural(total, "job")}` : plural(jobs.length, "job");
 
@@ -121,13 +120,7 @@ function List({ query, list }) {
     </label>`;
   };
   const boxes = [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])];
-  const columns = [
-    ...(hasRole("submitter") ? [boxes] : []),
-    ...JOB_COLUMNS.slice(0, 4),
-    ["Failed", "w1 number wide error", (job) => countsOf(job).failed > 0 && number(countsOf(job).failed)],
-    ...(list.jobs.some(shortReason) ? [["Waits for", "w5 muted wide wrap small", reasonCell]] : []),
-    ...JOB_COLUMNS.slice(4),
-  ];
+  const columns = hasRole("submitter") ? [boxes, ...JOB_COLUMNS] : JOB_COLUMNS;
   const table = html`<${Table} label="Jobs" columns=${columns} rows=${list.jobs} id=${(job) => job.uid} />`;
   return html`<${Note}>${capital(list.warning)}<//>
     ${list.jobs.length ? table : html`<${NoMatch} hasOlder=${Boolean(list.next_page_token)} />`}

@@ -23,6 +23,7 @@ import {
   isWorkflow,
   isLongRunning,
   loaded,
+  shortReason,
 } from "../ui.js";
 
 /** `error` is the most frequent error of the tasks of a job. */
@@ -170,12 +171,15 @@ function Reported({ done, total, message }) {
   return html`<${Meter} parts=${{ run: done }} total=${whole} title=${message}>${percent(done, whole)}<//>`;
 }
 
+/** What says most about a job: its own report, why it waits, or how many of its tasks are done. */
 function progressCell(job) {
   if (job.progress) return html`<${Reported} ...${job.progress} />`;
-  const counts = countsOf(job);
-  if (isWorkflow(job)) return html`<span class="muted">${counts.running ? `${counts.running} running` : "–"}</span>`;
+  const [counts, reason] = [countsOf(job), shortReason(job)];
+  if (reason && !job.ended_at_ms) return html`<p class="muted small clamped" title=${reason}>${capital(reason)}</p>`;
+  if (isWorkflow(job) || counts.total === 1) return html`<span class="muted">–</span>`;
   if (isLongRunning(job) || job.type === "calls") return html`<span class="muted">${counts.running} running</span>`;
-  return html`<${Progress} of=${counts} />`;
+  return html`<${Progress} of=${counts} />
+    ${counts.failed > 0 && html`<p class="error small">${number(counts.failed)} failed</p>`}`;
 }
 
 /** The module or the app is left to the tooltip, so that there is room for the arguments. */
@@ -187,10 +191,10 @@ function callCell({ function: name, arguments: given, command }) {
 }
 
 export const JOB_COLUMNS = [
-  ["Job", "", (job) => html`<${Name} href=${href("jobs", job.id)} text=${job.id} />`],
+  ["Job", "job", (job) => html`<${Name} href=${href("jobs", job.id)} text=${job.id} />`],
   ["Call", "wide", callCell],
   ["State", "w3 shape", (job) => html`<${State} of=${job.state} />`],
-  ["Progress", "w4 progress", progressCell],
+  ["Progress", "w5 progress", progressCell],
   ["Submitted", "w2 number muted wide", (job) => html`<${Time} ms=${job.submitted_at_ms} />`],
   ["Took", "w2 number muted wide", (job) => html`<${Took} job=${job} />`],
 ];

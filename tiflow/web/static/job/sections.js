@@ -1,0 +1,109 @@
+// Sections of the first tab of a job: its call, why it waits, what has followed its end, and a plug-in's panel.
+import { html, useEffect, useErrorBoundary, useState } from "../vendor/preact.js";
+import { capital, number, plural } from "../format.js";
+import { href, taskHref } from "../route.js";
+import { Note, Section, State, Table, isWorkflow } from "../ui.js";
+import { Failure, Part, StepName, Text, useSteps } from "./step.js";
+
+const FAILED_MAX = 3;
+
+function JobFailure({ job }) {
+  const page = useSteps(job, isWorkflow(job) && { state: "failed", page_size: FAILED_MAX }).data;
+  const { steps = [], counts = {} } = page ?? {};
+  const to = (query) => href("jobs", job.id, query);
+  const link = (step) =>
+    html`<li>Step ${step.number} failed: <a href=${to({ step: step.number })}><${StepName} step=${step} /></a></li>`;
+  const all = html`<li><a href=${to({ state: "failed" })}>All ${number(counts.failed)} failed steps</a></li>`;
+  // if the workflow has only passed an exception on, the traceback of the step shows where it came from
+  const traceback = steps.find((step) => step.error === job.error.message)?.traceback || job.traceback;
+  return html`<${Failure} message=${capital(job.error.message)} traceback=${traceback}>
+    ${steps.length > 0 && html`<ul>${steps.map(link)}${counts.failed > FAILED_MAX && all}</ul>`}
+  <//>`;
+}
+
+function Outcome({ job }) {
+  if (job.error) return html`<${JobFailure} job=${job} />`;
+  return job.result && html`<${Part} title="Result"><${Text} of=${job.result} /><//>`;
+}
+
+/** What the function of the job has got, and what it has returned or raised. */
+export const Call = ({ job }) =>
+  (job.arguments || job.result || job.error) &&
+  html`<div class="card padded parts">
+    ${job.arguments && html`<${Part} title="Input"><${Text} of=${job.arguments} /><//>`}
+    <${Outcome} job=${job} />
+  </div>`;
+
+const Condition = ({ name, wants, removes, leaves }) =>
+  html`<${State} of=${removes && !leaves ? "failed" : "succeeded"}>
+    ${name === "connected" ? "to be connected and healthy" : wants}
+  <//>`;
+
+function Conditions({ filters }) {
+  const columns = [
+    ["An executor needs", "wrap", (filter) => html`<${Condition} ...${filter} />`],
+    ["Excluded", "w2 number", (filter) => number(filter.removes)],
+    ["Left", "w2 number", (filter) => number(filter.leaves)],
+  ];
+  const rows = filters.filter((one) => one.leaves || one.removes);
+  return html`<${Table} label="Conditions" columns=${columns} rows=${rows} />`;
+}
+
+const LimitReason = ({ reason, name, project }) =>
+  html`${capital(reason)}. <a href=${href("limits", "", { name, project })}>Open limit ${name}</a>`;
+
+export function Explanation({ job, group }) {
+  const groups = job.explanations.filter((each) => each.waiting); // what the job master waits for has a banner
+  const one = groups.find((each) => each.group === group?.name) ?? groups[0];
+  if (!one) return null;
+  // the steps of a workflow are in many groups, which may wait for different limits
+  const byLimit = new Map([...groups, one].map((each) => [each.limit, each]));
+  const others = [...byLimit.values()].filter((each) => each.limit && each !== one);
+  const line = ({ group, reason, limit }) =>
+    limit
+      ? html`<p><${LimitReason} reason=${reason} name=${limit} project=${job.project} /></p>`
+      : html`<p>${group === "main" ? capital(reason) : html`<b>${group}:</b> ${reason}`}</p>`;
+  return html`${line(one)}
+    ${!one.held && one.executors > 0 && html`<${Conditions} filters=${one.filters} />`}
+    ${others.map(line)}`;
+}
+
+const DELIVERY = { succeeded: "Delivered", failed: "Not delivered", running: "Being delivered" };
+
+export function FollowUp({ id, state, reason, is_notification, attempts, group }) {
+  const details = reason && html`<p class="muted">${capital(reason)}</p>`;
+  if (!is_notification) {
+    return html`<${Section} title="Follow-up">
+      <p>${id && html`<a href=${href("jobs", id)}>${id}</a>`} <${State} of=${state} /></p>
+      ${details}
+    <//>`;
+  }
+  return html`<${Section} title="Notification">
+    <div class="card padded">
+      <p>
+        <${State} of=${state}>${DELIVERY[state]}<//> · ${plural(attempts, "attempt")}
+        ${attempts > 0 && html` · <a href=${taskHref(id, group, 0)}>Log of the delivery</a>`}
+      </p>
+      ${details}
+    </div>
+  <//>`;
+}
+
+// See tiflow/web/panels.py.
+const TYPES = document.documentElement.dataset.panels.split(" ");
+
+function LoadedPanel({ job }) {
+  const [renderError] = useErrorBoundary();
+  const [{ View, loadError }, setLoaded] = useState({});
+  useEffect(() => {
+    import(`../panels/${job.type}.js`).then(
+      (module) => setLoaded({ View: module.default }),
+      (error) => setLoaded({ loadError: error }),
+    );
+  }, []);
+  const error = loadError ?? renderError;
+  if (error) return html`<${Note}>The panel for ${job.type} jobs has failed: ${String(error)}<//>`;
+  return View && html`<${View} job=${job} />`;
+}
+
+export const Panel = ({ job }) => TYPES.includes(job.type) && html`<${LoadedPanel} key=${job.type} job=${job} />`;
