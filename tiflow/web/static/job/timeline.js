@@ -10,7 +10,7 @@ import { executorLink } from "./tasks.js";
 
 const NAME_CHARS = 16;
 const TOP = 24; // pixels for the axis
-const HEIGHT = 360;
+const HEIGHT = 400;
 const LANES_MAX = 16;
 const DRAG_MIN = 4;
 const TICK_PIXELS = 90; // smallest distance between the marks of the axis
@@ -105,7 +105,7 @@ function layOut(bars) {
   const byName = [...Map.groupBy(bars, (bar) => bar.executor)].sort(([a], [b]) =>
     a.localeCompare(b, "en", { numeric: true }),
   );
-  const rowHeight = Math.min(64, Math.max(byName.length > 100 ? 2 : 16, Math.floor(HEIGHT / byName.length)));
+  const rowHeight = Math.min(96, Math.max(byName.length > 100 ? 2 : 16, Math.floor(HEIGHT / byName.length)));
   const boxes = byName.flatMap(([, own], row) => {
     const ends = [];
     const lanes = own.map((bar, at) => {

@@ -85,7 +85,7 @@ function Leaders({ masters }) {
     ["Term", "w1", (row) => row.term],
     ["Leader", "", (row) => html`<b>${masters.find((one) => one.address === row.name)?.name ?? row.name}</b>`],
     ["Time", "w6 number muted wide", (row) => absolute(row.ms)],
-    ["Elected", "w3 number muted", (row) => html`<${Time} ms=${row.ms} />`],
+    ["Elected", "w2 number muted", (row) => html`<${Time} ms=${row.ms} />`],
   ];
   return html`<${Section} title="Leaders" aside="As far as the running masters remember">
     <${Table} label="Leaders" columns=${columns} rows=${rows} />

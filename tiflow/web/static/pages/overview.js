@@ -183,9 +183,9 @@ function progressCell(job) {
 }
 
 /** The module or the app is left to the tooltip, so that there is room for the arguments. */
-function callCell({ function: name, arguments: given, command }) {
+function callCell({ function: name, arguments: given, command, scheduled_at }) {
   if (!name) return html`<code title=${command}>${command}</code>`;
-  const rest = given && `(${given})`;
+  const rest = given ? `(${given})` : scheduled_at && ` for ${scheduled_at.slice(0, 16).replace("T", " ")}`;
   const link = html`<a href=${href("jobs", "", { function: name })}>${name.split(/[/:.]/).at(-1)}</a>`;
   return html`<code title=${name + rest}>${link}<span class="muted">${rest}</span></code>`;
 }

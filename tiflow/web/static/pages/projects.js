@@ -60,10 +60,10 @@ function List({ projects }) {
     ["Running", "w2 number wrap", (one) => ofQuota(one.running, one.slots_max)],
     ["Waiting", "w2 number wrap", (one) => ofQuota(one.waiting, one.tasks_max)],
     ["Jobs", "w1 number wrap wide", (one) => ofQuota(one.jobs, one.jobs_max)],
-    ["Memory", "w2 number wrap wide", (one) => bytesOf(one.memory_bytes, one.memory_quota_bytes)],
-    ["Data", "w2 number wrap wide", (one) => bytesOf(one.data_bytes, one.data_quota_bytes)],
     ["Weight", "w1 number wide", (one) => one.weight],
     ["Share", "w2 number wrap wide", (one) => usedOf(percent(one.running, running), percent(weightOf(one), weights))],
+    ["Memory", "w2 number wrap wide", (one) => bytesOf(one.memory_bytes, one.memory_quota_bytes)],
+    ["Data", "w2 number wrap wide", (one) => bytesOf(one.data_bytes, one.data_quota_bytes)],
     [unseen("Actions"), "w2 number buttons", editButton],
   ];
   const table = (rows) => html`<${Table} label="Projects" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
