@@ -139,7 +139,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/follow_ups.py", " or (earlier is not None and not earlier.ended_at_ms)", ""),
     ("apply/follow_ups.py", "max(draft.revision, state.revision)", "state.revision"),
     ("apply/follow_ups.py", ") in state.jobs or id in", ") in"),
-    ("apply/rerun_job.py", ", follow_up=None)", ")"),
+    ("apply/rerun_job.py", 'replace(job.follow_up, cause="")', "job.follow_up"),
     ("apply/dependencies.py", "was_skipped=skipped", "was_skipped=False"),
     ("apply/dependencies.py", "by_name[group.name] = replace", "_ = replace"),
     ("apply/settle.py", "    if not job.closed:\n        _update", "    if True:\n        _update"),

@@ -15,6 +15,12 @@ from tiflow.errors import MASK, redact
 SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked without a search for secrets
 _WORD = r"(?:pass|pwd|secret|token|key|credential|auth|dsn|cookie)"
 _HARMLESS = r"(?i)author(?!i[sz])|keyword|passenger|(?:max|num)[_-]tokens|(?:partition|sort)[_-]key"
+#: the words that make a key a secret in the arguments of a call, where most keys only identify something
+_SECRET_KEY = (
+    r"(?i)(?:api|access|priv|private|sign|signing|crypt|cryption|crypto|cipher|master|session|shared|licen[cs]e|account"
+    r"|app|application|client|consumer|service|subscription|admin|deploy|webhook|ssh|ssl|tls|gpg|pgp|rsa|aes|hmac|jwt"
+    r"|fernet|aws|openai|anthropic|stripe)[\W_]?key"
+)
 _NO_PLACE = r"(?<![_-]file)(?<![_-]path)(?<![_-]dir)(?<![_-]stdin)"  #: `token-file` says only where the secret is
 _NAME = rf"{_WORD}[\w-]{{0,20}}{_NO_PLACE}"
 _OPTION, _USER_OPTION = rf"--?[\w-]{{0,40}}?{_NAME}", r"(?:-u|--user|--proxy-user)"
@@ -73,9 +79,17 @@ def masked_text(text: str) -> str:
 
 
 def is_secret_key(key: str) -> bool:
-    """Whether the name of a setting, of a parameter or of a key suggests that its value is a secret."""
+    """Whether the name of a setting or of a variable suggests that its value is a secret."""
     key = re.sub(_HARMLESS, "", key)
     return bool(re.search(_WORD, key, re.IGNORECASE) and re.search(rf"(?i){_NO_PLACE}\Z", key))
+
+
+def is_secret_name(name: str) -> bool:
+    """Like `is_secret_key`, for a parameter or a field in the text of a call. There, "key" alone is no reason
+    to mask: the key of an object or a row tells which item has failed."""
+    if not re.search(_SECRET_KEY, name):
+        name = re.sub(r"(?i)key", "", name)
+    return is_secret_key(name)
 
 
 def _masked_argument(before: Any, argument: Any) -> str:

@@ -11,7 +11,7 @@ from concurrent.futures import BrokenExecutor
 from contextlib import suppress
 from itertools import pairwise
 from types import TracebackType
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from msgspec import Struct, msgpack
 
@@ -113,7 +113,7 @@ def remote_traceback(error: BaseException) -> str:
 def user_traceback(error: BaseException, mask: Mask | None = None) -> str:
     """Return the traceback of an exception without the frames of tiflow, redacted and shortened."""
     try:
-        text = "".join(traceback.format_exception(type(error), error, _user_frames(error)))
+        text = "".join(_user_summary(error).format())
     except Exception:  # noqa: BLE001  the user's __str__ and __repr__
         text = f"{describe(error)}\n"
     if mask is not None:
@@ -123,6 +123,23 @@ def user_traceback(error: BaseException, mask: Mask | None = None) -> str:
         return text
     half = (TRACEBACK_CHARS_MAX - len(_OMITTED)) // 2
     return text[:half] + _OMITTED + text[-half:]
+
+
+def _user_summary(error: BaseException) -> traceback.TracebackException:
+    """Summarize an exception and those that it links to. A traceback from another process keeps only its text."""
+    whole = traceback.TracebackException(type(error), error, None, compact=True)
+    pending: list[tuple[Any, Any]] = [(whole, error)]
+    while pending:
+        summary, link = pending.pop()
+        if summary is None:
+            continue
+        summary.stack = traceback.extract_tb(_user_frames(link))
+        if isinstance(link, RemoteTraceback):
+            summary.format_exception_only = lambda lines=link.args, **_: lines
+        pending += [(summary.__cause__, link.__cause__), (summary.__context__, link.__context__)]
+        if summary.exceptions:
+            pending += zip(summary.exceptions, link.exceptions, strict=True)
+    return whole
 
 
 def _user_frames(error: BaseException) -> TracebackType | None:

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 
 from msgspec import Raw, Struct, msgpack
 
-from tiflow.base.masking import is_secret_key, masked, masked_text
+from tiflow.base.masking import is_secret_name, masked, masked_text
 from tiflow.base.terminal import size
 from tiflow.base.values import elided
 from tiflow.errors import MASK, escape
@@ -43,7 +43,7 @@ _SHOWN_AS_STRING = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")  #: 
 _HAVE_SHAPES = ("numpy", "pandas", "polars", "pyarrow", "scipy", "torch", "xarray")
 #: strings that are too short and simple for any pattern of a secret
 _is_harmless = re.compile(r"\w[\w./-]{0,30}|[\w ,.]{0,22}").fullmatch
-_is_secret_name = lru_cache(1_024)(is_secret_key)
+_is_secret_name = lru_cache(1_024)(is_secret_name)
 
 
 class Summarized:

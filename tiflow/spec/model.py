@@ -545,6 +545,8 @@ class JobSpec(Record, frozen=True):
     arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""  #: of a call or a workflow, as a text for users
     #: of a map: the names of the first positional parameters of its function, for the texts of its items
     parameters: Annotated[tuple[str, ...], Length(0, LABELS_MAX)] = ()
+    #: of a call by name: the text for the parameters that get `tiflow.SCHEDULED`. A deploy may change it
+    scheduled_arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""
 
     @property
     def scheduled(self) -> ScheduledTime | None:

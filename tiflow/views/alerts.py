@@ -17,7 +17,7 @@ _PROBLEMS = {
     "blocked": ("cannot start", "schedule get", "schedule list"),
     "stopped": ("cannot continue after the restore", "job get", "job list --state paused"),
     "failed": ("failed", "job get", "job list --state failed"),
-    "undelivered": ("needs attention", "job get", "job list --type notification --state failed"),
+    "undelivered": ("needs attention", "job get", "job list --type notification"),
     "failing": ("is failing", "job get", "job list --state running"),
     "waiting": ("waits", "job get", "job list"),
 }

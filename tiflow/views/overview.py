@@ -13,7 +13,7 @@ class Problem(Struct, frozen=True):
     name: str  #: id of the job, or name of the executor, the schedule or the project
     #: failed, failing, waiting, unhealthy or gone; stopped for a job that cannot continue after a restore from the
     #: metadata database; blocked for a schedule that could not start; for data, degraded (too few copies) or lost
-    #: (none); undelivered for a job or a schedule whose notification has finally failed
+    #: (none); undelivered for a job or a schedule whose notification has failed, even if it is still being tried
     state: str
     reason: str  #: details
     #: end of a failed job or gone executor; submission or newest step of another job; time of the run

@@ -200,7 +200,8 @@ class JobInfo(Struct, frozen=True):
     explanations: tuple[Explanation, ...] = ()  #: why tasks wait, as data; `waiting` has their summaries
     preparing: tuple[str, ...] = ()  #: what executors do before tasks can start; `waiting` includes these lines
     is_map: bool = False  #: whether `Job.result` returns a list: the job has items, or several tasks
-    #: APP/FUNCTION for a call by name, MODULE:FUNCTION for other Python jobs with one function, and otherwise ""
+    #: APP/FUNCTION for a call by name, MODULE:FUNCTION for other Python jobs with one function, the label `function`
+    #: for the calls of a script, and otherwise ""
     function: str = ""
     version: str = ""  #: for a call by name: the version of the app in the last attempt; "" before the first one
     #: the newest report of the running task, workflow or job master. None if there is none, and for jobs with several

@@ -257,6 +257,7 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
     assert (done.returncode, done.stdout) == (1, "2025-10-12 00:30:00 CEST: failed\n29 of 30 times succeeded\n")
     (failed,) = (run.id for run in client.schedules.get("etl.nightly").runs if run.state == "failed")
     client.apps.deploy(write_app(tmp_path / "app", NIGHTLY.format(log=str(log), bad_day=0), app="etl"))
+    assert [job.arguments for job in client.jobs(function="etl/nightly", state="failed")] == ["day=2025-10-12"]
     assert "scheduled for: 2025-10-12T00:30:00+02:00" in cluster.cli("job", "get", failed).stdout
     cluster.cli("job", "retry", failed, check=True)
 
@@ -317,6 +318,7 @@ async def report(region: str, at=tiflow.SCHEDULED): return ['{}', region, at.hou
         client.schedules.backfill(region, "2025-01-01", "2025-01-01")
         (run,) = eventually(lambda region=region: client.schedules.get(region).runs)
         assert client.job(run.id).result() == ["new", region, hour]
+        assert client.job(run.id).info().arguments == f"region='{region}', at=2025-01-01 {hour:02}:00:00+00:00"
     with pytest.raises(InvalidArgument, match="needs an argument for region"):
         client.schedules.create("none", "regions/report", "@daily")
     with pytest.raises(InvalidArgument, match="must be in the project"):

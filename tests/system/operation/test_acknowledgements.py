@@ -127,6 +127,30 @@ def test_a_tenant_acknowledges_and_sees_only_its_own_failures(cluster: Cluster, 
     assert leader_overview(blue).acknowledged == ()
 
 
+def test_a_delivery_that_keeps_failing_stays_with_its_job_and_is_acknowledged_for_good(
+    client: tiflow.Client, tmp_path: Path
+):
+    hook = {"url": "http://127.0.0.1:1/", "backoff": "50ms"}
+    job = client.command(["test", "-e", str(tmp_path / "fixed")], id="mended", retries=0, on_failure=hook)
+    job.wait()
+    delivery = client.job(job.info().follow_up.id)
+    (tmp_path / "fixed").touch()
+    job.retry()
+    assert job.wait().state == "succeeded"
+    assert job.info().follow_up.id == delivery.id
+
+    (problem,) = eventually(lambda: leader_overview(client).problems, 30)
+    assert (problem.name, problem.state, problem.notification) == ("mended", "undelivered", delivery.id)
+    assert "refused" in problem.reason
+    client.admin.acknowledge("mended")
+    attempts = job.info().follow_up.attempts
+    eventually(lambda: job.info().follow_up.attempts > attempts + 1, 30)
+    assert problems(client) == []
+    delivery.cancel()
+    delivery.wait()
+    delivery.delete()
+
+
 def test_a_failed_delivery_is_no_job_of_its_own_but_is_noticed(cluster: Cluster, client: tiflow.Client):
     http, counts = Http.of(cluster), leader_overview(client).jobs
     hook = {"url": "http://127.0.0.1:1/", "retries": 1, "backoff": "1ms"}
@@ -139,7 +163,8 @@ def test_a_failed_delivery_is_no_job_of_its_own_but_is_noticed(cluster: Cluster,
         assert overview["newest_jobs"][0]["id"] == "report"
         assert [hit["name"] for hit in http("GET", "search?q=report")["hits"]] == ["report"]
 
-    eventually(lambda: problems(client) == ["report undelivered"], 30)
+    eventually(lambda: (found := job.info().follow_up) and found.state == "failed", 30)
+    assert problems(client) == ["report undelivered"]
     check()
     delivery = job.info().follow_up
     assert (delivery.is_notification, delivery.state, delivery.attempts) == (True, "failed", 2)

@@ -424,7 +424,7 @@ class Recorder:
             ),
             GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d"),
         )
-        return JobSpec(id, groups, arguments="x=1", parameters=("x",))
+        return JobSpec(id, groups, arguments="x=1", parameters=("x",), scheduled_arguments="day=2026-03-01")
 
     def use_rare_fields(self) -> None:
         """Use the fields of commands that the steps do not use."""

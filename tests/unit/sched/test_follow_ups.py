@@ -22,7 +22,7 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Principal
 from tiflow.spec.job_file import parse_job
-from tiflow.spec.model import Cause, Command, GroupSpec, JobSpec, RetryPolicy
+from tiflow.spec.model import WEBHOOK, Cause, Command, GroupSpec, JobSpec, Python, RetryPolicy
 
 GROUP = GroupSpec("g", Command(("true",)), retry=RetryPolicy(1))
 ALARM = JobSpec("", (GROUP,))
@@ -81,11 +81,29 @@ def test_each_retry_is_reported_but_not_a_result_that_is_computed_again(cluster)
     for attempt in (1, 2):
         cluster.event(cluster.place(job, executor, 0, 1, attempt=attempt), "failed")
         cluster.apply(RetryTasks("j", f"retry {attempt}"))
+        assert cluster.state.jobs["j"].follow_up.uid == max(cluster.state.job_ids)
     cluster.event(cluster.place(job, executor, 0, 1, attempt=3), "succeeded", results=KEPT)
     cluster.apply(RerunLost(job.uid, 2, 0, missing=True, is_retry=True))
     cluster.event(cluster.place(job, executor, 0, 1, attempt=4), "succeeded", results=KEPT)
 
     assert [cause.state for cause in causes(cluster)] == ["failed", "failed", "succeeded"]
+
+
+def test_all_attempts_of_a_notification_are_one_failure_until_it_is_retried(cluster):
+    hook = JobSpec("", (GroupSpec("g", Python(WEBHOOK), retry=RetryPolicy(2)),))
+    job, executor = submit(cluster, on_failure=hook), cluster.register()
+    cluster.event(cluster.place(job, executor, 0, 1), "failed")
+    id = cluster.state.jobs["j"].follow_up.id
+
+    def fail(attempt: int) -> int:
+        cluster.now_ms += 3_600_000
+        cluster.event(cluster.place(cluster.state.jobs[id], executor, 0, 1, attempt=attempt), "failed")
+        return cluster.state.jobs[id].failed_revision
+
+    first = fail(1)
+    assert 0 < first == fail(2)
+    cluster.apply(RetryTasks(id, "retry"))
+    assert fail(3) > first
 
 
 def test_a_schedule_that_cannot_start_its_job_has_one_active_report(cluster):

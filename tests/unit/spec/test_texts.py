@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from msgspec import Raw, msgpack
 
+from tiflow.base.masking import masked
 from tiflow.exec.agent.mask import Mask
 from tiflow.python import calls, texts
 from tiflow.python.encoding import call_item
@@ -68,6 +69,30 @@ class Hostile(list[int]):
 )
 def test_a_master_shows_the_text_that_the_worker_would_make(value: object, text: str):
     assert texts.value_text(value) == texts.result_text(calls.encode(value)) == text
+
+
+def test_only_keys_that_say_that_they_are_secret_are_masked():
+    for name in ("key", "keys", "Key", "primary_key", "cache_key", "object_key", "s3_key", "api_key_file"):
+        assert texts.join_arguments([name], [("", "7")]) == f"{name}=7"
+        assert texts.value_text({name: 7}) == f"{{'{name}': 7}}"
+    for name in ("api_key", "apiKey", "X-API-Key", "secret_key", "private_keys", "access_key_id", "key_password"):
+        assert texts.join_arguments([name], [("", "7")]) == f"{name}=******"
+    assert masked({"key": 7}) == {"key": "******"}  # settings
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_a_traceback_that_has_passed_through_two_workers_shows_no_internals(is_grouped: bool):
+    def step() -> None:
+        raise ValueError("bad row")
+
+    with pytest.raises(ValueError, match="bad row") as caught:
+        step()
+    error = Raised.capture(caught.value).load()
+    trace = Raised.capture(BaseExceptionGroup("steps", [error]) if is_grouped else error).trace
+
+    assert 'raise ValueError("bad row")' in trace
+    assert "RemoteTraceback" not in trace
+    assert '"""' not in trace
 
 
 def test_no_code_of_the_user_runs_and_no_iterator_is_consumed():

@@ -219,6 +219,8 @@ class JobService:
         if not info.ended:
             reasons = [last_failure(state, job)]
             reasons += [one.summary for one in await self._explain(job)][:1] if self._context.reading_leader else []
+        if not follow_up.cause:
+            reasons.insert(0, "it reports the failure before the retry")
         shown = FollowUpInfo(job.id, info.state, "; ".join(filter(None, reasons)))
         if info.type != NOTIFICATION:
             return shown

@@ -25,6 +25,7 @@ from tiflow.master.views.jobs import job_info, trouble_of
 from tiflow.master.views.problems import (
     ALL_EXECUTORS,
     ALL_PROJECTS,
+    failing_delivery,
     failure_of,
     subject_of,
     under_its_cause,
@@ -187,6 +188,9 @@ class OverviewService:
         reasons = await self._jobs.wait_reasons(jobs)
         problems = list(filter(None, map(failure_of, jobs)))
         for job in jobs:
+            if undelivered := failing_delivery(state, job):
+                problems.append(undelivered)
+                continue
             reason = reasons.get(job.uid)
             if not (reason and reason.explanation) or reason.explanation.awaits_step:
                 continue

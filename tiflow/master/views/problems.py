@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from tiflow.master.views.jobs import last_failure
 from tiflow.sched.state.model import Subject
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
@@ -26,6 +27,16 @@ def failure_of(job: JobInfo) -> Problem | None:
     if job.failed and not (job.ended or job.durable):  # a workflow handles the failures of its steps
         return Problem("job", job.id, "failing", tasks, job.submitted_at_ms, revision=job.failed_revision)
     return None
+
+
+def failing_delivery(state: Tables, info: JobInfo) -> Problem | None:
+    """Return the problem of a notification that is still being tried after a failed attempt."""
+    job = state.job_of(info.uid)
+    if job is None or info.type != NOTIFICATION or info.ended or not info.failed_revision:
+        return None
+    reason = f"the notification is still being tried: {last_failure(state, job)}".removesuffix(": ")
+    problem = Problem("job", info.id, "undelivered", reason, info.submitted_at_ms, revision=info.failed_revision)
+    return under_its_cause(problem, info)
 
 
 def under_its_cause(problem: Problem, notification: JobInfo) -> Problem:

@@ -47,7 +47,8 @@ def work_text(work: Work, words: int | None = None) -> str:
 
 def job_arguments(spec: JobSpec) -> str:
     """Return `JobInfo.arguments`. A deploy may have turned the texts off since the call was made."""
-    return spec.arguments if spec.arguments and spec.groups[0].show_values else ""
+    text = ", ".join(filter(None, (spec.arguments, spec.scheduled_arguments)))
+    return text[:TEXT_CHARS_MAX] if text and spec.groups[0].show_values else ""
 
 
 def with_outcome(state: Tables, job: Job, info: JobInfo) -> JobInfo:

@@ -36,7 +36,8 @@ def append_events(draft: Draft, command: AnyCommand) -> None:
             continue
         events = []
         for reported in draft.new_events[job.uid].values():
-            if reported.kind == "failures" or reported.state == JobState.FAILED:
+            is_failure = reported.kind == "failures" or reported.state == JobState.FAILED
+            if is_failure and not (job.failed_revision and job.spec.is_notification):
                 draft.jobs[job.id] = replace(job, failed_revision=state.revision)
             event = _with_totals(draft, job, reported)
             if event is not None:

@@ -49,7 +49,11 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
         return _start_waiting(draft, job, groups, command)
     _check_ended(job, groups, command, state.bounds.retried_failures_max)
     check_may_run_again(state, job)
-    job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, follow_up=None)
+    job = replace(job, cancel_requested=False, failure="", ended_at_ms=0)
+    if job.follow_up:
+        job = replace(job, follow_up=replace(job.follow_up, cause=""))
+    if job.spec.is_notification:
+        job = replace(job, failed_revision=0)
     job = with_deadlines(job, state.now_ms)
     again = 0
     is_partial = command.tasks or any(one.failed and command.group not in ("", one.name) for one in groups)

@@ -165,7 +165,9 @@ def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None
     draft.groups[uid, MASTER_GROUP] = master
     if master.cursor:
         draft.retries[uid, MASTER_GROUP, 0] = Retry(0, job.removed_attempt + 1, state.now_ms, stop=1)
-    job = replace(job, cancel_requested=False, failure="", done=False, sealed=False, ended_at_ms=0, follow_up=None)
+    job = replace(job, cancel_requested=False, failure="", done=False, sealed=False, ended_at_ms=0)
+    if job.follow_up:
+        job = replace(job, follow_up=replace(job.follow_up, cause=""))
     job = replace(job, retry_token=token, renewals=(*job.renewals, *renewed_keys(state, uid, from_step)))
     job = replace(job, cancel_order=0)
     draft.jobs[job.id] = with_deadlines(job, state.now_ms)

@@ -631,6 +631,8 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
         draft.groups[group.uid, group.name] = replace(draft.groups[group.uid, group.name], crash=crash)
     if not bits:
         return
+    if job.spec.is_notification and not job.failed_revision:
+        draft.jobs[job.id] = replace(job, failed_revision=draft.state.revision)
     if group.closed or not spec.retry.allows_retry(failures) or _is_final(spec, event):
         _log_attempts(draft, placement, bits, "failed", error)
         _fail(draft, placement, bits, error, event)

@@ -53,7 +53,9 @@ def job_type(job: Job) -> str:
 
 def job_function(spec: JobSpec) -> str:
     """Return `JobInfo.function`."""
-    if spec.is_pool or len(spec.groups) != 1:
+    if spec.is_pool:
+        return spec.labels.get("function", "")
+    if len(spec.groups) != 1:
         return ""
     work = spec.groups[0].work
     if not isinstance(work, Python):

@@ -117,7 +117,7 @@ JOB_TERMINAL = frozenset({JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED
 class FollowUp(Record, frozen=True):
     """A reference to the job that `on_failure` or `on_success` has started."""
 
-    cause: str  #: see `Cause.state`
+    cause: str  #: see `Cause.state`; "" once the job was retried, so that its next end starts another follow-up
     id: str = ""
     uid: int = 0
     refusal: str = ""  #: why no job was started
@@ -167,7 +167,7 @@ class Job(Record, frozen=True):
     restore_note: str = ""  #: why the restore from the metadata database has paused the job; "": it has not
     uncompared: tuple[str, ...] = ()  #: the first classes in `StepSpec.uncompared` of its steps
     unreceived: tuple[tuple[str, int], ...] = ()  #: names and numbers of the signals that were left at its last end
-    follow_up: FollowUp | None = None  #: the newest one since it was submitted or retried
+    follow_up: FollowUp | None = None  #: the newest one
     parent: tuple[int, int] | None = None  #: uid of the workflow and its step that this is
     key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
@@ -177,7 +177,9 @@ class Job(Record, frozen=True):
     #: of a workflow that was canceled without force: the first `Step.order` after that. The job is not closed until
     #: its function has cleaned up, or `deadline_at_ms` has ended its grace period
     cancel_order: int = 0
-    failed_revision: int = 0  #: revision at which a task or the whole job has last failed; see `Acknowledgement`
+    #: revision at which a task or the whole job has last failed; see `Acknowledgement`. A notification keeps the
+    #: revision of its first failed attempt until it is retried, so that one acknowledgement covers all its attempts
+    failed_revision: int = 0
 
     @property
     def follows_app(self) -> bool:

@@ -16,7 +16,7 @@ from tiflow.spec.deployed.signatures import match_arguments, signature_text, sug
 from tiflow.spec.gangs import check_gang
 from tiflow.spec.images import with_selector
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, Call, GroupSpec, JobSpec, Program, Python
+from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, TEXT_CHARS_MAX, Call, GroupSpec, JobSpec, Program, Python
 from tiflow.spec.names import key_of
 
 NO_APP = "deleted"  #: stands in for the version of a call whose app does not exist
@@ -70,7 +70,24 @@ def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False, h
     }
     if call.problem:
         spec = replace(spec, call=replace(call, problem=""))
-    return replace(spec, groups=(group,), **follow_ups)
+    text = "" if is_child else _scheduled_arguments(spec, function, call)
+    return replace(spec, groups=(group,), scheduled_arguments=text, **follow_ups)
+
+
+def _scheduled_arguments(spec: JobSpec, function: AppFunction, call: Call) -> str:
+    """Return `JobSpec.scheduled_arguments`."""
+    time = spec.scheduled
+    if time is None or spec.is_map or spec.groups[0].cause is not None:
+        return ""
+    given = {one.name for one in match_arguments(function.parameters, call.positional, call.keywords)}
+    texts = []
+    for parameter in function.parameters:
+        if parameter.name in given or parameter.default.rpartition(".")[2] != "SCHEDULED":
+            continue
+        is_date = any(hint.kind == "date" for hint in (parameter.hint, *parameter.hint.parts))
+        value = time.local.partition("T")[0] if is_date else time.local.replace("T", " ")
+        texts.append(f"{parameter.name}={value}")
+    return ", ".join(texts)[:TEXT_CHARS_MAX]
 
 
 def find_function(version: AppVersion, name: str) -> AppFunction:

@@ -38,7 +38,8 @@ export function number(value) {
 
 export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 export const sum = (items, of = (one) => one) => items.reduce((total, one) => total + (of(one) ?? 0), 0);
-export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+/** A name such as etl/export stays as it is. */
+export const capital = (text) => text.replace(/^.(?![\w-]*\/)/, (first) => first.toUpperCase());
 /** For a shell. */
 export const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 

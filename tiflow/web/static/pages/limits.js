@@ -74,7 +74,15 @@ function Use({ used, cap, text = number(cap) }) {
 
 /** `usedOf(row, field)` returns a number, and `limitOf(row)` the limit whose caps apply. */
 const capColumns = (usedOf, limitOf) => [
-  ["Running", "w3 wide", (row) => html`<${Use} used=${usedOf(row, "running")} cap=${limitOf(row).concurrency} />`],
+  [
+    "Running",
+    "w3 wide",
+    (row) => {
+      const used = usedOf(row, "running");
+      const cap = limitOf(row).concurrency;
+      return cap ? html`<${Use} used=${used} cap=${cap} />` : number(used);
+    },
+  ],
   [
     "Starts",
     "w4 wide",

@@ -70,8 +70,8 @@ function Problem(problem) {
 /** A link to all that have a problem of this state. */
 function More({ state }) {
   if (state === "undelivered") {
-    const failed = href("jobs", "", { type: "notification", state: "failed" });
-    return html` <a class="tag" href=${failed}>More undelivered notifications</a>`;
+    const all = href("jobs", "", { type: "notification" });
+    return html` <a class="tag" href=${all}>More undelivered notifications</a>`;
   }
   const ofData = { lost: "projects", degraded: "projects" };
   const page = { gone: "executors", unhealthy: "executors", blocked: "schedules", ...ofData }[state] ?? "jobs";
@@ -183,9 +183,9 @@ function progressCell(job) {
 }
 
 /** The module or the app is left to the tooltip, so that there is room for the arguments. */
-function callCell({ function: name, arguments: given, command, scheduled_at }) {
+function callCell({ function: name, arguments: given, command }) {
   if (!name) return html`<code title=${command}>${command}</code>`;
-  const rest = given ? `(${given})` : scheduled_at && ` for ${scheduled_at.slice(0, 16).replace("T", " ")}`;
+  const rest = given && `(${given})`;
   const link = html`<a href=${href("jobs", "", { function: name })}>${name.split(/[/:.]/).at(-1)}</a>`;
   return html`<code title=${name + rest}>${link}<span class="muted">${rest}</span></code>`;
 }
