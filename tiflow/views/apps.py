@@ -54,6 +54,9 @@ class FunctionError(Struct, frozen=True):
     count: int  #: number of calls
     ids: tuple[str, ...]  #: the failed jobs that have these calls, the newest first
     examples: tuple[JobInfo, ...]  #: the first of these jobs, each with the error of its call as `error`
+    #: the jobs that can be retried at once, so that these calls run again. For a child, it is the outermost workflow
+    retry_ids: tuple[str, ...]
+    retry_note: str  #: why `retry_ids` do not cover all of `ids`, and what to do instead; "" if they do
 
 
 class FunctionDetails(FunctionInfo, frozen=True, kw_only=True):

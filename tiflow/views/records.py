@@ -354,7 +354,7 @@ class ProjectInfo(Struct, frozen=True):
     weight: int  #: share of the slots relative to other projects
     running: int  #: tasks that are placed on an executor or running
     waiting: int  #: waiting tasks
-    jobs: int  #: jobs that have not ended
+    jobs: int  #: jobs that have not ended, without follow-ups, which do not count for the quota
     data_bytes_max: int = 0  #: its own quota of data; 0 if it has that of the masters, ``data.quota``
     data_quota_bytes: int = 0  #: the quota of data that applies
     #: data that its unfinished jobs, schedules and clients need, without copies; None if unknown
@@ -656,7 +656,9 @@ class Checkpoint(Struct, frozen=True):
 class LimitKey(Struct, frozen=True):
     """The counter of one key of a limit."""
 
-    key: str  #: the value of the argument as text; a long or unprintable value is shortened and ends with a digest
+    #: the value of the argument as text, masked if the argument is. A long or unprintable value is shortened and
+    #: ends with a digest
+    key: str
     running: int  #: as in `LimitInfo`, and so are the other fields
     recent_starts: int
     queued: int

@@ -97,6 +97,21 @@ def test_a_function_is_started_from_its_form(person: Person, http: Http, cluster
     assert client.job(json.loads(started.stdout)["id"]).result() == expected
 
 
+def test_the_form_passes_an_empty_text_and_seconds(person: Person, cluster: Cluster, tmp_path: Path):
+    code = "import datetime\n@tiflow.task\ndef echo(text: str, span: datetime.timedelta, **more):\n"
+    cluster.client().apps.deploy(write_app(tmp_path, code + "    return text, span.seconds", app="form"))
+    person.opens("functions/form%2Fecho", "No recent jobs")
+    person.chooses("Start…")
+    form = person.page.get_by_role("dialog")
+    form.get_by_label("span").fill("90")
+    expect(form.locator(".command")).to_contain_text("""'text=""' span=90""")
+    form.get_by_label("**more").fill('{"k k": 1}')
+    expect(form.locator(".command")).to_have_count(0)
+    form.get_by_role("button", name="Start job").click()
+    expect(person.page.locator("h1")).to_contain_text("echo-")
+    assert list(cluster.client().job(person.page.locator("h1").inner_text()).result()) == ["", 90]
+
+
 def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, http: Http, cluster, tmp_path: Path):
     client = cluster.client()
     good = client.apps.deploy(write_app(tmp_path, CHARGE.format(is_broken=False), app="pay")).version
@@ -126,5 +141,5 @@ def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, 
     person.chooses("Retry 3 jobs…")
     jobs.pop(0).delete()
     dialog.get_by_role("button", name="Retry jobs").press("Enter")
-    person.sees("1 job could not be retried charge-1:*not found", "No job has failed")
+    person.sees("1 job could not be retried charge-1:*not found", "Some failed calls are not listed")
     assert [job.result() for job in jobs] == [None, None]

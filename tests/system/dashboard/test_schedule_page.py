@@ -107,6 +107,28 @@ def test_a_group_is_retried_and_a_backfill_is_stopped(person: Person, http: Http
     http("POST", "jobs/files-20250101T030000Z/cancel")
 
 
+def test_an_old_dialog_does_not_run_a_time_twice(person: Person, cluster: Cluster, http: Http):
+    def run(day: str) -> None:
+        cluster.cli("backfill", "once", "--from", f"2025-01-{day}", "--to", f"2025-01-{day}", check=True)
+
+    http("POST", "schedules", {"name": "once", "cron": "0 3 * * *", "job": {"argv": ["true"]}})
+    for day in ("01", "03", "21"):
+        run(day)
+    person.opens("schedules/once", "3 of 3 0 failed, many without a run")
+    cell(person, "2025-01-02 03:00, run: no run").click()
+    person.sees("No run was started")
+    person.chooses("Run this time…")
+    run("02")
+    person.chooses("Start run")
+    person.sees("This time now has another run")
+    person.presses("Escape")
+    assert len(http.all("jobs?schedule=once", "jobs", "id")) == 4
+
+    person.chooses("Run this time again…")
+    person.chooses("Start run")
+    person.sees("the newest of 2 runs for this time")
+
+
 def test_needs_attention_reaches_zero(person: Person, http: Http):
     for number in range(8):
         http("POST", "jobs", {"id": f"bad{number}", "argv": ["false"]})

@@ -91,3 +91,65 @@ def test_calls_count_however_they_were_made_and_a_new_leader_does_not_claim_to_k
     assert after.stats is None or after.stats.from_ms > before_ms
     assert after.history[:-3] == (None,) * 87
     assert after.errors == details.errors
+
+
+RETRIED = """
+import pathlib
+
+@tiflow.task
+def bad():
+    if not pathlib.Path("{folder}/mended").exists():
+        raise ValueError("boom")
+
+@tiflow.task
+def other():
+    raise KeyError("other")
+
+@tiflow.task
+def caller():
+    other.submit().exception()
+
+@tiflow.workflow
+def handles():
+    try:
+        bad()
+    except ValueError:
+        other()
+
+@tiflow.workflow
+def child():
+    bad()
+
+@tiflow.workflow
+def parent():
+    child.submit().result()
+
+@tiflow.workflow(cron="0 4 1 1 *")
+def yearly():
+    bad()
+"""
+
+
+def test_a_retry_is_offered_for_the_jobs_in_which_the_call_runs_again(new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, slots=4, master_config={"metadata": {"retention": "0s"}})
+    client, http = cluster.client(), Http.of(cluster)
+    client.apps.deploy(write_app(tmp_path / "app", RETRIED.format(folder=tmp_path), app="etl"))
+    client.function("etl/caller").start().wait()
+    assert "a task has submitted them" in client.apps.function("etl/other").warning
+
+    handles, parent = (client.function(f"etl/{name}").start() for name in ("handles", "parent"))
+    cluster.cli("backfill", "etl.yearly", "--from", "2021-01-01", "--to", "2023-01-01")
+    handles.wait(), parent.wait()
+    (tmp_path / "mended").touch()
+    cluster.cli("backfill", "etl.yearly", "--from", "2021-01-01", "--to", "2021-01-01", check=True)
+
+    (error,) = client.apps.function("etl/bad").errors
+    assert (len(error.ids), error.retry_ids) == (5, (parent.id, "etl.yearly-20220101T040000Z"))
+    assert "leaves out 2 of these jobs" in error.retry_note
+    assert client.apps.function("etl/child").errors[0].retry_ids == (parent.id,)
+    assert http("POST", "jobs/bulk", {"action": "retry", "ids": error.retry_ids})["errors"] == {}
+    assert [client.job(id).wait().state for id in error.retry_ids] == ["succeeded"] * 2
+
+    cluster.cli(*error.retry_note.split("`")[1].split()[1:], check=True)
+    (error,) = client.apps.function("etl/bad").errors
+    assert error.retry_ids == ()

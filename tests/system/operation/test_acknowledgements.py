@@ -9,6 +9,7 @@ import tiflow
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.rest import Http
 from tiflow.errors import FailedPrecondition, PermissionDenied
+from tiflow.master.views.failed_jobs import KEPT_MAX
 
 pytestmark = pytest.mark.tier(2)
 ARCHIVES_AT_ONCE = {"metadata": {"retention": "0s"}}
@@ -175,3 +176,43 @@ def test_a_failed_delivery_is_no_job_of_its_own_but_is_noticed(cluster: Cluster,
     assert problems(client) == []
     client.job(delivery.id).delete()
     check()
+
+
+def test_many_failures_hide_no_other_failure_without_a_warning(new_cluster: Callable[..., Cluster]):
+    cluster = new_cluster(masters=1, executors=0)
+    client, http = cluster.client(), Http.of(cluster)
+    doomed = {"argv": ["true"], "deadline": "1ms"}  # it fails without an executor
+
+    def fail(id: str) -> None:
+        http("POST", "jobs", {"id": id, **doomed})
+
+    def have_failed(count: int) -> bool:
+        return leader_overview(client).jobs.get("failed") == count
+
+    fail("payroll")
+    eventually(lambda: have_failed(1))
+    for minute in range(KEPT_MAX + 1):
+        fail(f"tick-20250101T{minute:04}00Z")
+    eventually(lambda: have_failed(KEPT_MAX + 2))
+    assert (problems(client)[1:], leader_overview(client).warning) == (["payroll failed"], "")
+
+    for number in range(KEPT_MAX):
+        fail(f"bad{number}")
+    eventually(lambda: have_failed(2 * KEPT_MAX + 2))
+    assert "older failed jobs were not read" in leader_overview(client).warning
+    client.admin.acknowledge_all()
+    assert (problems(client), leader_overview(client).warning) == ([], "")
+
+
+def test_the_failed_deliveries_of_a_schedule_hide_no_job(cluster: Cluster, client: tiflow.Client):
+    http = Http.of(cluster)
+    client.command(["false"], id="payroll").wait()
+    job = {"argv": ["true"], "on-success": {"url": "http://127.0.0.1:1/", "retries": 0}}
+    http("POST", "schedules", {"name": "hook", "cron": "* * 1 1 *", "overlap": "allow", "job": job})
+    http("POST", "schedules/hook/pause", {})
+    http(
+        "POST", "schedules/hook/backfill", {"start": "2025-01-01T00:00", "end": "2025-01-01T01:44", "concurrency": 8}
+    )
+    eventually(lambda: len(http.all("jobs?type=notification&state=failed&q=hook-", "jobs", "id")) == 105, 120)
+
+    assert [one.split()[1] for one in problems(client)] == ["failed", "undelivered"]

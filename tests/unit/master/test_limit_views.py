@@ -1,9 +1,12 @@
 """The view of the queues of limits."""
 
+import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
+from tiflow.errors import MASK
 from tiflow.master.views.limits import CALLS_PER_READ, READS_MAX, LimitViews
+from tiflow.sched.plan.explain import explain
 from tiflow.sched.state.commands import PauseJob, SetBounds, SubmitJob
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import Command, GroupSpec, JobSpec
@@ -46,3 +49,19 @@ async def test_only_the_front_of_a_long_queue_is_read():
 
     assert (info.queued, info.keys_read, len(info.keys)) == (most + 7, most, 10)
     assert (info.keys[0].key, info.keys[0].queued) == ("hot", 3)
+
+
+@pytest.mark.parametrize(("parameter", "show_values"), [("api_key", True), ("patient", False)])
+async def test_keys_are_masked_like_their_arguments(parameter: str, show_values: bool):
+    cluster = Cluster()
+    executor = cluster.register()
+    use = LimitUse(LimitSpec("each", 1, key=parameter), ("hunter2",))
+    job = cluster.submit(count=2, limits=(use,), show_values=show_values)
+    cluster.place(job, executor, 0, 1)
+    submit(cluster, "open", ["ada"])  # another function with the same limit
+
+    reasons = list(explain(cluster.state, job.uid, cluster.now_ms, {executor.uid: 1}, lambda uid, group: 0))
+
+    assert [one.key for one in (await view(cluster)).keys] == [MASK, MASK]
+    assert f"key '{MASK}'" in reasons[0].reason
+    assert "hunter2" not in repr(reasons)

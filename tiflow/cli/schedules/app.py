@@ -168,6 +168,8 @@ def _print_function(info: FunctionDetails) -> None:
         echo()
         errors = [(one.count, len(one.ids), one.ids[0], one.message) for one in info.errors]
         print_table(("CALLS", "JOBS", "EXAMPLE", "ERROR"), errors)
+        for text in dict.fromkeys(one.retry_note for one in info.errors if one.retry_note):
+            note(text)
     if info.warning:
         note(info.warning)
 

@@ -1,6 +1,5 @@
 """The handlers of the requests about apps."""
 
-from itertools import islice
 from math import ceil
 
 from msgspec.structs import asdict, replace
@@ -19,7 +18,7 @@ from tiflow.rpc import api
 from tiflow.sched.apply.apps import deploy_app, find_app
 from tiflow.sched.state.commands import DeleteApp, DeployApp, ScheduleStart
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import App, ResultRow
+from tiflow.sched.state.model import App
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
 from tiflow.spec.cron import next_fire_ms, normalize
@@ -36,13 +35,17 @@ from tiflow.views.records import JobInfo
 #: failed calls it takes from them. A bulk action accepts the same number of jobs.
 FAILED_JOBS_MAX, ARCHIVED_MAX, FAILED_ROWS_MAX = 1_000, 100, 5_000
 CACHED_MAX = 20_000  #: jobs and their failures
+UNLISTED = (
+    "some failed calls are not listed, because their jobs have not failed, were retried or were deleted, or because "
+    "a task has submitted them and has received their errors"
+)
 
 
 class AppService:
     def __init__(self, context: Context, jobs: JobService, activity: Activity) -> None:
         self._jobs = jobs
         self._activity = activity
-        self._failures: dict[tuple[str, int, int], list[ResultRow]] = {}  #: by function, job uid and job revision
+        self._failures: dict[tuple[str, int, int], views.JobFailures] = {}  #: by function, uid and revision
         self._failures_size = 0
         self._context = context
         self._proposer = context.proposer
@@ -84,7 +87,7 @@ class AppService:
         errors: tuple[FunctionError, ...] = ()
         warning = "failed jobs were not requested"
         if request.errors:
-            errors, warning = await self._errors(app, key, function, caller)
+            errors, warning = await self._errors(app, key, caller)
         queues = await views.queued_calls(state)
         now_ms = self._proposer.wall_ms()
         span_ms = request.minutes * 60_000
@@ -93,8 +96,11 @@ class AppService:
         starts = in_slices(range(from_ms, now_ms + 1, period_ms))
         history = [self._stats(key, at_ms, min(now_ms, at_ms + period_ms - 1)) async for at_ms in starts]
         info = function_info(request.function, function)
+        stats = self._stats(key, from_ms, now_ms)
+        if stats and stats.failed > sum(error.count for error in errors):
+            warning = warning or UNLISTED
         return FunctionDetails(
-            **asdict(replace(info, queued=queues[key], stats=self._stats(key, from_ms, now_ms))),
+            **asdict(replace(info, queued=queues[key], stats=stats)),
             app=app.name,
             project=app.project,
             version=app.current.version.id,
@@ -111,14 +117,12 @@ class AppService:
             return None
         return self._activity.call_stats(key, from_ms, to_ms)
 
-    async def _errors(
-        self, app: App, key: str, function: AppFunction, caller: Caller
-    ) -> tuple[tuple[FunctionError, ...], str]:
+    async def _errors(self, app: App, key: str, caller: Caller) -> tuple[tuple[FunctionError, ...], str]:
         """Return `errors` and `warning` of `FunctionDetails`."""
         failed = JobFilter(state=("failed",), project=(app.project,))
         filters = [replace(failed, function=names.bare(key))]
-        if not function.is_workflow and any(one.is_workflow for one in app.current.version.functions.values()):
-            filters.append(replace(failed, type=("workflow",)))  # they may have called it as a step
+        if any(one.is_workflow for one in app.current.version.functions.values()):
+            filters.append(replace(failed, type=("workflow",)))  # they may have called it as a step or a child
         jobs: dict[int, JobInfo] = {}
         warning = ""
         older = "older failed jobs are not included"
@@ -128,37 +132,41 @@ class AppService:
             warning = warning or page.warning
             if page.next:
                 warning = warning or older
-        failures: list[tuple[JobInfo, ResultRow]] = []
-        archived = 0
+        by_uid: dict[int, views.JobFailures] = {}
+        archived = rows = 0
         async for position, uid in in_slices(enumerate(sorted(jobs, reverse=True))):
             cache_key = key, uid, jobs[uid].revision
             if cache_key not in self._failures and uid not in self._context.state.job_ids:
                 archived += 1
-            if position == FAILED_JOBS_MAX or archived > ARCHIVED_MAX or len(failures) >= FAILED_ROWS_MAX:
+            if position == FAILED_JOBS_MAX or archived > ARCHIVED_MAX or rows >= FAILED_ROWS_MAX:
                 warning = warning or older
                 break
-            rows = self._failures.get(cache_key)
-            if rows is None:
-                rows = await self._read_failures(key, jobs[uid])
-            if len(rows) == FAILED_ROWS_MAX:
+            found = self._failures.get(cache_key) or await self._read_failures(key, jobs[uid])
+            if found is None:
+                continue
+            if len(found.calls) == FAILED_ROWS_MAX:
                 warning = warning or f"only {FAILED_ROWS_MAX} failures of each job are included"
-            failures += [(jobs[uid], row) for row in rows]
-        cut_chars = self._context.state.bounds.error_chars_later
+            by_uid[uid] = found
+            rows += len(found.calls)
+        state = self._context.state
+        with_calls = in_slices(one for one in by_uid.values() if one.calls)
+        failures = [(one, views.retried_for(state, one, by_uid)) async for one in with_calls]
+        cut_chars = state.bounds.error_chars_later
         return await offload(lambda: views.function_errors(failures, cut_chars)), warning
 
-    async def _read_failures(self, key: str, info: JobInfo) -> list[ResultRow]:
+    async def _read_failures(self, key: str, info: JobInfo) -> views.JobFailures | None:
         """Return the failed calls of a function in a job, and cache them, because an open page keeps asking."""
         try:
             state, job = await self._context.find(self._context.state, info.id, info.uid)
         except NotFound:  # it has just been deleted
-            return []
-        rows = list(islice(views.failed_calls(state, job, names.bare(key)), FAILED_ROWS_MAX))
+            return None
+        found = views.job_failures(state, job, info, names.bare(key), FAILED_ROWS_MAX)
         if self._failures_size > CACHED_MAX:
             self._failures.clear()
             self._failures_size = 0
-        self._failures[key, info.uid, info.revision] = rows
-        self._failures_size += 1 + len(rows)
-        return rows
+        self._failures[key, info.uid, info.revision] = found
+        self._failures_size += 1 + len(found.calls) + len(found.continued)
+        return found
 
     async def list_apps(self, request: api.ListApps, caller: Caller) -> list[AppInfo]:
         state = await self._context.read()

@@ -35,7 +35,7 @@ from tiflow.rpc import api
 from tiflow.sched.apply.schedules import problem_of
 from tiflow.sched.state.commands import Acknowledge
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import AccessToken, Schedule
+from tiflow.sched.state.model import AccessToken, Schedule, Subject
 from tiflow.security.principal import ADMIN, JOIN, OPERATOR, Caller, Principal
 from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec import names
@@ -169,12 +169,26 @@ class OverviewService:
         except TimeoutError:
             page = await list_jobs(state, None, request, principal.projects)
             warning = "archived jobs are missing: the archive is slow"
-        recent = (job for job in self._failed.by_id.values() if principal.sees(job.project))
+        if page.next and self._may_lack_failures(state, now_ms, principal):
+            warning = warning or "older failed jobs were not read; list the failed jobs, or acknowledge all failures"
+        recent = (job for job in self._failed.jobs() if principal.sees(job.project))
         # `recent` wins, because it has errors of tasks
         jobs = sorted([*page.jobs, *recent], key=attrgetter("failed_revision"))
         jobs = [job for job in jobs if now_ms - _end_ms(job) < DAY_MS]
         newest = {subject_of(problem): problem async for job in in_slices(jobs) if (problem := failure_of(job))}
         return sorted(newest.values(), key=attrgetter("revision"), reverse=True), warning or page.warning
+
+    def _may_lack_failures(self, state: State, now_ms: int, principal: Principal) -> bool:
+        """Whether a failure that `FailedJobs` does not have may still need attention."""
+        if now_ms - self._failed.missing_ms >= DAY_MS:
+            return False
+
+        def acknowledged(subject: Subject) -> int:
+            row = state.acknowledgements.get(subject)
+            return row.revision if row else 0
+
+        own = min((acknowledged(("project", name, "")) for name in principal.projects), default=0)
+        return max(own, acknowledged(ALL_PROJECTS)) < self._failed.missing_revision
 
     async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
         own = state.summaries(principal.projects)

@@ -112,7 +112,7 @@ def project_info(state: State, name: str, blobs: BlobReplicator | None) -> Proje
         weight=project.weight,
         running=usage.running,
         waiting=usage.waiting,
-        jobs=usage.jobs,
+        jobs=usage.jobs - usage.follow_ups,
         data_bytes_max=project.data_bytes_max,
         data_quota_bytes=data_quota(state, name),
         data_bytes=None if blob_bytes is None else blob_bytes + usage.file_bytes,

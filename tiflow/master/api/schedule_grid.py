@@ -37,6 +37,10 @@ SLICE_STEPS = 500
 GAP_TIMES_MAX = 7  #: more times in a row without a run share one column
 END_OF_TIME_MS = 4_102_444_800_000
 
+PLANNED = "the backfill has yet to start this run"
+EXPIRED = "the run has expired or was deleted; the option keep says how long runs are kept"
+NOT_STARTED = "no run was started: the schedule was paused, an earlier run had not ended, or there was no leader"
+
 
 class _Run(Struct, frozen=True):
     id: str
@@ -152,11 +156,12 @@ def _without_run(schedule: Schedule, at_ms: Millis, since_ms: Millis) -> GridCol
     """Return the column of a time that has no job. No time from `since_ms` up to it has one."""
     pending = schedule.backfill.pending if schedule.backfill else ()
     if any(start_ms <= at_ms < stop_ms for start_ms, stop_ms in pending):
-        return GridColumn(at_ms, "", "planned")
-    column = GridColumn(at_ms, "", state_at(schedule, at_ms))
-    if column.state != "missing":
-        return column
-    if at_ms == schedule.last_at_ms:
+        return GridColumn(at_ms, "", "planned", error=PLANNED)
+    state = state_at(schedule, at_ms)
+    if state != "missing":
+        return GridColumn(at_ms, "", state, error=EXPIRED)
+    column = GridColumn(at_ms, "", state, error=NOT_STARTED)
+    if at_ms == schedule.last_at_ms and schedule.note:
         column = replace(column, error=schedule.note)
     periods = [*pending, *(period[:2] for period in schedule.history)]
     stops = (stop_ms for _, stop_ms in periods if stop_ms <= at_ms)

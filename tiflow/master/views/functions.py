@@ -4,20 +4,25 @@ The key of a function is the key of its app, a slash, and its name. A call is a 
 of a map, a step of one of the app's workflows, or a future of one of its tasks.
 """
 
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from tiflow.base.masking import masked
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.views.error_groups import similar_rows
+from tiflow.sched.apply.schedules import active_runs, state_at, time_of
+from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.state.model import Job, ResultRow
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
+from tiflow.spec.cron import schedule_of
 from tiflow.spec.deployed.apps import AppFunction, deployed_work
 from tiflow.spec.deployed.signatures import Hint
-from tiflow.spec.model import MASTER_GROUP
+from tiflow.spec.model import MASTER_GROUP, Millis
 from tiflow.spec.steps import CALL, StepSpec
 from tiflow.views.apps import FunctionError, ParameterInfo
 from tiflow.views.records import JobInfo
@@ -91,16 +96,38 @@ async def queued_calls(state: Tables) -> Counter[str]:
     return queues
 
 
-def failed_calls(state: Tables, job: Job, name: str) -> Iterator[ResultRow]:
-    """Yield the failed calls of the function APP/FUNCTION in a failed job of the same app."""
+class FailedCall(NamedTuple):
+    row: ResultRow
+    is_repeated: bool  #: whether a retry of its job runs it again
+
+
+class JobFailures(NamedTuple):
+    """The failed calls of one function in a failed job, and what a retry does with the job."""
+
+    job: JobInfo
+    calls: list[FailedCall]
+    parent_uid: int  #: 0 if the job is not a step
+    continued: set[int]  #: uids of the children that a retry continues
+    at_ms: Millis  #: the time of the schedule that the job runs for; 0 if there is none
+
+
+def job_failures(state: Tables, job: Job, info: JobInfo, name: str, most: int) -> JobFailures:
+    """Read up to `most` failed calls of the function APP/FUNCTION from a failed job of the same app."""
+    repeated = list(repeated_steps(state, job.uid)) if job.spec.durable else []
+    calls = list(islice(_failed_calls(state, job, name, {step.spec.number for step in repeated}), most))
+    continued = {step.child_uid for step in repeated if step.child_uid}
+    return JobFailures(info, calls, job.parent[0] if job.parent else 0, continued, time_of(job))
+
+
+def _failed_calls(state: Tables, job: Job, name: str, repeated: set[int]) -> Iterator[FailedCall]:
     work = deployed_work(job.spec)
     if work is None or work.deployed != name:
         step_name = name.partition("/")[2].lstrip("_")
-        for step in state.steps.of(job.uid).steps.values():
+        for number, step in state.steps.of(job.uid).steps.items():
             outcome = step.outcome
             is_call = step.spec.kind == CALL and step.spec.name == step_name
             if is_call and outcome and outcome.error and not (outcome.is_canceled or outcome.cause):
-                yield _failure(outcome.error)
+                yield _failure(outcome.error, is_repeated=number in repeated)
         return
     group = state.groups_of(job)[0]
     if job.spec.durable or not group.failed:
@@ -110,21 +137,83 @@ def failed_calls(state: Tables, job: Job, name: str) -> Iterator[ResultRow]:
         yield _failure(row.error, row.stop - row.start)
 
 
-def _failure(error: str, calls: int = 1) -> ResultRow:
-    return ResultRow("", 0, calls, 1, "", 0, "failed", error=error)
+def _failure(error: str, calls: int = 1, *, is_repeated: bool = True) -> FailedCall:
+    return FailedCall(ResultRow("", 0, calls, 1, "", 0, "failed", error=error), is_repeated)
 
 
-def function_errors(failures: list[tuple[JobInfo, ResultRow]], cut_chars: int) -> tuple[FunctionError, ...]:
-    """Group failed calls, each with its job, by their errors."""
+class Retried(NamedTuple):
+    """The job that must be retried, so that a failed job continues."""
+
+    root: JobFailures
+    serial: str = ""  #: the name of its schedule, if that has one run at a time
+    is_blocked: bool = False  #: whether that schedule has a run now
+
+
+def retried_for(state: Tables, failed: JobFailures, by_uid: Mapping[int, JobFailures]) -> Retried | None:
+    """Return None if no retry of a job in `by_uid` continues this job, or if another run has done its work."""
+    while failed.parent_uid:
+        parent = by_uid.get(failed.parent_uid)
+        if parent is None or failed.job.uid not in parent.continued:
+            return None
+        failed = parent
+    schedule = state.schedules.get(schedule_of(failed.job.id))
+    if schedule is None:
+        return Retried(failed)
+    active = active_runs(state, schedule)
+    if failed.at_ms and (state_at(schedule, failed.at_ms) == "succeeded" or failed.at_ms in map(time_of, active)):
+        return None
+    if schedule.overlap == "allow":
+        return Retried(failed)
+    return Retried(failed, schedule.name, bool(active))
+
+
+def function_errors(jobs: list[tuple[JobFailures, Retried | None]], cut_chars: int) -> tuple[FunctionError, ...]:
+    """Group the failed calls of jobs by their errors."""
+    failures = [(failed.job, call, retried) for failed, retried in jobs for call in failed.calls]
     errors = []
-    for similar in similar_rows((row for _, row in failures), {}, cut_chars):
+    for similar in similar_rows((call.row for _, call, _ in failures), {}, cut_chars):
         firsts: dict[str, tuple[JobInfo, ResultRow]] = {}
-        for job, row in map(failures.__getitem__, similar.positions):
-            firsts.setdefault(job.id, (job, row))
+        retries: dict[str, Retried] = {}
+        for job, call, retried in map(failures.__getitem__, similar.positions):
+            firsts.setdefault(job.id, (job, call.row))
+            if retried and call.is_repeated:
+                retries[job.id] = retried
         examples = tuple(replace(job, error=row.error) for job, row in list(firsts.values())[:EXAMPLES_MAX])
         ids = tuple(map(names.shown, firsts))
-        errors.append(FunctionError("".join(similar.words), similar.executors.total(), ids, examples))
+        offer = _retry_offer(list(retries.values()), len(firsts) - len(retries))
+        errors.append(FunctionError("".join(similar.words), similar.executors.total(), ids, examples, *offer))
     return tuple(errors)
+
+
+def _retry_offer(retries: list[Retried], left_out: int) -> tuple[tuple[str, ...], str]:
+    """Return `retry_ids` and `retry_note` of `FunctionError`."""
+    ids, notes = [], []
+    by_schedule = defaultdict(list)
+    for retried in {one.root.job.id: one for one in retries}.values():
+        if retried.serial:
+            by_schedule[names.shown(retried.serial)].append(retried)
+        else:
+            ids.append(retried.root.job.id)
+    for name, runs in by_schedule.items():
+        runs.sort(key=lambda one: one.root.job.id)  # by their times
+        if runs[0].is_blocked:
+            notes.append(
+                f"Schedule {name} has one run at a time, so no run can be retried until its current run ends."
+            )
+            continue
+        ids.append(runs[0].root.job.id)
+        if len(runs) > 1:
+            notes.append(f"Schedule {name} has one run at a time, so only the oldest of {len(runs)} runs is retried.")
+        times = [one.root.job.scheduled_at for one in runs if one.root.at_ms]
+        if len(times) > 1:
+            command = f"tiflow backfill {name} --from {times[0]} --to {times[-1]} --only failed"
+            notes.append(f"`{command}` runs all failed times again, from their first step.")
+    if left_out:
+        notes.append(
+            f"The retry leaves out {left_out:,} of these jobs: a workflow has handled the failure or has not failed, "
+            "or the same time has a later run. `tiflow job retry ID --from STEP` repeats a handled step."
+        )
+    return tuple(map(names.shown, ids)), " ".join(notes)
 
 
 def parameter_infos(function: AppFunction, *, sees_input: bool) -> tuple[ParameterInfo, ...]:

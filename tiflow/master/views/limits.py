@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from tiflow.base.masking import masked_text
 from tiflow.base.values import show_duration
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.views.values import work_text
+from tiflow.sched.apply.limits import shown_key
 from tiflow.sched.plan.limit_queues import SLICE_TASKS, waiting_runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.grants import Grants
@@ -206,7 +206,7 @@ class LimitViews:
             held_by = "rate"
         else:
             held_by = ""
-        return LimitKey(masked_text(key), running, starts, queued, held_by)
+        return LimitKey(shown_key(limit, key), running, starts, queued, held_by)
 
     def _clears_in_ms(self, limit: Limit, key: str, queued: int) -> Millis:
         """Each window lets `count` calls start, beginning with the next free place."""

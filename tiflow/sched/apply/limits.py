@@ -11,7 +11,8 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
+from tiflow.base.masking import is_secret_key, masked_text
+from tiflow.errors import MASK, FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.projects import check_project_exists
 from tiflow.sched.state.commands import SetLimit, SweepLimits
 from tiflow.sched.state.draft import Draft
@@ -122,16 +123,18 @@ def use_limits(draft: Draft) -> None:
             continue
         is_new = key not in state.groups and not draft.unarchived and group.uid not in draft.released
         for id, use in zip(ids_of(job, spec), spec.limits, strict=True):
-            _use_limit(draft, id, use.limit, is_new=is_new)
+            _use_limit(draft, id, use.limit, is_new=is_new, show_values=spec.show_values)
 
 
-def _use_limit(draft: Draft, id: str, spec: LimitSpec, *, is_new: bool) -> None:
+def _use_limit(draft: Draft, id: str, spec: LimitSpec, *, is_new: bool, show_values: bool) -> None:
     """An old job that runs again does not bring back its values, unless the limit is gone."""
     state = draft.state
     old = draft.limits.get(id) or state.limits.get(id)
     limit = old or Limit(id, spec)
     if not limit.apps and (limit.declared.is_reference or (is_new and not spec.is_reference)):
         limit = replace(limit, declared=spec)
+    if spec.key and (not show_values or is_secret_key(spec.key)):
+        limit = replace(limit, hides_keys=True)
     if limit != old or state.now_ms - limit.used_at_ms >= USED_STEP_MS:
         draft.limits[id] = replace(limit, used_at_ms=state.now_ms)
 
@@ -166,8 +169,13 @@ def held_by_workflow(state: Tables, job: Job) -> list[Bucket]:
 def describe_bucket(limit: Limit, key: str) -> str:
     """Return, for example, "limit mail" or "limit per-customer, key 'ada'"."""
     if limit.declared.key or key:
-        return f"limit {limit.name}, key {key!r}"
+        return f"limit {limit.name}, key {shown_key(limit, key)!r}"
     return f"limit {limit.name}"
+
+
+def shown_key(limit: Limit, key: str) -> str:
+    """Return a key as users may see it."""
+    return MASK if limit.hides_keys else masked_text(key)
 
 
 # ---- starts

@@ -380,6 +380,8 @@ class Limit(Record, frozen=True):
     set_rate: Rate | None = None  #: overrides the declared value; NO_RATE means unlimited
     paused: bool = False  #: whether no attempts start
     used_at_ms: Millis = 0  #: approximate log time of the newest group that uses it
+    #: whether a key has ever come from an argument that users must not see. Keys outlive their calls, so this stays
+    hides_keys: bool = False
 
     @property
     def project(self) -> str:

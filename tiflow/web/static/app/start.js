@@ -7,7 +7,7 @@ import { href } from "../route.js";
 import { Command } from "../ui.js";
 import { scheduleName } from "./parts.js";
 
-const text = (placeholder = "") => ({ attributes: { placeholder }, toJson: JSON.stringify });
+const text = (placeholder = "", toJson = JSON.stringify) => ({ attributes: { placeholder }, toJson });
 const numeric = (pattern, title) => ({
   attributes: { pattern, title },
   toJson: (value) => value.replace(/^(-?)0+(?=\d)/, "$1"),
@@ -21,7 +21,7 @@ const INPUTS = new Map(
     path: text(),
     uuid: text(),
     decimal: text("19.99"),
-    timedelta: text("90s"),
+    timedelta: text("90s", (value) => (parsed(value) >= 0 ? value : JSON.stringify(value))),
     int: numeric("-?[0-9]+", "A whole number"),
     float: numeric("-?[0-9]+([.][0-9]+)?([eE][+\\-]?[0-9]+)?", "A number, such as 0.5 or 1e-3"),
     date: { attributes: { type: "date" }, toJson: JSON.stringify },
@@ -48,10 +48,10 @@ function parsed(json) {
 
 /** Return the argument of a parameter as JSON, or "" if it keeps its default. Throws if the text is not JSON. */
 function argumentOf(parameter, values) {
-  const { name, kind } = parameter;
+  const { name, kind, type, is_required } = parameter;
   if (values[`none ${name}`]) return "null";
   const value = values[`value ${name}`] ?? "";
-  if (!value) return "";
+  if (!value) return is_required && type === "str" ? '""' : "";
   const input = inputOf(parameter);
   const json = input ? input.toJson(value) : value.trim();
   if (parsed(json) === undefined) throw new Error(`argument ${name} is not valid JSON; put text in double quotes`);
@@ -106,6 +106,7 @@ function wordOf(json) {
 }
 
 function commandOf(name, { args, kwargs }) {
+  if (kwargs.some(([key]) => !/^[\p{L}_][\p{L}\w]*$/u.test(key))) throw new Error("not a name");
   const words = [...args.map(wordOf), ...kwargs.map(([key, json]) => `${key}=${wordOf(json)}`)];
   if (words.some((word) => word.startsWith("-"))) words.unshift("--");
   return ["tiflow job run", name, ...words.map(quoted)].join(" ");
@@ -137,7 +138,7 @@ function Parameter({ parameter, values }) {
     <label for=${id}>${stars}${name}</label>
     <span id="${id}-facts" class="muted">${facts.join(" · ")}</span>
     <${Input} parameter=${parameter} id=${id} name="value ${name}" aria-describedby="${id}-facts"
-      required=${is_required} disabled=${Boolean(values[`none ${name}`])} />
+      required=${is_required && type !== "str"} disabled=${Boolean(values[`none ${name}`])} />
     ${offersNone && none}
   </div>`;
 }
@@ -147,7 +148,7 @@ function Form({ name, parameters, values }) {
   try {
     command = html`<${Command} text=${commandOf(name, callOf(parameters, values))} />`;
   } catch {
-    command = html`<span class="muted">The command appears when the arguments are valid.</span>`;
+    command = html`<span class="muted">These arguments have no command.</span>`;
   }
   return html`<div class="start">
     ${parameters.map((parameter) => html`<${Parameter} parameter=${parameter} values=${values} />`)}

@@ -13,11 +13,11 @@ import { JOB_COLUMNS } from "./overview.js";
 
 const REFUSALS_MAX = 20;
 
-function retry({ ids, message }, setRefusals) {
+function retry({ retry_ids: ids, retry_note, message }, setRefusals) {
   confirm({
     title: `Retry ${plural(ids.length, "job")}?`,
-    text: html`These jobs have calls that failed with <code>${message}</code>. All their failed calls run again, with
-      the current version of the app. Calls and steps that have succeeded do not.`,
+    text: html`The calls that failed with <code>${message}</code> run again, and so do other unhandled failures, with
+      the current version of the app. Steps that have succeeded do not. ${retry_note}`,
     verb: "Retry jobs",
     async run(_, key) {
       const { errors } = await send("POST", "jobs/bulk", { action: "retry", ids }, key);
@@ -49,15 +49,16 @@ function Example({ job, message }) {
 }
 
 function Failure({ error, setRefusals }) {
-  const { count, message, ids, examples } = error;
+  const { count, message, retry_ids: ids, retry_note, examples } = error;
   const text = `Retry ${plural(ids.length, "job")}`;
   return html`<li>
     <b class="error">${number(count)} ×</b>
     <div>
       <code>${message}</code>
       ${examples.map((job) => html`<${Example} job=${job} message=${message} />`)}
+      <${Note}>${retry_note}<//>
     </div>
-    <${Action} needs="submitter" text=${text} onClick=${() => retry(error, setRefusals)} />
+    ${ids.length > 0 && html`<${Action} needs="submitter" text=${text} onClick=${() => retry(error, setRefusals)} />`}
   </li>`;
 }
 

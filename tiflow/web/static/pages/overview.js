@@ -88,7 +88,8 @@ function Problems({ problems, more, warning, acknowledged, revision }) {
   const rows = problems.map((one) => html`<${Problem} key="${one.state}/${one.name}/${one.at_ms}" ...${one} />`);
   const isFine = !problems.length && !warning;
   const all = html` <button class="tag" onClick=${() => acknowledge({ revision })}>Acknowledge all…</button>`;
-  const aside = [more.map((state) => html`<${More} state=${state} />`), problems.some(mayAcknowledge) && all];
+  const offersAll = warning ? hasRole("submitter") : problems.some(mayAcknowledge);
+  const aside = [more.map((state) => html`<${More} state=${state} />`), offersAll && all];
   const seen = html`<details class="muted">
     <summary>Acknowledged last</summary>
     ${acknowledged.map((one) => html`<${Acknowledged} ...${one} />`)}

@@ -118,6 +118,7 @@ function Stats({ schedule: { paused, times_ms, timezone }, columns }) {
   const succeeded = columns.filter((one) => one.state === "succeeded" && one.ended_at_ms);
   const took = succeeded.map((one) => one.ended_at_ms - one.submitted_at_ms).sort((a, b) => a - b);
   const missing = count("missing");
+  const gaps = columns.some((one) => one.until_ms) ? "many" : missing;
   return html`<dl class="card stats">
     <${Stat} label="Next run" value=${paused ? "Paused" : html`<${Time} ms=${next} />`}>
       ${next && inZone(next, timezone)}
@@ -125,8 +126,8 @@ function Stats({ schedule: { paused, times_ms, timezone }, columns }) {
     <${Stat} label="Then" value=${html`<${Time} ms=${later[0]} />`}>
       ${later.map((ms) => html`<div>${inZone(ms, timezone)}</div>`)}
     <//>
-    <${Stat} label="Succeeded" value="${count("succeeded")} of ${columns.length}">
-      ${count("failed")} failed${missing > 0 && `, ${missing} without a run`}
+    <${Stat} label="Succeeded" value="${count("succeeded")} of ${columns.length - missing}">
+      ${count("failed")} failed${missing > 0 && `, ${gaps} without a run`}
     <//>
     <${Stat} label="Took, median" value=${took.length ? duration(took[took.length >> 1]) : "–"}>
       ${took.length > 0 && `at most ${duration(took.at(-1))} for a success`}

@@ -1,6 +1,6 @@
 // The chosen cell of the grid: its steps or tasks, and how to run them again.
 import { html } from "../vendor/preact.js";
-import { pathOf, send, useData } from "../api.js";
+import { get, pathOf, send, useData } from "../api.js";
 import { Action, confirm } from "../confirm.js";
 import { capital, duration, plural, sum } from "../format.js";
 import { href, taskHref, withQuery } from "../route.js";
@@ -8,25 +8,28 @@ import { Section, State, loaded, toast } from "../ui.js";
 import { describeCounts, inZone, timeOf, tookMs, wordOf } from "./grid.js";
 
 const LINES_MAX = 8;
-const WITHOUT_JOB = {
-  missing: "No run was started: the schedule was paused, an earlier run had not ended, or there was no leader.",
-  planned: "The backfill has yet to start this run.",
-};
-const EXPIRED = "The run has expired or was deleted. The option keep says how long runs are kept.";
 
 const retryOf = (run, body, key) => send("POST", pathOf("jobs", run.id, "retry"), body, key);
 
-function askToRetry(run, row, text, body) {
+/** The same time may get another run while the dialog is open. */
+function ask(run, title, text, verb, change) {
   confirm({
-    title: `Retry ${row || "the run"} of ${timeOf(run)}?`,
+    title: `${title} ${timeOf(run)}?`,
     text,
-    verb: "Retry",
+    verb,
     async run(_, key) {
-      await retryOf(run, body, key);
-      return `Retrying ${run.id}`;
+      const { columns } = await get(withQuery(`${run.path}/grid`, { before_ms: run.at_ms + 1, columns: 1 }));
+      if (columns[0]?.id !== run.id) throw new Error("this time now has another run");
+      return change(key);
     },
   });
 }
+
+const askToRetry = (run, row, text, body) =>
+  ask(run, `Retry ${row || "the run"} of`, text, "Retry", async (key) => {
+    await retryOf(run, body, key);
+    return `Retrying ${run.id}`;
+  });
 
 function describeRepair({ repeated, from_step, new_keys, signals, version, previous }) {
   const steps = Object.entries(repeated).map(([name, count]) => `${name} (${plural(count, "step")})`);
@@ -69,21 +72,17 @@ function retryGroup(run, row, cell) {
   askToRetry(run, row, text, { group: cell ? row : "" });
 }
 
-function runAgain({ name }, run) {
+function runAgain(run) {
   const effect = run.id ? "All steps run again from the beginning, with new idempotency keys." : "";
-  confirm({
-    title: `Start a new run for ${timeOf(run)}?`,
-    text: `This starts a backfill of this one time. ${effect}`,
-    verb: "Start run",
-    async run(_, key) {
-      await send("POST", pathOf("schedules", name, "backfill"), { start: run.local, end: run.local }, key);
-      return `Starting a run for ${timeOf(run)}`;
-    },
+  const only = ["failed", "missing"].filter((state) => state === run.state);
+  ask(run, "Start a new run for", `This starts a backfill of this one time. ${effect}`, "Start run", async (key) => {
+    const { times_ms } = await send("POST", `${run.path}/backfill`, { start: run.local, end: run.local, only }, key);
+    return `The backfill starts ${plural(times_ms.length, "run")}`;
   });
 }
 
 /** A run that has succeeded cannot be retried, nor can a group that has; only a new run repeats them. */
-function Remedy({ schedule, run, row, cell }) {
+function Remedy({ run, row, cell }) {
   const isWorkflow = run.type === "workflow";
   const isRetryable = isWorkflow || !["succeeded", "skipped"].includes(cell?.state);
   if (run.id && ["failed", "canceled"].includes(run.state) && isRetryable) {
@@ -94,7 +93,7 @@ function Remedy({ schedule, run, row, cell }) {
   const isOver = run.id ? run.ended_at_ms : run.state !== "planned";
   if (!isOver || run.is_triggered || run.until_ms) return null;
   const text = run.state === "missing" ? "Run this time" : "Run this time again";
-  return html`<${Action} needs="submitter" text=${text} onClick=${() => runAgain(schedule, run)} />`;
+  return html`<${Action} needs="submitter" text=${text} onClick=${() => runAgain(run)} />`;
 }
 
 const Line = ({ state, link, name, input, error, result }) =>
@@ -128,7 +127,8 @@ function Members({ run, row, cell }) {
   });
 }
 
-export function Chosen({ schedule, column: run, row }) {
+export function Chosen({ schedule, column, row }) {
+  const run = { ...column, path: pathOf("schedules", schedule.name) };
   const cell = Object.hasOwn(run.cells, row) ? run.cells[row] : null;
   const until = run.until_ms ? ` to ${inZone(run.until_ms, schedule.timezone)}` : "";
   const facts = [
@@ -136,9 +136,9 @@ export function Chosen({ schedule, column: run, row }) {
     run.submitted_at_ms && `${run.state}, took ${duration(tookMs(run))}`,
     run.is_triggered && "started by hand",
     run.runs > 1 && `the newest of ${run.runs} runs for this time`,
-    !run.id && (capital(run.error) || (WITHOUT_JOB[run.state] ?? EXPIRED)),
+    !run.id && capital(run.error),
   ];
-  const remedy = html`<${Remedy} schedule=${schedule} run=${run} row=${row} cell=${cell} />`;
+  const remedy = html`<${Remedy} run=${run} row=${row} cell=${cell} />`;
   return html`<${Section} title="${cell ? row : "Run"} of ${timeOf(run)}${until}" aside=${remedy}>
     <p class="about" aria-live="polite">
       <${State} of=${(cell ?? run).state}>${capital(cell ? describeCounts(cell) : wordOf(run.state))}<//>
