@@ -161,6 +161,22 @@ def test_the_tasks_of_a_map_show_their_items_and_results(cluster: Cluster):
     assert "day=2026-02-13" in cluster.cli("job", "tasks", pickled.id, "--state", "failed").stdout
 
 
+def test_the_calls_of_a_script_show_which_one_has_failed(cluster: Cluster):
+    def halve(number: int, token: str) -> object:
+        return number // 2 if number != 3 else 1 / 0
+
+    client = cluster.client()
+    with client.executor() as shown, client.executor(show_values=False) as hidden, client.executor() as chunked:
+        for executor, chunksize in ((shown, 1), (hidden, 1), (chunked, 2)):
+            with pytest.raises(ZeroDivisionError):
+                list(executor.map(halve, range(4), ["hunter2"] * 4, chunksize=chunksize))
+        jobs = [client.job(executor.id) for executor in (shown, hidden, chunked)]
+
+    examples = [[one.item for one in job.info(details=True).errors.errors] for job in jobs]
+    assert examples == [["number=3, token=******"], [""], [""]]
+    assert [one.result for one in jobs[0].tasks() if one.item.startswith("number=2,")] == ["1"]
+
+
 def test_secrets_are_masked_and_a_function_can_turn_its_texts_off(cluster: Cluster):
     @tiflow.workflow(show_values=False)
     def quiet(word: str) -> str:

@@ -26,6 +26,7 @@ class Call(Struct, gc=False):
     future: Any  #: its `CallFuture`
     template: Template
     keys: tuple[str, ...]  #: one for each of its limits that has keys
+    text: str = ""  #: its arguments, for users
     blobs: Sequence[Blob] = ()
     packed: Sequence[Packed] = ()  #: keeps the blobs until the job does
     is_in_order: bool = False  #: whether later calls of its queue must stay behind it

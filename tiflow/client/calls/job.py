@@ -124,7 +124,8 @@ class _Draft:
         return items_bytes <= APPENDED_BYTES_MAX and self.main == pickler.dump_main()
 
     def items(self) -> tuple[bytes, ...]:
-        return items_encode([call_item(self.functions[call.function], call.arguments) for call in self.calls])
+        items = [call_item(self.functions[call.function], call.arguments, [("", call.text)]) for call in self.calls]
+        return items_encode(items)
 
     def spec(self, reader: str) -> GroupSpec:
         base = with_keys(self.template.group, [call.keys for call in self.calls])
@@ -550,7 +551,7 @@ class CallsJob:
 
 
 def _item_bytes(call: Call) -> int:
-    return len(call.arguments) + 16  # with a reserve for its encoding
+    return len(call.arguments) + len(call.text.encode()) + 24  # with a reserve for its encoding
 
 
 def _identifier(name: str) -> str:

@@ -3,6 +3,7 @@
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from tiflow.client import by_name, starting
@@ -16,7 +17,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import check_imported
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
-from tiflow.python import calls
+from tiflow.python import calls, texts
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import Arguments, Function, callable_of, name_of, refuse_submit_in_app
@@ -86,6 +87,10 @@ class ClusterRunner:
             packer = self._inputs.packers.get(project)
             if packer is None:
                 packer = self._inputs.packers[project] = Packer(Upload(self.client._blobs, project, is_deferred=True))
+        # the items of a chunk have no names by which a secret could be recognized
+        is_chunked = isinstance(function, partial) and function.func is calls.call_each
+        has_texts = template.group.show_values and not is_chunked
+        parameters = texts.parameter_names(function) if has_texts else ()
         futures, ready, pickled = [], [], None
         for args, kwargs in arguments:
             keys = key_reader.keys(args, kwargs)
@@ -101,6 +106,8 @@ class ClusterRunner:
                     error.add_note(note)
                 queue.finish(future, error)
                 continue
+            if has_texts:
+                call.text = texts.join_arguments(parameters, texts.describe_arguments(args, kwargs))
             if type(call.function) is not bytes or type(call.arguments) is not bytes:
                 call.packed = [one for one in (call.function, call.arguments) if isinstance(one, Packed)]
             ready.append(call)

@@ -62,9 +62,7 @@ class Batch(Struct, array_like=True, frozen=True):
     def has_texts(self) -> bool:
         """Whether results get texts for users. Without one, a master could show a secret in a plain result."""
         spec = self.spec
-        return (
-            spec.show_values and not spec.is_attached and (spec.count <= texts.TEXTS_TASKS_MAX or bool(spec.secrets))
-        )
+        return spec.show_values and (spec.count <= texts.TEXTS_TASKS_MAX or bool(spec.secrets))
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""

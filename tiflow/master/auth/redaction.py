@@ -52,7 +52,7 @@ def _for_viewers(group: GroupSpec) -> GroupSpec:
 def shown_tasks(tasks: list[TaskInfo], spec: JobSpec, principal: Principal) -> list[TaskInfo]:
     """Viewers do not see the items of commands and of job files, such as the URL of a notification. They have no
     names by which a secret could be recognized."""
-    if principal.has_role(SUBMITTER) or spec.is_call or spec.durable or spec.parameters:
+    if principal.has_role(SUBMITTER) or spec.is_call or spec.durable or spec.is_pool or spec.parameters:
         return tasks
     return [replace(task, item="") for task in tasks]
 

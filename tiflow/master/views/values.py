@@ -66,7 +66,7 @@ def with_outcome(state: Tables, job: Job, info: JobInfo) -> JobInfo:
 
 def task_result(spec: GroupSpec, results: Sequence[Result], position: int) -> str:
     """Describe one of the results of a row."""
-    if not spec.show_values or spec.is_attached or not isinstance(spec.work, Python) or position >= len(results):
+    if not spec.show_values or not isinstance(spec.work, Python) or position >= len(results):
         return ""
     return texts.result_text(results[position])
 
@@ -105,7 +105,7 @@ def shown_item(job: JobSpec, spec: GroupSpec, item: Raw) -> str:
     """Describe the item of a task of a map or of a command."""
     if job.is_call or job.durable:
         return job_arguments(job)
-    if not spec.show_values or spec.is_attached:
+    if not spec.show_values:
         return ""
     if isinstance(spec.work, Python):
         return texts.item_text(job.parameters, item)
