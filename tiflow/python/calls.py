@@ -25,7 +25,7 @@ from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, find_by_name
 from tiflow.python.running import run
-from tiflow.spec.model import INLINE_BYTES_MAX
+from tiflow.spec.model import INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX
 
 CLOUDPICKLE: str = cloudpickle.__version__
 SMALL_BYTES_MAX = 4 << 10  #: see `encode`
@@ -201,10 +201,23 @@ def encode(value: object, *, is_readable: bool = True, has_text: bool = True) ->
     else:
         pickled = Pickled(b"", data, "it was submitted")
     if has_text:
-        pickled = replace(pickled, text=texts.value_text(value))
+        pickled = replace(pickled, text=_fitting_text(value, pickled))
     data = msgpack.encode(pickled)
     del pickled  # a large value must not be in memory three times
     return msgpack.encode(msgpack.Ext(PICKLED, data))
+
+
+def _fitting_text(value: object, pickled: Pickled) -> str:
+    """Describe a result. A small result is replicated in the log, and its text must not push it out of there."""
+    text = texts.value_text(value)
+    if len(pickled.pickle) > RESULT_INLINE_BYTES_MAX:
+        return text
+    size_bytes = len(msgpack.encode(msgpack.Ext(PICKLED, msgpack.encode(pickled))))
+    room_bytes = RESULT_INLINE_BYTES_MAX - size_bytes - 1  # a longer text has a longer header
+    if size_bytes > RESULT_INLINE_BYTES_MAX or len(text.encode()) <= room_bytes:
+        return text
+    beginning = text.encode()[: max(0, room_bytes - len("…".encode()))].decode(errors="ignore")
+    return beginning and f"{beginning}…"
 
 
 def decode(data: bytes) -> Any:

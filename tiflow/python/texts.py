@@ -8,13 +8,14 @@ it could raise, hang, query a database or reveal a secret. A value of an unknown
 import datetime
 import inspect
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
 from itertools import chain, islice, repeat
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, TypeAlias
+from urllib.parse import ParseResult, SplitResult
 
 from msgspec import Raw, Struct, msgpack
 
@@ -142,13 +143,22 @@ class _Writer:
             return str(value)
         if issubclass(kind, Summarized):
             return repr(value)
+        if kind not in _BRACKETS and kind is not dict and _has_own_repr(kind):  # which may hide a secret
+            return self._object(value)
+        if issubclass(kind, str):
+            return self._string(str.__str__(value))
+        if issubclass(kind, SplitResult | ParseResult):
+            return self._string(value.geturl())
         if issubclass(kind, dict):
             return f"{{{self._parts(dict.items(value), dict.__len__(value), depth, ': ')}}}"
         if kind not in _BRACKETS and (fields := _fields(value)):
             return f"{kind.__name__}({self._parts(fields, len(fields), depth, '=')})"
         for base, brackets in _BRACKETS.items():
             if issubclass(kind, base):
-                return brackets % self._parts(zip(repeat(""), base.__iter__(value)), base.__len__(value), depth, "")
+                count = base.__len__(value)
+                if base is tuple and count == 1:
+                    brackets = "(%s,)"
+                return brackets % self._parts(_with_names(base.__iter__(value), count), count, depth, "")
         return self._object(value)
 
     def _object(self, value: Any) -> str:
@@ -185,13 +195,36 @@ class _Writer:
             if self._left <= (12 if texts else 0):  # too little for another part
                 break
             left = self._left
-            name = self._text(key, depth + 1) if separator == ": " else key
+            name = key if separator == "=" else ""
+            if separator == ": ":
+                name = self._text(key, depth + 1)
+            if type(key) is bytes:
+                key = key[:TEXT_CHARS_MAX].decode("latin-1")
             is_secret = type(key) is str and _is_secret_name(key[:TEXT_CHARS_MAX])
             texts.append(name + separator + (MASK if is_secret else self._text(value, depth + 1)))
             self._left = left - len(texts[-1]) - 2
         if len(texts) < count:
             texts.append("…")
         return ", ".join(texts)
+
+
+def _with_names(values: Iterable[Any], count: int) -> Iterator[tuple[Any, Any]]:
+    """Pair each value of a sequence with the value before it, if that may be its name: an option of a command, or
+    the first half of a pair such as a header."""
+    name = ""
+    for value in values:
+        yield name, value
+        is_option = type(value) is str and value.startswith("-") and "=" not in value[:TEXT_CHARS_MAX]
+        name = value if is_option or count == 2 else ""
+
+
+def _has_own_repr(kind: Any) -> bool:
+    """Whether a class has replaced or turned off the `__repr__` that a library would generate from its fields."""
+    method = kind.__repr__
+    if type(method) is not FunctionType:
+        return method is object.__repr__
+    is_generated = hasattr(method, "__wrapped__") or method.__code__.co_filename.startswith("<attrs")
+    return not (is_generated or (method.__module__ or "").partition(".")[0] in ("collections", "pydantic"))
 
 
 def _fields(value: Any) -> list[tuple[str, Any]]:

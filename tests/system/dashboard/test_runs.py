@@ -6,7 +6,7 @@ from pathlib import Path
 from playwright.sync_api import expect
 
 from tests.support.apps import write_app
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tests.system.dashboard.browser import Person
 
@@ -56,6 +56,26 @@ def long() -> int:
     for number in range(110):  # the job then forgets the tasks of its first steps
         greet.submit(number).result()
     return total.submit(check.map(range(2_000))).result()
+"""
+
+APPROVAL = """
+@tiflow.task(retries=1, backoff=0)
+def flaky():
+    print("this is attempt", min(2, tiflow.current().attempt))
+    if tiflow.current().attempt == 1:
+        raise KeyError("first")
+
+@tiflow.task
+def fetch(url): return url
+
+@tiflow.task
+def parse(page): raise ValueError(page)
+
+@tiflow.workflow
+def approval():
+    tiflow.signal("go").result(timeout=5)
+    flaky()
+    parse.submit(fetch.submit("eu")).result()
 """
 
 HOSTILE = """
@@ -110,7 +130,7 @@ def test_the_partition_that_failed_is_found_understood_and_retried(person: Perso
     person.chooses("Overview", "link")
     person.chooses("Retry…")
     person.chooses("Retry job")
-    person.sees("night Succeeded*Result 8*All steps 7 Succeeded 7")
+    person.sees("night Succeeded*Result 8*All steps 7 Succeeded 7", "Before the last retry*bad amount")
     assert sorted((tmp_path / "extracted").read_text().split()) == ["asia", "eu", "us"]
 
 
@@ -140,6 +160,26 @@ def test_a_long_run_is_folded_and_each_step_has_its_log(person: Person, cluster:
     assert cluster.cli("job", "logs", "long", "--step", "2", check=True).stdout == "hello from 1\n"
     shown = json.loads(cluster.cli("job", "get", "long", "--steps-state", "failed", "--json").stdout)
     assert [step["arguments"] for step in shown["steps"]["steps"]] == ["number=1234"]
+
+
+def test_waits_and_plain_calls_are_shown_as_they_happened(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, APPROVAL, app="approval"))
+    job = client.function("approval/approval").options(id="approval").start()
+    job.signal("go", None)
+    job.wait()
+    eventually(lambda: job.info(details=True).steps.steps[1].state == "succeeded")  # the timer of the timeout
+
+    person.opens(
+        "jobs/approval", "Step 5 failed: parse page=<step 4: url='eu'>", "All steps 4", "wait for go", "2 tries"
+    )
+    expect(person.main.locator(".gantt")).not_to_contain_text("timed out")
+    person.opens("jobs/approval?step=3", "Attempt 1 Attempt 2*this is attempt 2")
+    person.chooses("Attempt 1", "link")
+    person.sees("this is attempt 1*KeyError")
+    person.opens("jobs/approval?step=5")
+    person.chooses("step 4", "link")
+    person.sees("Step 4: fetch")
 
 
 def test_markup_and_control_characters_are_only_text(person: Person, cluster: Cluster, tmp_path: Path):

@@ -7,6 +7,7 @@ import itertools
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
@@ -17,7 +18,7 @@ from tiflow.exec.agent.mask import Mask
 from tiflow.python import calls, texts
 from tiflow.python.encoding import call_item
 from tiflow.python.raised import Raised
-from tiflow.spec.model import TEXT_CHARS_MAX
+from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, TEXT_CHARS_MAX
 
 
 @dataclasses.dataclass(slots=True)
@@ -93,6 +94,42 @@ def test_a_traceback_that_has_passed_through_two_workers_shows_no_internals(is_g
     assert 'raise ValueError("bad row")' in trace
     assert "RemoteTraceback" not in trace
     assert '"""' not in trace
+
+
+@pytest.mark.parametrize("letter", "a\N{SNOWMAN}")
+def test_a_text_never_makes_a_result_too_large_for_the_log(letter: str):
+    for length in range(200):
+        value = (letter * length,)
+        fits = len(calls.encode(value, has_text=False)) <= RESULT_INLINE_BYTES_MAX
+        assert (len(calls.encode(value)) <= RESULT_INLINE_BYTES_MAX) == fits, length
+
+
+def test_secrets_stay_hidden_in_pairs_commands_urls_and_classes_that_hide_them():
+    @dataclasses.dataclass(repr=False)
+    class Login:
+        value: str
+
+    @dataclasses.dataclass
+    class Redacted:
+        value: str
+
+        def __repr__(self) -> str:
+            return "Redacted"
+
+    class Hidden(str):
+        def __repr__(self) -> str:
+            return "Hidden"
+
+    class Name(str):
+        pass
+
+    secret = "hunter2"
+    hidden = [Login(secret), Redacted(secret), Hidden(secret)]
+    assert texts.value_text(hidden) == "[<Login>, <Redacted>, <Hidden>]"
+    assert texts.value_text(["mysql", "--password", secret, "shop"]) == "['mysql', '--password', ******, 'shop']"
+    assert texts.value_text([("Authorization", secret), (Name("eu"),)]) == "[('Authorization', ******), ('eu',)]"
+    for value in ({b"password": secret}, urlsplit(f"mysql://ada:{secret}@db/shop")):
+        assert secret not in texts.value_text(value)
 
 
 def test_no_code_of_the_user_runs_and_no_iterator_is_consumed():

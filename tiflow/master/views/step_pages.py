@@ -4,30 +4,38 @@ A series is all steps with the same kind and name that one line of the function 
 `map` or of a loop. In a folded page, the first step of a long series stands for the whole series.
 """
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import zip_longest
+
+from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
 from tiflow.master.views.jobs import open_steps
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.step_table import size_of
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.steps import CALL, END, JOB, PAGE_BYTES, PAGE_STEPS, START, Fold, Step, StepFilter, StepPage
+from tiflow.spec.model import TEXT_CHARS_MAX
+from tiflow.spec.steps import CALL, END, JOB, PAGE_BYTES, PAGE_STEPS, SLEEP, START, Fold, Step, StepFilter, StepPage
 from tiflow.views.schedule_grid import row_of
 from tiflow.views.steps import state_of
 
 SIGNAL_NAMES_MAX = 100
 LINKS_MAX = 200  #: of one entry of a folded page
 
+_ONLY_FUTURE = re.compile(r"(\w+=)?<step \d+>")
+
 
 def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: int) -> StepPage:
     """Return the steps from the number `start` on. This reads all steps of the job, so call it in a thread."""
     table = state.steps.of(job.uid)
     steps = [table.steps[number] for number in sorted(table.steps)]
+    unused = _unused_timeouts(job, steps)
+    if wanted != StepFilter():  # only the complete list has the records that are of use just for a replay
+        steps = [_as_at_end(job, step) for step in steps if _is_work(step, unused)]
     pending = open_steps(state, job, steps)
     states = {step.spec.number: state_of(step, pending) for step in steps}
-    if wanted != StepFilter():
-        steps = [step for step in steps if _is_work(step, states)]
     if wanted.series:
         example = table.steps.get(wanted.series)
         steps = [step for step in steps if example and _series(step) == _series(example)]
@@ -35,7 +43,7 @@ def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: in
         steps = [step for step in steps if row_of(step.spec) == wanted.row]
     if wanted.text:
         steps = [step for step in steps if wanted.text.casefold() in _searched(step)]
-    counts = Counter(states[step.spec.number] for step in steps if _is_work(step, states))
+    counts = Counter(states[step.spec.number] for step in steps if _is_work(step, unused))
     if wanted.state:
         steps = [step for step in steps if states[step.spec.number] == wanted.state]
 
@@ -44,7 +52,7 @@ def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: in
     page = next(in_parts(remaining[:limit], size_of, PAGE_BYTES, PAGE_STEPS), [])
     shown = {step.spec.number: entries[step.spec.number] for step in page}
     return StepPage(
-        steps=tuple(page),
+        steps=tuple(_with_origin(step, table.steps, states[step.spec.number]) for step in page),
         next=remaining[len(page)].spec.number if len(page) < len(remaining) else 0,
         total=len(table.steps),
         signals=dict(table.unreceived().most_common(SIGNAL_NAMES_MAX)),
@@ -55,11 +63,27 @@ def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: in
     )
 
 
-def _is_work(step: Step, states: Mapping[int, str]) -> bool:
-    """Only the complete list has the records that are of use just for a replay: the outcome of the function, and
-    timeouts that were never reached."""
-    is_unused_timeout = step.spec.is_timeout and states[step.spec.number] == "canceled"
-    return step.spec.kind != END and not is_unused_timeout
+def _unused_timeouts(job: Job, steps: Sequence[Step]) -> set[int]:
+    """Return the numbers of the timeouts whose waits ended in time. Their timers continue, and end like any other.
+    The function was no longer waiting if it began its next step, or ended, before the time was over."""
+    unused = set()
+    for step, following in zip_longest(steps, steps[1:]):
+        if step.spec.is_timeout:
+            continued_at_ms = following.began_at_ms if following else job.ended_at_ms
+            if continued_at_ms and continued_at_ms < step.began_at_ms + (step.spec.wait_ms or 0):
+                unused.add(step.spec.number)
+    return unused
+
+
+def _is_work(step: Step, unused_timeouts: set[int]) -> bool:
+    return step.spec.kind != END and step.spec.number not in unused_timeouts
+
+
+def _as_at_end(job: Job, step: Step) -> Step:
+    """A sleep still ends after its job has ended, although the function never noticed."""
+    if step.spec.kind == SLEEP and 0 < (job.ended_at_ms or 0) < step.ended_at_ms:
+        return replace(step, outcome=None, ended_at_ms=0)
+    return step
 
 
 def _series(step: Step) -> tuple[str, str, str]:
@@ -82,6 +106,24 @@ def _entries(steps: Sequence[Step], longest: int) -> dict[int, list[Step]]:
             number = firsts.setdefault(_series(step), number)
         entries[number].append(step)
     return entries
+
+
+def _with_origin(step: Step, steps: Mapping[int, Step], state: str) -> Step:
+    """`rows=<step 12>` does not say which partition a step works on, so add the arguments of that earlier step. This
+    applies to steps that take one future, if they have failed or have no other arguments."""
+    text = step.spec.arguments
+    if not text or not (state == "failed" or _ONLY_FUTURE.fullmatch(text)):
+        return step
+    earlier = step
+    while len(earlier.spec.needs) == 1 and len(text) < TEXT_CHARS_MAX:
+        number = earlier.spec.needs[0]
+        earlier = steps.get(number, step)
+        if earlier is step or not earlier.spec.arguments or f"<step {number}>" not in text:
+            break
+        text = text.replace(f"<step {number}>", f"<step {number}: {earlier.spec.arguments}>", 1)
+    if len(text) > TEXT_CHARS_MAX:
+        text = text[: TEXT_CHARS_MAX - 1] + "…"
+    return replace(step, spec=replace(step.spec, arguments=text))
 
 
 def _fold(members: Sequence[Step], states: Mapping[int, str]) -> Fold:

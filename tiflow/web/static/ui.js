@@ -48,6 +48,7 @@ export function State({ of, children }) {
 
 export const Time = ({ ms }) => (ms ? html`<time title=${absolute(ms)}>${relative(ms)}</time>` : "–");
 export const Took = ({ job }) => {
+  if (!job.started_at_ms && !job.ended_at_ms) return "–";
   const ms = (job.ended_at_ms ?? now.value) - job.submitted_at_ms;
   return duration(ms, !job.ended_at_ms && ms < 10000); // the clock ticks in seconds
 };

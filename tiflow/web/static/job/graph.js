@@ -68,7 +68,9 @@ function Node({ job, step, at, query }) {
   const details = step.fold ? describeCounts(step.fold.counts) : step.arguments;
   return html`<a class="card node ${toneOf(stateOf(step))} ${step.fold ? "series" : ""}" data-row style=${style}
       href=${stepHref(job, step)} aria-current=${`${step.number}` === query.step} title=${details}>
-    <span class="label"><${State} of=${stateOf(step)} /><b>${nameOf(step)}</b></span>
+    <span class="label">
+      <${State} of=${stateOf(step)} /><b>${nameOf(step)}</b><small class="muted last">${step.number}</small>
+    </span>
     ${step.fold ? html`<${Series} fold=${step.fold} />` : html`<code class="muted">${details}</code>`}
   </a>`;
 }

@@ -113,8 +113,13 @@ function Tabs({ job, current }) {
 }
 
 function Byline({ job, specs }) {
-  const by = useData(pathOf("jobs", job.id, "events?page_size=1")).data?.events[0]?.by;
-  const work = specs.length === 1 && (specs[0].work.argv?.join(" ") ?? job.function);
+  const events = useData(pathOf("jobs", job.id, "events")).data?.events ?? [];
+  const by = events[0]?.by;
+  const [, schedule] = by?.match(/^schedule (\S+)$/) ?? [];
+  const submitter = schedule ? html`<a href=${href("schedules", schedule)}>${by}</a>` : by;
+  const retried = events.findLastIndex((event) => event.kind === "retried");
+  const failure = events.findLast((event, at) => at < retried && event.kind === "failures");
+  const work = job.command || job.function;
   const app = job.function.includes("/") && job.function.split("/")[0];
   const code = html`<code title=${work}>${app ? html`<a href=${href("functions", work)}>${work}</a>` : work}</code>`;
   const version = app ? html`<a href=${href("apps", app)}>${job.version}</a>` : job.version;
@@ -123,20 +128,26 @@ function Byline({ job, specs }) {
   return html`<p class="byline">
     ${work ? code : html`<span>${job.type}</span>`}
     <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
-    <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
+    <span>submitted ${absolute(job.submitted_at_ms)}${by && html` by ${submitter}`}</span>
     ${isWorkflow(job) && html`<span>took <${Took} job=${job} /></span>`}
     ${job.scheduled_at && html`<span>scheduled for ${job.scheduled_at.replace("T", " ")}</span>`}
     ${job.version && html`<span>version <code>${version}</code></span>`}
     ${job.parent && html`<span>a step of <a href=${href("jobs", job.parent)}>${job.parent}</a></span>`}
     ${secrets && html`<span>secrets <code title=${secrets}>${secrets}</code></span>`}
     ${labels.map((label) => html`<a class="tag" href=${href("jobs", "", { label })}>${label}</a>`)}
+    ${
+      failure &&
+      html`<a class="clamped" href=${href("jobs", job.id, { tab: "events" })}>
+      Before the last retry, ${failure.message}
+    </a>`
+    }
   </p>`;
 }
 
 function Body({ job, query }) {
   const current = tabsOf(job).find((one) => one.tab === query.tab) ?? TABS[0];
   const specs = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
-  return html`<${Byline} job=${job} specs=${specs} />
+  return html`<${Byline} key=${Boolean(job.ended_at_ms)} job=${job} specs=${specs} />
     <${Tabs} job=${job} current=${current} />
     <${current.view} job=${job} query=${query} specs=${specs} />`;
 }

@@ -20,6 +20,9 @@ export const useSteps = (job, query) =>
   });
 
 export const stateOf = (step) => (step.fold ? WORST_FIRST.find((state) => step.fold.counts[state]) : step.state);
+/** Whether a plain call has failed in the process of its workflow, and was then retried as a task. */
+export const hasMoved = (job, step) =>
+  step.attempt > 1 && step.started_at_ms === step.began_at_ms && step.group !== job.groups[0].name;
 export const sizeOf = (fold) => sum(Object.values(fold.counts));
 export const describeCounts = (counts) =>
   WORST_FIRST.filter((state) => counts[state])
@@ -27,7 +30,8 @@ export const describeCounts = (counts) =>
     .join(", ");
 
 /** Return the name of a step as the function has written it, such as `transform` or `wait for approved`. */
-export function nameOf({ kind, name }) {
+export function nameOf({ kind, name, state }) {
+  if (kind === "sleep" && name && state === "succeeded") return "timed out";
   if (["call", "job", "sleep"].includes(kind) && name) return name;
   return [VERBS[kind] ?? kind, name].filter(Boolean).join(" ");
 }
@@ -70,24 +74,25 @@ const describeAttempt = ({ executor, duration_ms, reason }) =>
 
 /** The output of the attempt in the address, or of the last one. */
 function Output({ job, step, query }) {
-  const isShared = step.group === job.groups[0].name;
-  const isListed = !isShared && job.groups.some((one) => one.name === step.group);
-  const answer = useData(isListed && pathOf("jobs", job.id, `tasks/${step.group}/${step.index}`), {
-    topics: [`grid:${job.id}/${step.group}`],
+  const { group, index } = step;
+  const own = job.groups[0].name;
+  const isListed = group !== own && job.groups.some((one) => one.name === group);
+  const answer = useData(isListed && pathOf("jobs", job.id, `tasks/${group}/${index}`), {
+    topics: [`grid:${job.id}/${group}`],
   });
-  const attempts = (answer.data?.attempts ?? []).filter(
-    (one) => !(one.ended_at_ms < step.began_at_ms && one.ended_at_ms),
-  );
-  const own = { attempt: step.attempt, outcome: step.state };
-  const chosen = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1) ?? own;
+  const attempts = answer.data?.attempts.filter((one) => (one.ended_at_ms ?? Infinity) >= step.began_at_ms) ?? [];
+  if (!attempts.length) attempts.push({ group, index, attempt: step.attempt, outcome: step.state });
+  if (hasMoved(job, step) && answer.data) attempts.unshift({ group: own, attempt: attempts[0].attempt - 1 });
+  const chosen = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1);
+  const isShared = chosen.group === own;
   const path = withQuery(pathOf("jobs", job.id, "logs"), {
-    group: step.group,
-    task: step.index,
+    group: chosen.group,
+    task: chosen.index,
     attempt: chosen.attempt,
   });
   const options = attempts
-    .slice(-ATTEMPTS_MAX)
-    .map((one) => [one === attempts.at(-1) ? "" : `${one.attempt}`, `Attempt ${one.attempt}`]);
+    .map((one, at) => [one === attempts.at(-1) ? "" : `${one.attempt}`, `Attempt ${at + 1}`])
+    .slice(-ATTEMPTS_MAX);
   return html`<div class="toolbar">
       <h2>Log</h2>
       ${attempts.length > 1 && html`<${Chips} name="attempt" label="Attempt" options=${options} keepsPage />`}
@@ -99,6 +104,11 @@ function Output({ job, step, query }) {
     </div>
     <${Log} key=${path} path=${path} query=${query} attempt=${chosen} />`;
 }
+
+const withLinks = (step) =>
+  step.arguments
+    .split(/(?<=<)step (\d+)/)
+    .map((part, at) => (at % 2 ? html`<a href=${here({ step: part, attempt: "" })}>step ${part}</a>` : part));
 
 function Details({ job, step, query }) {
   const hasLog = step.group && (step.started_at_ms || ["running", "succeeded", "failed"].includes(step.state));
@@ -117,7 +127,7 @@ function Details({ job, step, query }) {
       <${State} of=${step.state} />${facts.filter(Boolean).map((fact) => html`<span>${fact}</span>`)}
     </p>
     <div class="parts">
-      ${step.arguments && html`<${Part} title="Input"><${Text} of=${step.arguments} /><//>`}
+      ${step.arguments && html`<${Part} title="Input"><${Text} of=${withLinks(step)} /><//>`}
       <${Outcome} step=${step} />
     </div>
     ${hasLog && html`<${Output} job=${job} step=${step} query=${query} />`}`;

@@ -6,12 +6,14 @@ import { capital, duration, now, number, sum } from "../format.js";
 import { here, withQuery } from "../route.js";
 import { Empty, State, loaded, toneOf, useWidth } from "../ui.js";
 import { roundTimeStep } from "./canvas.js";
-import { Step, StepName, describeCounts, nameOf, stateOf, stepHref, useSteps } from "./step.js";
+import { Step, StepName, describeCounts, hasMoved, nameOf, stateOf, stepHref, useSteps } from "./step.js";
 
 const ROWS = 50;
 const SERIES_MAX = 20; // a longer series is one row
+const PAUSE_MS_MIN = 10000;
 const TICK_PIXELS = 80;
 const STATES = ["failed", "running", "waiting", "skipped", "canceled", "succeeded"];
+const RUNNING = "The workflow is running. A plain call appears as a step when it has ended.";
 const CLOSED = { step: "", attempt: "" };
 
 const isWait = (step) => ["sleep", "signal"].includes(step.kind);
@@ -52,11 +54,9 @@ function barsOf(job, step, attempts) {
   if (!step.started_at_ms) return [];
   const bars = attempts.map(attemptBar);
   const restMs = Math.max(0, step.ran_ms - sum(bars, (bar) => bar.end - bar.start));
-  const hasRunInWorkflow =
-    step.started_at_ms === step.began_at_ms && step.group !== job.groups[0].name && !step.child;
-  if (state === "running" || (step.ended_at_ms && !bars.length))
+  if (state === "running" || (state !== "waiting" && !bars.length))
     return [...bars, { ...whole, start: whole.end - restMs }];
-  if (!hasRunInWorkflow) return bars;
+  if (!hasMoved(job, step)) return bars;
   return [
     { ...whole, classes: "bad", end: whole.start + restMs, title: "Failed in the workflow's process" },
     ...bars,
@@ -90,24 +90,49 @@ function Row({ job, step, attempts, place, query }) {
   </li>`;
 }
 
+/**
+ * Lay time out on an axis. A long pause, such as the wait for an approval or for a retry, would leave no room for the
+ * work, so it is shortened. `breaks` has the ends of these pauses, in ms after `from`.
+ */
+function axisOf(job, steps) {
+  const from = Math.min(...steps.map((step) => step.began_at_ms));
+  const to = Math.max(...steps.map((step) => endOf(job, step)));
+  const work = steps.filter((step) => !isWait(step)).map((step) => [step.began_at_ms, endOf(job, step)]);
+  const gaps = [];
+  let until = from;
+  for (const [start, end] of [...work.sort((a, b) => a[0] - b[0]), [to, to]]) {
+    if (start > until) gaps.push([until, start]);
+    until = Math.max(until, end);
+  }
+  const workMs = to - from - sum(gaps, ([start, end]) => end - start);
+  const pauses = gaps.filter(([start, end]) => workMs > 0 && end - start > Math.max(PAUSE_MS_MIN, 3 * workMs));
+  const omitted = (ms, [start, end]) => Math.max(0, Math.min(ms, end) - start) * (1 - workMs / 4 / (end - start));
+  const positionOf = (ms) => ms - from - sum(pauses, (pause) => omitted(ms, pause));
+  return { from, length: Math.max(1, positionOf(to)), breaks: pauses.map(([, end]) => end - from), positionOf };
+}
+
 function Gantt({ job, steps, query }) {
   const [axis, width] = useWidth();
   const attempts = useAttempts(job, steps);
-  const from = Math.min(...steps.map((step) => step.began_at_ms));
-  const length = Math.max(1, ...steps.map((step) => endOf(job, step) - from));
+  const { from, length, breaks, positionOf } = axisOf(job, steps);
   const share = (ms) => `${(100 * Math.max(0, ms)) / length}%`;
-  const place = (start, end) => ({ left: share(start - from), width: share(end - Math.max(from, start)) });
+  const place = (start, end) => ({
+    left: share(positionOf(start)),
+    width: share(positionOf(end) - positionOf(start)),
+  });
   const tickMs = roundTimeStep((length * TICK_PIXELS) / (width || 1));
-  const ticks = Array.from({ length: Math.max(1, Math.floor(length / tickMs + 0.4)) }, (_, at) => at * tickMs);
+  const regular = Array.from({ length: Math.max(1, Math.floor(length / tickMs + 0.4)) }, (_, at) => at * tickMs);
+  const hasRoom = (ms) => positionOf(from + ms) > tickMs / 2 && positionOf(from + ms) < length - tickMs / 2;
+  const ticks = breaks.length ? [0, ...breaks.slice(-1).filter(hasRoom)] : regular;
   const row = (step) =>
     html`<${Row} key=${step.number} job=${job} step=${step} attempts=${attempts.get(step.number) ?? []}
       place=${place} query=${query} />`;
   return html`<div class="card gantt"
-      style=${{ "--tick": share(tickMs), "--digits": `${steps.at(-1).number}`.length }}>
+      style=${{ "--tick": share(breaks.length ? length : tickMs), "--digits": `${steps.at(-1).number}`.length }}>
     <div class="row muted" aria-hidden="true">
-      <span>Step</span>
+      <span>Step${breaks.length > 0 && " (long pauses are shortened)"}</span>
       <span class="track" ref=${axis}>
-        ${ticks.map((ms) => html`<span style=${{ left: share(ms) }}>${ms ? duration(ms) : "0"}</span>`)}
+        ${ticks.map((ms) => html`<span style=${{ left: share(positionOf(from + ms)) }}>${ms ? duration(ms) : "0"}</span>`)}
       </span>
       <span class="number">Time</span>
     </div>
@@ -138,13 +163,6 @@ const Legend = () =>
     <span><i class="line" />waited to run</span><span><i class="pause" />slept, or waited for a signal</span>
   </span>`;
 
-function NoSteps({ job, isFiltered }) {
-  if (isFiltered) return html`<${Empty} title="No step matches">Choose another state, or clear the search.<//>`;
-  return html`<${Empty} title="No step is recorded">
-    ${!job.ended_at_ms && "A plain call appears here when it has ended."}
-  <//>`;
-}
-
 export function Steps({ job, query }) {
   const { state, series, q, page: page_token } = query;
   const isFiltered = Boolean(state || series || q);
@@ -154,9 +172,10 @@ export function Steps({ job, query }) {
     const signals = Object.entries(page.signals).map(([name, count]) => `${name} (${number(count)})`);
     const chart = page.steps.length
       ? html`<${Gantt} job=${job} steps=${page.steps} query=${query} />`
-      : html`<${NoSteps} job=${job} isFiltered=${isFiltered} />`;
+      : html`<${Empty} title=${isFiltered ? "No step matches" : "No step is recorded"} />`;
     return html`${isElsewhere && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}
       ${chart}
+      ${job.groups[0].running > 0 && html`<${State} of="running">${RUNNING}<//>`}
       <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
       ${signals.length > 0 && html`<p class="muted">Signals not taken yet: ${signals.join(", ")}</p>`}`;
   };

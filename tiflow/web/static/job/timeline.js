@@ -81,10 +81,10 @@ export function TimeSpent({ job }) {
   const queued = Math.max(0, Math.min(length - busy, job.started_at_ms - job.submitted_at_ms));
   const parts = { warn: queued, run: useful, bad: busy - useful, wait: length - busy - queued };
   const texts = {
-    warn: "waiting for an executor",
+    warn: "waiting to start",
     run: "running",
     bad: "only failed attempts",
-    wait: "starting, or between attempts",
+    wait: "waiting after the first start",
   };
   const legendEntry = ([tone, ms]) => ms > 0 && html`<span><i class=${tone} />${duration(ms)} ${texts[tone]}</span>`;
   return loaded(

@@ -71,9 +71,12 @@ export function Grid({ grid: { rows, columns }, column, row }) {
   useLayoutEffect(() => {
     scroller.current.scrollLeft = scroller.current.scrollWidth; // a phone shows the latest runs
   }, [columns.length]);
-  // a run that waits for days must not flatten the bars of the others
-  const ended = columns.filter((run) => run.ended_at_ms);
-  const longestMs = Math.max(1, ...(ended.length ? ended : columns).map(tookMs));
+  // a run that waits for days, or was retried the next morning, must not flatten the bars of the others
+  const times = columns
+    .map(tookMs)
+    .filter(Boolean)
+    .sort((a, b) => a - b);
+  const longestMs = Math.min(times.at(-1), 4 * times[(times.length - 1) >> 1]) || 1;
   const chosenRow = rows.includes(row) ? row : "";
 
   const button = (run, name, label, content) => {
