@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+from docutils import nodes
 from msgspec import Struct, structs
+from sphinx.addnodes import pending_xref
 
 import tiflow
 from tiflow.cli.main import cli
@@ -89,7 +91,15 @@ def _attribute(app: object, what: str, name: str, obj: object, options: object, 
         lines.insert(0, "")
 
 
+def _unlink_type(app: object, document: nodes.document) -> None:
+    """Sphinx would take the built-in `type` in annotations for one of the fields with that name."""
+    for link in list(document.findall(pending_xref)):
+        if link["reftarget"] == "type":
+            link.replace_self(link.children)
+
+
 def setup(app: object) -> None:
     app.connect("autodoc-process-signature", _signature)  # type: ignore[attr-defined]
     app.connect("autodoc-process-docstring", _attribute, priority=400)  # type: ignore[attr-defined]
+    app.connect("doctree-read", _unlink_type)  # type: ignore[attr-defined]
     app.connect("source-read", _complete)  # type: ignore[attr-defined]

@@ -1,6 +1,7 @@
 """Runs the function of a workflow from its top. Steps that were recorded return their outcomes at once."""
 
 import pickle
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -143,8 +144,10 @@ class Replay:
             finally:
                 self.ledger.is_active, self._process.unwinds = True, False
                 self._threads = threading.enumerate()
-        except CallFailed:
+        except CallFailed as failure:
             outcome = None
+            with suppress(Exception):  # the user may have replaced or closed the stream
+                print(failure.raised.trace.rstrip() or failure.raised.description, file=sys.stderr, flush=True)
         except TaskStopped as error:
             self._process.leave("" if self._process.stopped else describe(error))
         if self._process.stopped or self._process.is_leaving:  # the step may have been cut short

@@ -76,7 +76,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     assert download.value.path().read_bytes().count(b"\n") == 70_002
 
     for tab, text in {
-        "tasks&state=failed": "reason index/2 Failed e1 2",
+        "tasks&state=failed": "index/2 Failed exit code 3*e1 2",
         "timeline": "The longest first*index/2 Failed e1",
         "events": "Submitted*Ended",
         "spec": '"KEY": "',
@@ -107,7 +107,7 @@ def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(perso
 
     person.presses("/")
     person.page.get_by_role("combobox", name="Search").fill("roots/9000")
-    person.sees("Task roots/main/9000 Succeeded")
+    person.sees("Task roots/main/9000*Succeeded")
     person.finds_it_accessible()
     person.presses("Enter")
     person.sees("--task main/9000")
@@ -116,7 +116,7 @@ def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(perso
 def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Person, http: Http):
     for id in ("stuck-a", "stuck-b", "stuck-c"):
         http("POST", "jobs", WAITS | {"id": id})
-    person.opens("jobs/stuck-a", "Why tasks wait main: needs nowhere: 0 of 1")
+    person.opens("jobs/stuck-a", "Why tasks wait Needs nowhere: 0 of 1")
     person.opens("jobs?q=stuck", "stuck-c Waiting 0 % needs nowhere")
     for verb, state in {"Pause": "Paused", "Resume": "Waiting", "Cancel": "Canceled", "Delete": ""}.items():
         person.tabs_to(person.main.get_by_role("link", name="stuck-c"))
@@ -229,11 +229,11 @@ def test_tabs_share_one_stream_and_poll_without_one(person: Person, http: Http):
     person.page.add_init_script(NO_POLLING)
     person.opens("jobs", "Any time")
     http("POST", "jobs", WAITS | {"id": "shared"})
-    person.sees("shared Waiting")
+    person.sees("shared true Waiting")
     eventually(lambda: streams() == "1.0")
     first.page.close()
     http("POST", "jobs/shared/pause")
-    person.sees("shared Paused")
+    person.sees("shared true Paused")
     person.page.evaluate(
         """() => Object.defineProperty(document, "hidden", {value: true})
             .dispatchEvent(new Event("visibilitychange"))"""
@@ -286,7 +286,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     person.page.reload()
     for view, text in {
         "": "Tasks per second unknown",
-        "jobs": "tail Running",
+        "jobs": "tail -f*Running",
         "jobs/tail": "1 running",
         "executors": f"it is unknown*{executor}*Gone",
         "schedules": "There are no schedules",
@@ -301,7 +301,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     expect(person.page.get_by_role("dialog").get_by_role("alert")).to_contain_text("leader")
     person.presses("Escape")
     cluster.kill(last)
-    person.sees("The master does not answer This page shows the state of", "tail Running")
+    person.sees("The master does not answer This page shows the state of", "tail -f*Running")
     for name in cluster.masters:
         cluster.restart(name)
     expect(person.page.locator("header")).to_contain_text("Healthy")

@@ -85,7 +85,7 @@ def test_the_steps_say_which_partition_has_failed_and_the_steps_after_it_are_ski
         ("region='asia'", "failed", "", ()),
         ("region='us'", "succeeded", "2", ()),
         ("parts=[<step 1>, <step 2>, <step 3>]", "skipped", "", (1, 2, 3)),
-        ("loaded=<step 4>", "skipped", "", (4,)),
+        ("loaded=<step 4: parts=[<step 1>, <step 2>, <step 3>]>", "skipped", "", (4,)),
     ]
     assert 'raise ValueError("bad amount")' in asia.traceback
     assert 'raise ValueError("bad amount")' in job.info().traceback

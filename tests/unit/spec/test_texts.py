@@ -140,7 +140,7 @@ def test_no_code_of_the_user_runs_and_no_iterator_is_consumed():
 
     numbers = itertools.count()
 
-    assert texts.value_text([Hostile([1]), Lazy(), numbers]) == "[[1], <Lazy>, <count>]"
+    assert texts.value_text([Hostile([1]), Lazy(), numbers]) == "[<Hostile>, <Lazy>, <count>]"
     assert next(numbers) == 0
 
 

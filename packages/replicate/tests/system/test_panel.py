@@ -10,9 +10,9 @@ from packages.replicate.tests.system import scripted
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tests.system.dashboard.browser import Person
-from tests.system.dashboard.test_dashboard import browser, http, person, pytestmark, visit
+from tests.system.dashboard.conftest import browser, http, person, visit
 
-__all__ = ["browser", "http", "person", "pytestmark", "visit"]
+__all__ = ["browser", "http", "person", "visit"]
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,7 @@ import { html, useMemo } from "../vendor/preact.js";
 import { Graph, layout } from "../vendor/dagre.js";
 import { number } from "../format.js";
 import { Empty, Meter, Note, State, loaded, toneOf } from "../ui.js";
-import { Step, describeCounts, nameOf, sizeOf, stateOf, stepHref, useSteps } from "./step.js";
+import { Step, describeCounts, nameOf, sizeOf, stateOf, stepHref, useSteps } from "./steps.js";
 
 const NODES_MAX = 150;
 const EDGES_MAX = 600; // the layout of more would block the page for seconds

@@ -3,7 +3,7 @@ import { html, useEffect, useErrorBoundary, useState } from "../vendor/preact.js
 import { capital, number, plural } from "../format.js";
 import { href, taskHref } from "../route.js";
 import { Note, Section, State, Table, isWorkflow } from "../ui.js";
-import { Failure, Part, StepName, Text, useSteps } from "./step.js";
+import { Failure, Part, StepName, Text, useSteps } from "./steps.js";
 
 const FAILED_MAX = 3;
 
