@@ -117,7 +117,7 @@ def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Per
     for id in ("stuck-a", "stuck-b", "stuck-c"):
         http("POST", "jobs", WAITS | {"id": id})
     person.opens("jobs/stuck-a", "Why tasks wait Needs nowhere: 0 of 1")
-    person.opens("jobs?q=stuck", "stuck-c Waiting 0 % needs nowhere")
+    person.opens("jobs?q=stuck", "stuck-c true Waiting Needs nowhere")
     for verb, state in {"Pause": "Paused", "Resume": "Waiting", "Cancel": "Canceled", "Delete": ""}.items():
         person.tabs_to(person.main.get_by_role("link", name="stuck-c"))
         person.presses("x", "j", "j", "x")
@@ -128,7 +128,7 @@ def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Per
         person.sees(f"{verb} 2 jobs? stuck-c, stuck-a: 2 tasks, 0 running")
         person.chooses(f"{verb} jobs")
         expect(person.page.get_by_role("dialog")).to_have_count(0)
-        person.sees(f"stuck-c {state}*stuck-b Waiting*stuck-a {state}" if state else "1 job")
+        person.sees(f"stuck-c true {state}*stuck-b true Waiting*stuck-a true {state}" if state else "1 job")
     assert http.all("jobs?q=stuck", "jobs", "id", "state") == ["stuck-b/waiting"]
 
 
