@@ -11,6 +11,7 @@ Example::
 Further arguments of `parallel_config` are the options of `Client.executor`.
 """
 
+import copy
 import os
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -26,7 +27,11 @@ from tiflow.client.connect import current_client
 from tiflow.client.submission import usable_slots
 from tiflow.python.calls import call_part
 from tiflow.python.runner import options_of
+from tiflow.sdk.task import task
 from tiflow.spec.model import THREAD_VARIABLES
+
+#: Returns the results of a list of futures. Its text would show the results of functions that hide theirs.
+_COLLECT: Any = task(show_values=False)(copy.copy)
 
 
 @dataclass
@@ -82,7 +87,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             has_options = any(options_of(function) for function, _, _ in func.items)
             if has_options or any(map(run.options.get, PER_CALL)):  # they apply to each call, not to a batch
                 calls = [run.pool.submit(function, *args, **kwargs) for function, args, kwargs in func.items]
-                future = run.pool.submit(list, calls)
+                future = run.pool.submit(_COLLECT, calls)
             else:
                 func.items = [
                     (call_part, (at, one, *args), kwargs) for at, (one, args, kwargs) in enumerate(func.items)

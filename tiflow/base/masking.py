@@ -13,24 +13,27 @@ from msgspec.structs import asdict
 from tiflow.errors import MASK, redact
 
 SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked without a search for secrets
-_WORD = r"(?:pass|pwd|secret|token|key|credential|auth|dsn|cookie)"
+_WORDS = ("pass", "pwd", "secret", "token", "key", "credential", "auth", "dsn", "cookie")
+_WORD = rf"(?:{'|'.join(_WORDS)})"
 _HARMLESS = r"(?i)author(?!i[sz])|keyword|passenger|(?:max|num)[_-]tokens|(?:partition|sort)[_-]key"
-#: the words that make a key a secret in the arguments of a call, where most keys only identify something
-_SECRET_KEY = (
-    r"(?i)(?:api|access|priv|private|sign|signing|crypt|cryption|crypto|cipher|master|session|shared|licen[cs]e|account"
-    r"|app|application|client|consumer|service|subscription|admin|deploy|webhook|ssh|ssl|tls|gpg|pgp|rsa|aes|hmac|jwt"
-    r"|fernet|aws|openai|anthropic|stripe)[\W_]?key"
+#: the names of keys that only identify something, in the arguments of a call
+_IDENTIFYING_KEY = (
+    r"(?i)(?:^|primary|foreign|natural|unique|row|cache|lookup|object|blob|file|s3|gcs|source|target|input|output"
+    r"|shard|group|routing|idempotency|dedup|date|item|record|order)[_-]?keys?$"
 )
 _NO_PLACE = r"(?<![_-]file)(?<![_-]path)(?<![_-]dir)(?<![_-]stdin)"  #: `token-file` says only where the secret is
 _NAME = rf"{_WORD}[\w-]{{0,20}}{_NO_PLACE}"
 _OPTION, _USER_OPTION = rf"--?[\w-]{{0,40}}?{_NAME}", r"(?:-u|--user|--proxy-user)"
 _QUOTED = r"""\\"[^"\n]*"|'[^'\n]*'|"(?:[^"\\\n]|\\.){0,4096}\""""
 _VALUE = rf"(?:{_QUOTED}|(?:[^\s&;]|[&;](?![\w-]{{1,40}}=|[\s&]|$))+)"
+_OWN_TOKEN = r"(?<![A-Za-z0-9])(t[a-z]_)[\w.-]{32,}"
+#: Each of the other patterns contains one of these. Most texts have none, and looking for them is ten times as fast.
+_CLUES = (*_WORDS, "sig", "bearer ", "@", "-u")
 #: in a text; the first group of each is what precedes the secret
 _PATTERNS = (
     r"()-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----(?s:.*?)(?:-----END [A-Z ]{0,20}PRIVATE KEY-----|\Z)",
     r"(?<!\S)([^\s:]{0,100}:)(?!//)\S+(?=@(?:\w{0,20}\(|/))",  # user:password@tcp(host), as in Go
-    r"(?<![A-Za-z0-9])(t[a-z]_)[\w.-]{32,}",  # a token of tiflow
+    _OWN_TOKEN,
     r"""(?i)((?:authorization|cookie): ?)[^'"\n]+""",
     r"(?i)(bearer )[\w.~+/=-]{16,}",
     rf"(?i)((?:{_NAME}|sig[\w-]{{0,20}}) ?= ?){_VALUE}",
@@ -73,6 +76,9 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
 
 def masked_text(text: str) -> str:
     text = redact(text)
+    lowered = text.casefold()
+    if not (any(clue in lowered for clue in _CLUES) or ("_" in text and re.search(_OWN_TOKEN, text))):
+        return text
     for pattern in _PATTERNS:
         text = re.sub(pattern, rf"\1{MASK}", text)
     return text
@@ -85,11 +91,9 @@ def is_secret_key(key: str) -> bool:
 
 
 def is_secret_name(name: str) -> bool:
-    """Like `is_secret_key`, for a parameter or a field in the text of a call. There, "key" alone is no reason
-    to mask: the key of an object or a row tells which item has failed."""
-    if not re.search(_SECRET_KEY, name):
-        name = re.sub(r"(?i)key", "", name)
-    return is_secret_key(name)
+    """Like `is_secret_key`, for a parameter or a field in the text of a call. There, the key of an object or
+    of a row is shown, because it tells which item has failed. A key of an unknown kind is masked."""
+    return is_secret_key(re.sub(_IDENTIFYING_KEY, "", name))
 
 
 def _masked_argument(before: Any, argument: Any) -> str:

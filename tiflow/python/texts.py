@@ -44,6 +44,8 @@ _SHOWN_AS_STRING = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")  #: 
 _HAVE_SHAPES = ("numpy", "pandas", "polars", "pyarrow", "scipy", "torch", "xarray")
 #: strings that are too short and simple for any pattern of a secret
 _is_harmless = re.compile(r"\w[\w./-]{0,30}|[\w ,.]{0,22}").fullmatch
+_is_name = re.compile(r"[\w-]{1,64}").fullmatch
+_LOGIN_OPTIONS = ("-u", "--user", "--proxy-user")  #: as in curl, they take USER:PASSWORD
 _is_secret_name = lru_cache(1_024)(is_secret_name)
 
 
@@ -145,7 +147,7 @@ class _Writer:
             return repr(value)
         if kind not in _BRACKETS and kind is not dict and _has_own_repr(kind):  # which may hide a secret
             return self._object(value)
-        if issubclass(kind, str):
+        if issubclass(kind, str) and kind.__str__ is str.__str__:
             return self._string(str.__str__(value))
         if issubclass(kind, SplitResult | ParseResult):
             return self._string(value.geturl())
@@ -214,8 +216,9 @@ def _with_names(values: Iterable[Any], count: int) -> Iterator[tuple[Any, Any]]:
     name = ""
     for value in values:
         yield name, value
-        is_option = type(value) is str and value.startswith("-") and "=" not in value[:TEXT_CHARS_MAX]
-        name = value if is_option or count == 2 else ""
+        name = ""
+        if type(value) is str and _is_name(value) and (count == 2 or value.startswith("-")):
+            name = "password" if value in _LOGIN_OPTIONS else value
 
 
 def _has_own_repr(kind: Any) -> bool:

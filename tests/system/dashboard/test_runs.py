@@ -6,7 +6,7 @@ from pathlib import Path
 from playwright.sync_api import expect
 
 from tests.support.apps import write_app
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster
 from tests.support.rest import Http
 from tests.system.dashboard.browser import Person
 
@@ -73,7 +73,7 @@ def parse(page): raise ValueError(page)
 
 @tiflow.workflow
 def approval():
-    tiflow.signal("go").result(timeout=5)
+    tiflow.signal("go").result(timeout="1h")
     flaky()
     parse.submit(fetch.submit("eu")).result()
 """
@@ -168,12 +168,11 @@ def test_waits_and_plain_calls_are_shown_as_they_happened(person: Person, cluste
     job = client.function("approval/approval").options(id="approval").start()
     job.signal("go", None)
     job.wait()
-    eventually(lambda: job.info(details=True).steps.steps[1].state == "succeeded")  # the timer of the timeout
 
     person.opens(
         "jobs/approval", "Step 5 failed: parse page=<step 4: url='eu'>", "All steps 4", "wait for go", "2 tries"
     )
-    expect(person.main.locator(".gantt")).not_to_contain_text("timed out")
+    expect(person.main.locator(".gantt")).not_to_contain_text("timeout")
     person.opens("jobs/approval?step=3", "Attempt 1 Attempt 2*this is attempt 2")
     person.chooses("Attempt 1", "link")
     person.sees("this is attempt 1*KeyError")

@@ -72,11 +72,11 @@ def test_a_master_shows_the_text_that_the_worker_would_make(value: object, text:
     assert texts.value_text(value) == texts.result_text(calls.encode(value)) == text
 
 
-def test_only_keys_that_say_that_they_are_secret_are_masked():
+def test_only_keys_that_identify_something_are_shown():
     for name in ("key", "keys", "Key", "primary_key", "cache_key", "object_key", "s3_key", "api_key_file"):
         assert texts.join_arguments([name], [("", "7")]) == f"{name}=7"
         assert texts.value_text({name: 7}) == f"{{'{name}': 7}}"
-    for name in ("api_key", "apiKey", "X-API-Key", "secret_key", "private_keys", "access_key_id", "key_password"):
+    for name in ("api_key", "apiKey", "X-API-Key", "secret_key", "private_keys", "acme_key", "key_password"):
         assert texts.join_arguments([name], [("", "7")]) == f"{name}=******"
     assert masked({"key": 7}) == {"key": "******"}  # settings
 
@@ -120,6 +120,10 @@ def test_secrets_stay_hidden_in_pairs_commands_urls_and_classes_that_hide_them()
         def __repr__(self) -> str:
             return "Hidden"
 
+    class Unprintable(str):
+        def __str__(self) -> str:
+            return "***"
+
     class Name(str):
         pass
 
@@ -128,7 +132,9 @@ def test_secrets_stay_hidden_in_pairs_commands_urls_and_classes_that_hide_them()
     assert texts.value_text(hidden) == "[<Login>, <Redacted>, <Hidden>]"
     assert texts.value_text(["mysql", "--password", secret, "shop"]) == "['mysql', '--password', ******, 'shop']"
     assert texts.value_text([("Authorization", secret), (Name("eu"),)]) == "[('Authorization', ******), ('eu',)]"
-    for value in ({b"password": secret}, urlsplit(f"mysql://ada:{secret}@db/shop")):
+    assert texts.value_text(("/data/tokens/a.txt", 7)) == "('/data/tokens/a.txt', 7)"
+    url = urlsplit(f"mysql://ada:{secret}@db/shop")
+    for value in ({b"password": secret}, url, ["curl", "-u", f"ada:{secret}"], Unprintable(secret)):
         assert secret not in texts.value_text(value)
 
 

@@ -50,9 +50,9 @@ def _for_viewers(group: GroupSpec) -> GroupSpec:
 
 
 def shown_tasks(tasks: list[TaskInfo], spec: JobSpec, principal: Principal) -> list[TaskInfo]:
-    """Viewers do not see the items of commands and of job files, such as the URL of a notification. They have no
-    names by which a secret could be recognized."""
-    if principal.has_role(SUBMITTER) or spec.is_call or spec.durable or spec.is_pool or spec.parameters:
+    """Viewers do not see the items of commands, of job files and of scripts, such as the URL of a notification.
+    They may have no names by which a secret could be recognized."""
+    if principal.has_role(SUBMITTER) or spec.is_call or spec.durable or spec.parameters:
         return tasks
     return [replace(task, item="") for task in tasks]
 

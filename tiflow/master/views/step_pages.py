@@ -65,11 +65,14 @@ def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: in
 
 def _unused_timeouts(job: Job, steps: Sequence[Step]) -> set[int]:
     """Return the numbers of the timeouts whose waits ended in time. Their timers continue, and end like any other.
-    The function was no longer waiting if it began its next step, or ended, before the time was over."""
+    The function was no longer waiting if it began its next step, or ended, before the time was over. The loop over
+    `as_completed` is an exception, so a failed job keeps all timeouts that were over before its end."""
     unused = set()
     for step, following in zip_longest(steps, steps[1:]):
         if step.spec.is_timeout:
             continued_at_ms = following.began_at_ms if following else job.ended_at_ms
+            if job.failure and (job.ended_at_ms or 0) >= step.ended_at_ms > 0:
+                continue
             if continued_at_ms and continued_at_ms < step.began_at_ms + (step.spec.wait_ms or 0):
                 unused.add(step.spec.number)
     return unused

@@ -11,7 +11,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from tiflow.base.masking import is_secret_key, masked_text
+from tiflow.base.masking import is_secret_name, masked_text
 from tiflow.errors import MASK, FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.projects import check_project_exists
 from tiflow.sched.state.commands import SetLimit, SweepLimits
@@ -133,7 +133,7 @@ def _use_limit(draft: Draft, id: str, spec: LimitSpec, *, is_new: bool, show_val
     limit = old or Limit(id, spec)
     if not limit.apps and (limit.declared.is_reference or (is_new and not spec.is_reference)):
         limit = replace(limit, declared=spec)
-    if spec.key and (not show_values or is_secret_key(spec.key)):
+    if spec.key and not show_values:
         limit = replace(limit, hides_keys=True)
     if limit != old or state.now_ms - limit.used_at_ms >= USED_STEP_MS:
         draft.limits[id] = replace(limit, used_at_ms=state.now_ms)
@@ -174,8 +174,10 @@ def describe_bucket(limit: Limit, key: str) -> str:
 
 
 def shown_key(limit: Limit, key: str) -> str:
-    """Return a key as users may see it."""
-    return MASK if limit.hides_keys else masked_text(key)
+    """Return a key as users may see it. The rules for masking differ between releases, so this must not be stored."""
+    if limit.hides_keys or is_secret_name(limit.declared.key):
+        return MASK
+    return masked_text(key)
 
 
 # ---- starts

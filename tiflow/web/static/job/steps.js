@@ -37,9 +37,9 @@ export const describeCounts = (counts) =>
     .join(", ");
 
 /** Return the name of a step as the function has written it, such as `transform` or `wait for approved`. */
-export function nameOf({ kind, name, state }) {
-  if (kind === "sleep" && name && state === "succeeded") return "timed out";
-  if (["call", "job", "sleep"].includes(kind) && name) return name;
+export function nameOf({ kind, name }) {
+  if (kind === "sleep" && name) return "timer of a timeout";
+  if (["call", "job"].includes(kind) && name) return name;
   return [VERBS[kind] ?? kind, name].filter(Boolean).join(" ");
 }
 
