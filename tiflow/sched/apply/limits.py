@@ -25,6 +25,7 @@ from tiflow.spec.model import GroupSpec, Millis
 from tiflow.spec.steps import Need
 
 USED_STEP_MS = 60_000  #: precision of `Limit.used_at_ms`, so that few submissions write the limit
+KEY_NAMES_KEPT = 16  #: a limit with this many is treated as if one were secret; a part of the format
 SWEPT_MAX = 2_000  #: rows of each table that one command deletes
 
 
@@ -133,8 +134,10 @@ def _use_limit(draft: Draft, id: str, spec: LimitSpec, *, is_new: bool, show_val
     limit = old or Limit(id, spec)
     if not limit.apps and (limit.declared.is_reference or (is_new and not spec.is_reference)):
         limit = replace(limit, declared=spec)
-    if spec.key and not show_values:
+    if spec.key and (not show_values or len(limit.key_names) == KEY_NAMES_KEPT):
         limit = replace(limit, hides_keys=True)
+    elif spec.key and spec.key not in limit.key_names:
+        limit = replace(limit, key_names=(*limit.key_names, spec.key))
     if limit != old or state.now_ms - limit.used_at_ms >= USED_STEP_MS:
         draft.limits[id] = replace(limit, used_at_ms=state.now_ms)
 
@@ -175,7 +178,7 @@ def describe_bucket(limit: Limit, key: str) -> str:
 
 def shown_key(limit: Limit, key: str) -> str:
     """Return a key as users may see it. The rules for masking differ between releases, so this must not be stored."""
-    if limit.hides_keys or is_secret_name(limit.declared.key):
+    if limit.hides_keys or any(map(is_secret_name, limit.key_names)):
         return MASK
     return masked_text(key)
 

@@ -382,6 +382,7 @@ class Limit(Record, frozen=True):
     used_at_ms: Millis = 0  #: approximate log time of the newest group that uses it
     #: whether a key has ever come from an argument that users must not see. Keys outlive their calls, so this stays
     hides_keys: bool = False
+    key_names: tuple[str, ...] = ()  #: the parameters from which keys have come; their names may call for a mask
 
     @property
     def project(self) -> str:
