@@ -95,7 +95,7 @@ def _unlink_type(app: object, document: nodes.document) -> None:
     """Sphinx would take the built-in `type` in annotations for one of the fields with that name."""
     for link in list(document.findall(pending_xref)):
         if link["reftarget"] == "type":
-            link.replace_self(link.children)
+            link.replace_self(nodes.Text("type"))
 
 
 def setup(app: object) -> None:

@@ -37,6 +37,7 @@ NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of Kee
 NOT_SENT |= {"RefusePlacement", "JoinGang", "KeepResult"}  # only executors send them
 NOT_SENT |= {"ReadResult"}  # it needs a result from an executor
 NOT_SENT |= {"GetStack"}  # it needs a running task
+NOT_SENT |= {"AcknowledgeExecutor"}  # it needs a lost executor
 NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
 Ask = Callable[[api.Request[Any]], Any]
@@ -160,6 +161,7 @@ def use_app(ask: Ask) -> None:
     ask(api.DeployApp("shop", version, token()[0]))
     ask(api.StartCall("shop/f", api.JsonArguments(b"[[], {}]"), "call", *token()))
     ask(api.GetArguments("call"))
+    ask(api.GetFunction("shop", "f"))
     ask(api.StartCall("shop/w", api.JsonArguments(b"[[], {}]"), "run", *token()))
     for request in (api.UpgradeJob("run", token()[0]), api.CancelJob("run"), api.DeleteJob("run")):
         ask(request)
@@ -208,6 +210,7 @@ def use_schedule(ask: Ask) -> None:
     run = ask(api.TriggerSchedule("s", *token())).id
     ask(api.StartBackfill("s", "2020-01-01", "2024-12-31", token()[0]))
     ask(api.ListSchedules())
+    ask(api.GetScheduleGrid("s"))
     for kind in (api.StopBackfill, api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
         ask(kind("s"))
     ask(api.CancelJob(run))
@@ -227,6 +230,8 @@ def use_blobs(ask: Ask) -> None:
 
 
 def manage(ask: Ask) -> None:
+    ask(api.Acknowledge("failed"))
+    ask(api.AcknowledgeAll())
     for kind in (api.ListProjects, api.ListExecutors, api.GetResultStore, api.RaftStatus, api.FinalizeUpgrade):
         ask(kind())
     for request in (api.SetProject("p"), api.DeleteProject("p"), api.DrainExecutor("e1"), api.UndrainExecutor("e1")):

@@ -100,9 +100,11 @@ def _parts(masters: MasterChannel | None, facts: Facts, findings: tuple[Finding,
 
 
 def _without_task_output(reply: Any) -> Any:
-    """Errors end with the last line that a task has printed, which may show its environment."""
+    """Errors end with the last line that a task has printed, which may show its environment. Commands and arguments
+    are the user's data, which a report must not pass on."""
     if isinstance(reply, JobPage):
-        return [replace(job, error=job.error and MASK, waiting=(), members=(), spec=None) for job in reply.jobs]
+        jobs = (replace(job, command="", arguments="") for job in reply.jobs)
+        return [replace(job, error=job.error and MASK, waiting=(), members=(), spec=None) for job in jobs]
     if isinstance(reply, Overview):
         problems = (replace(one, reason=MASK) if one.kind == "job" else one for one in reply.problems)
         return replace(reply, problems=tuple(problems))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.base import terminal
 from tiflow.daemon.pacing import in_slices
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.jobs import JobService
@@ -117,6 +117,8 @@ class OverviewService:
 
     async def acknowledge_executor(self, request: api.AcknowledgeExecutor, caller: Caller) -> tuple[Problem, ...]:
         state = await self._context.read()
+        if not any(one.name == request.name for one in state.executors.values()):
+            raise NotFound(f"executor {request.name[:260]} not found; `tiflow executor list` lists the executors")
         problems = await _executors(state, self._context.leader, self._context.clocks.own.now_ms())
         chosen = [one for one in problems if one.name == request.name]
         return await self._acknowledge(f"executor {request.name}", chosen, request.revision, caller)
