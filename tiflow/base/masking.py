@@ -18,8 +18,8 @@ _WORD = rf"(?:{'|'.join(_WORDS)})"
 _HARMLESS = r"(?i)author(?!i[sz])|keyword|passenger|(?:max|num)[_-]tokens|(?:partition|sort)[_-]key"
 #: the names of keys that only identify something, in the arguments of a call
 _IDENTIFYING_KEY = (
-    r"(?i)(?:^|primary|foreign|natural|unique|row|cache|lookup|object|blob|file|s3|gcs|source|target|input|output"
-    r"|shard|group|routing|idempotency|dedup|date|item|record|order)[_-]?keys?$"
+    r"(?i)^(?:primary|foreign|natural|unique|row|cache|lookup|object|blob|file|source|target|input|output"
+    r"|shard|group|routing|idempotency|dedup|date|item|record|order)?[_-]?keys?$"
 )
 _NO_PLACE = r"(?<![_-]file)(?<![_-]path)(?<![_-]dir)(?<![_-]stdin)"  #: `token-file` says only where the secret is
 _NAME = rf"{_WORD}[\w-]{{0,20}}{_NO_PLACE}"
@@ -76,8 +76,9 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
 
 def masked_text(text: str) -> str:
     text = redact(text)
-    lowered = text.casefold()
-    if not (any(clue in lowered for clue in _CLUES) or ("_" in text and re.search(_OWN_TOKEN, text))):
+    lowered = text.lower()
+    has_clue = any(clue in lowered for clue in _CLUES) or ("_" in text and re.search(_OWN_TOKEN, text))
+    if text.isascii() and not has_clue:  # the patterns ignore the case of other letters in their own way
         return text
     for pattern in _PATTERNS:
         text = re.sub(pattern, rf"\1{MASK}", text)

@@ -44,7 +44,7 @@ _SHOWN_AS_STRING = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")  #: 
 _HAVE_SHAPES = ("numpy", "pandas", "polars", "pyarrow", "scipy", "torch", "xarray")
 #: strings that are too short and simple for any pattern of a secret
 _is_harmless = re.compile(r"\w[\w./-]{0,30}|[\w ,.]{0,22}").fullmatch
-_is_name = re.compile(r"[\w-]{1,64}").fullmatch
+_is_name = re.compile(r"[^/=]{1,200}").fullmatch  #: neither a path nor an option that has its value
 _LOGIN_OPTIONS = ("-u", "--user", "--proxy-user")  #: as in curl, they take USER:PASSWORD
 _is_secret_name = lru_cache(1_024)(is_secret_name)
 
@@ -217,6 +217,8 @@ def _with_names(values: Iterable[Any], count: int) -> Iterator[tuple[Any, Any]]:
     for value in values:
         yield name, value
         name = ""
+        if type(value) is bytes:
+            value = value[:TEXT_CHARS_MAX].decode("latin-1")
         if type(value) is str and _is_name(value) and (count == 2 or value.startswith("-")):
             name = "password" if value in _LOGIN_OPTIONS else value
 

@@ -73,10 +73,20 @@ def test_a_master_shows_the_text_that_the_worker_would_make(value: object, text:
 
 
 def test_only_keys_that_identify_something_are_shown():
-    for name in ("key", "keys", "Key", "primary_key", "cache_key", "object_key", "s3_key", "api_key_file"):
+    for name in ("key", "keys", "Key", "primary_key", "cache_key", "object_key", "api_key_file"):
         assert texts.join_arguments([name], [("", "7")]) == f"{name}=7"
         assert texts.value_text({name: 7}) == f"{{'{name}': 7}}"
-    for name in ("api_key", "apiKey", "X-API-Key", "secret_key", "private_keys", "acme_key", "key_password"):
+    for name in (
+        "api_key",
+        "apiKey",
+        "X-API-Key",
+        "secret_key",
+        "private_keys",
+        "acme_key",
+        "escrow_key",
+        "aws_s3_key",
+        "key_password",
+    ):
         assert texts.join_arguments([name], [("", "7")]) == f"{name}=******"
     assert masked({"key": 7}) == {"key": "******"}  # settings
 
@@ -133,6 +143,8 @@ def test_secrets_stay_hidden_in_pairs_commands_urls_and_classes_that_hide_them()
     assert texts.value_text(["mysql", "--password", secret, "shop"]) == "['mysql', '--password', ******, 'shop']"
     assert texts.value_text([("Authorization", secret), (Name("eu"),)]) == "[('Authorization', ******), ('eu',)]"
     assert texts.value_text(("/data/tokens/a.txt", 7)) == "('/data/tokens/a.txt', 7)"
+    for name in ("db.password", "API Key", b"authorization", "--spring.datasource.password"):
+        assert secret not in texts.value_text((name, secret))
     url = urlsplit(f"mysql://ada:{secret}@db/shop")
     for value in ({b"password": secret}, url, ["curl", "-u", f"ada:{secret}"], Unprintable(secret)):
         assert secret not in texts.value_text(value)
