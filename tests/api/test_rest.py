@@ -23,6 +23,15 @@ def http(cluster: Cluster) -> Http:
     return Http.of(cluster, min(set(cluster.masters) - {cluster.wait_leader()}))
 
 
+def test_an_idempotency_key_returns_the_same_job_whatever_the_body_is(http: Http):
+    bodies = WAITS, WAITS | {"argv": ["false"]}, {"function": "math:sqrt", "selectors": ["nowhere"]}
+    jobs = [http("POST", "jobs", body, idempotency_key="any-body") for body in bodies]
+    for id in {job["id"] for job in jobs}:
+        http("POST", f"jobs/{id}/cancel")
+
+    assert len({job["uid"] for job in jobs}) == 1
+
+
 def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
     group = {"argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "retries": 0, "env": {"A": "hidden"}}
     body = {"group": [group | {"name": name} for name in "ab"]}

@@ -30,6 +30,7 @@ from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
 from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.steps import StepFilter
 from tiflow.v1 import tiflow_pb2 as public
 
 pytestmark = pytest.mark.tier(1)
@@ -243,21 +244,22 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
         assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
 
 
-def test_viewers_see_neither_the_signals_nor_the_secret_arguments_of_a_durable_job(callers: Callers):
+def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(callers: Callers):
     submitter, viewer = (callers.client(callers.token(role, "blue")) for role in ("submitter", "viewer"))
 
     @tiflow.workflow
-    def private(password: str) -> None:
-        tiflow.task(len).submit(tiflow.signal("word")).result()
+    def private(word: str) -> None:
+        tiflow.task(len).submit(tiflow.signal("word").result()).result()
 
     job = submit(submitter, private, ("hunter2",), {})
     job.signal("word", "hunter2")
     job.result()
 
-    assert "hunter2" in repr(submitter._masters.call(api.ListSteps(job.id)))
     for request in (api.ListSteps(job.id), api.ListTasks(job.id), api.GetJob(job.id, True), api.ListJobs()):
-        assert "hunter2" not in repr(viewer._masters.call(request))
-    assert viewer.job(job.id).info().arguments == "password=******"
+        assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
+    search = api.ListSteps(job.id, filter=StepFilter(text="hunter"))  # it must not confirm a guess
+    assert [len(one._masters.call(search).steps) for one in (submitter, viewer)] == [1, 0]
+    assert "hunter2" not in repr(viewer.job(job.id).wait())
     assert not [task for task in submitter._masters.call(api.ListTasks(job.id)) if "pickled" in repr(task)]
     digests = [one._masters.call(api.ListSteps(job.id)).steps[1].spec.digest for one in (submitter, viewer)]
     assert list(map(bool, digests)) == [True, False]

@@ -240,6 +240,22 @@ def test_a_retry_follows_overlap_even_if_the_schedule_no_longer_lists_the_run(ov
     assert not due_backfills(cluster.state, cluster.now_ms)
 
 
+@pytest.mark.parametrize("overlap", ["skip", "allow"])
+def test_a_run_is_not_retried_if_another_run_does_the_work_of_its_time(overlap: str):
+    cluster = Scheduled(overlap=overlap)
+    cluster.backfill(1)
+    first = cluster.next_run()
+    cluster.apply(CancelJob(first.id))
+    cluster.backfill(1, "failed")
+    second = cluster.next_run()
+
+    with pytest.raises(FailedPrecondition, match=second.id):
+        cluster.apply(RetryTasks(first.id, "while it runs"))
+    finish(cluster, second)
+    with pytest.raises(FailedPrecondition, match="another run for the same time has succeeded"):
+        cluster.apply(RetryTasks(first.id, "afterwards"))
+
+
 def test_a_run_that_blocks_the_backfill_of_a_paused_schedule_becomes_stuck():
     cluster = Scheduled(paused=True)
     cluster.backfill(2)

@@ -55,7 +55,7 @@ class AttemptService:
         state, job = await self._find(request.id, request.uid)
         self._context.record_wait(request.waiter, job.uid)
         page = await list_tasks(state, job, request, self._context.state.executors)
-        page = shown_tasks(await self._pages.with_items(job, page), job.spec, caller.principal)
+        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
         if leader := self._context.reading_leader:
             page = leader.progress.added_to(job, page)
             page = await usage.added_to(self._context.state, leader.sessions, job, page)
@@ -74,7 +74,7 @@ class AttemptService:
             api.ListTasks(job.id, request.group, request.index, 1),
         )
         page = await list_tasks(state, job, one_task, copy.executors)
-        page = shown_tasks(await self._pages.with_items(job, page), job.spec, caller.principal)
+        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
         if leader := self._context.reading_leader:
             page = await usage.added_to(self._context.state, leader.sessions, job, page)
         known = await offload(lambda: views.replicated(copy, job, (request.group, request.index)))
@@ -129,7 +129,7 @@ class AttemptService:
         copy = self._copy(state, job, 0 if has_failed else job.result_rows)
         found = await offload(partial(job_errors, copy, job))
         examples = [TaskInfo(one.group, one.index, "failed", item=one.item) for one in found.errors]
-        examples = shown_tasks(await self._pages.with_items(job, examples), job.spec, caller.principal)
+        examples = shown_tasks(await self._pages.with_items(job, examples), caller.principal)
         errors = (replace(one, item=task.item) for one, task in zip(found.errors, examples, strict=True))
         return replace(found, errors=tuple(errors))
 

@@ -14,6 +14,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.views.jobs import archived_info, job_info
 from tiflow.master.views.tasks import LIST_MAX
+from tiflow.master.views.values import with_arguments
 from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
 from tiflow.rpc import api
@@ -120,7 +121,7 @@ class _Search:
         matches = self._matches(
             job.id, job_type(job), job.spec.project, job.spec.labels, job.submitted_at_ms, job_function(job.spec)
         )
-        return job_info(self._state, job) if matches else None
+        return with_arguments(job_info(self._state, job), job) if matches else None
 
     def _archived(self, row: JobRow) -> JobInfo | None:
         if row.uid in self._state.job_ids or row.uid in self._state.deleted:

@@ -19,7 +19,7 @@ from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied, Tiflow
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import has_expired
-from tiflow.master.auth.redaction import shown_spec, shown_steps, shown_update
+from tiflow.master.auth.redaction import shown_job, shown_spec, shown_steps, shown_update
 from tiflow.master.context import Context, job_not_found
 from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.retry_defaults import with_retry_policy
@@ -29,7 +29,7 @@ from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_in
 from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.step_pages import step_page
 from tiflow.master.views.tasks import LIST_MAX, get_grid
-from tiflow.master.views.values import with_outcome
+from tiflow.master.views.values import with_arguments, with_outcome
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.calls import bound, without_parent
@@ -162,7 +162,7 @@ class JobService:
 
     async def get_job(self, request: api.GetJob, caller: Caller) -> JobInfo:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        info = job_info(state, job)
+        info = shown_job(with_arguments(job_info(state, job), job), caller.principal)
         groups = state.groups_of(job)
         error = info.error
         # the error of the job master is sufficient, and a workflow may have handled the errors of its steps
@@ -242,6 +242,7 @@ class JobService:
         for job in page.jobs:
             if job.uid in reasons:
                 job = reasons[job.uid].added_to(job)
+            job = shown_job(job, caller.principal)
             jobs.append(replace(job, progress=self._context.progress_of(job.uid)))
         return replace(page, jobs=tuple(jobs))
 
@@ -413,9 +414,12 @@ class JobService:
         if job.expired:
             raise has_expired(job.id, "its steps and its result cannot be read")
         copy = state.copy_of(job, from_row=job.result_rows)
-        page = await offload(lambda: step_page(copy, job, request.filter, request.start, request.limit))
+        sees_input = caller.principal.has_role(SUBMITTER)
+        page = await offload(
+            lambda: step_page(copy, job, request.filter, request.start, request.limit, sees_input=sees_input)
+        )
         if request.with_input:
-            if not caller.principal.has_role(SUBMITTER):
+            if not sees_input:
                 raise PermissionDenied(f"reading the arguments of job {job.id} needs the role submitter")
             group = job.spec.groups[0]
             blobs = tuple(one.blob for one in group.attachments if one.stop)

@@ -21,6 +21,7 @@ from tiflow.daemon.tasks import Scope
 from tiflow.errors import TiflowError
 from tiflow.master.archive.archive import Archive
 from tiflow.master.views.jobs import first_error, job_info, open_steps
+from tiflow.master.views.step_pages import as_at_end
 from tiflow.meta.queries import History
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.schedules import state_at
@@ -201,8 +202,9 @@ async def _step_cells(state: State, job: Job) -> dict[str, GridCell]:
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     firsts: dict[tuple[str, str], int] = {}  # by row and state
     async for part in in_slices(in_parts(map(steps.__getitem__, sorted(steps)), lambda _: 1, SLICE_STEPS)):
-        states = open_steps(state, job, part)
-        for step in part:
+        shown = [as_at_end(job, step) for step in part]
+        states = open_steps(state, job, shown)
+        for step in shown:
             if row := row_of(step.spec):
                 status = state_of(step, states)
                 counts[row][status] += 1

@@ -1,5 +1,4 @@
-"""What a caller is shown of a job. Viewers do not see its input: environment, items, pickles, config and signals.
-Of the arguments of calls, they see only the masked texts (`tiflow.python.texts`).
+"""What a caller is shown of a job. Viewers do not see its input: environment, items, arguments, config and signals.
 
 They see an exception only as redacted text: its pickle may hold anything, such as a request with its password.
 """
@@ -13,7 +12,7 @@ from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.steps import SIGNAL, Step
-from tiflow.views.records import JobUpdate, TaskInfo
+from tiflow.views.records import JobInfo, JobUpdate, TaskInfo
 from tiflow.views.steps import as_result
 
 _EMPTY_EXCEPTION = msgpack.encode(b"")  #: clients raise a RemoteError with the error of the row
@@ -40,6 +39,7 @@ def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
     )
     if not sees_input:
         groups = (_for_viewers(one) for one in groups)
+        spec = replace(spec, arguments="", scheduled_arguments="")
     return replace(spec, groups=tuple(groups), call=None)  # `call` has parts of the arguments and of `env`
 
 
@@ -49,12 +49,12 @@ def _for_viewers(group: GroupSpec) -> GroupSpec:
     return replace(group, packages=None, env={}, limits=limits)
 
 
-def shown_tasks(tasks: list[TaskInfo], spec: JobSpec, principal: Principal) -> list[TaskInfo]:
-    """Viewers do not see the items of commands, of job files and of scripts, such as the URL of a notification.
-    They may have no names by which a secret could be recognized."""
-    if principal.has_role(SUBMITTER) or spec.is_call or spec.durable or spec.parameters:
-        return tasks
-    return [replace(task, item="") for task in tasks]
+def shown_job(info: JobInfo, principal: Principal) -> JobInfo:
+    return info if principal.has_role(SUBMITTER) else replace(info, arguments="")
+
+
+def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:
+    return tasks if principal.has_role(SUBMITTER) else [replace(task, item="") for task in tasks]
 
 
 def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:
@@ -74,7 +74,8 @@ def _without_input(step: Step) -> Step:
     if outcome and (outcome.error or step.spec.kind == SIGNAL):
         trace = texts.raw_traceback(as_result(outcome)) if outcome.error else ""
         outcome = replace(outcome, data=b"", text=trace)
-    return replace(step, spec=replace(step.spec, digest=0), outcome=outcome)
+    arguments = step.spec.arguments and ""  # None stays, because it also hides the result
+    return replace(step, spec=replace(step.spec, digest=0, arguments=arguments), outcome=outcome)
 
 
 def _outline(work: Work) -> Work:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from tiflow.base.masking import masked
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.views.error_groups import similar_rows
-from tiflow.sched.apply.schedules import active_runs, state_at, time_of
+from tiflow.sched.apply.schedules import active_runs, other_run_for, time_of
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.state.model import Job, ResultRow
 from tiflow.sched.state.tables import Tables
@@ -159,12 +159,11 @@ def retried_for(state: Tables, failed: JobFailures, by_uid: Mapping[int, JobFail
     schedule = state.schedules.get(schedule_of(failed.job.id))
     if schedule is None:
         return Retried(failed)
-    active = active_runs(state, schedule)
-    if failed.at_ms and (state_at(schedule, failed.at_ms) == "succeeded" or failed.at_ms in map(time_of, active)):
+    if other_run_for(state, schedule, failed.at_ms):
         return None
     if schedule.overlap == "allow":
         return Retried(failed)
-    return Retried(failed, schedule.name, bool(active))
+    return Retried(failed, schedule.name, bool(active_runs(state, schedule)))
 
 
 def function_errors(jobs: list[tuple[JobFailures, Retried | None]], cut_chars: int) -> tuple[FunctionError, ...]:

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 
 from tiflow.errors import NotFound
 from tiflow.master.sessions.session import Session
-from tiflow.master.views.values import command_of, job_arguments
+from tiflow.master.views.values import command_of, with_arguments
 from tiflow.meta.records import JobRow
 from tiflow.sched.query.tasks import Tasks, job_function, job_type, task_states
 from tiflow.sched.state.attempt_log import steps_of
@@ -56,7 +56,6 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         is_map=job.spec.is_map,
         function=job_function(job.spec),
         command=command_of(job.spec),
-        arguments=job_arguments(job.spec),
         version=job.version,
         start_at_ms=job.start_at_ms or None,
         unique=job.spec.unique,
@@ -94,7 +93,7 @@ def pack_info(job: Job, groups: tuple[Group, ...]) -> bytes:
     def filled(view: Struct) -> dict[str, Any]:
         return {name: value for name, value in asdict(view).items() if value}
 
-    info = info_of(job, groups)
+    info = with_arguments(info_of(job, groups), job)
     return msgpack.encode(filled(info) | {"groups": list(map(filled, info.groups)), "dropped": filled(info.dropped)})
 
 

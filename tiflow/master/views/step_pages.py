@@ -27,13 +27,16 @@ LINKS_MAX = 200  #: of one entry of a folded page
 _ONLY_FUTURE = re.compile(r"(\w+=)?<step \d+>")
 
 
-def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: int) -> StepPage:
-    """Return the steps from the number `start` on. This reads all steps of the job, so call it in a thread."""
+def step_page(
+    state: Tables, job: Job, wanted: StepFilter, start: int, limit: int, *, sees_input: bool = False
+) -> StepPage:
+    """Return the steps from the number `start` on. This reads all steps of the job, so call it in a thread.
+    Without `sees_input`, a search ignores arguments, because it could confirm a guess."""
     table = state.steps.of(job.uid)
     steps = [table.steps[number] for number in sorted(table.steps)]
     unused = _unused_timeouts(job, steps)
     if wanted != StepFilter():  # only the complete list has the records that are of use just for a replay
-        steps = [_as_at_end(job, step) for step in steps if _is_work(step, unused)]
+        steps = [as_at_end(job, step) for step in steps if _is_work(step, unused)]
     pending = open_steps(state, job, steps)
     states = {step.spec.number: state_of(step, pending) for step in steps}
     if wanted.series:
@@ -42,7 +45,7 @@ def step_page(state: Tables, job: Job, wanted: StepFilter, start: int, limit: in
     if wanted.row:
         steps = [step for step in steps if row_of(step.spec) == wanted.row]
     if wanted.text:
-        steps = [step for step in steps if wanted.text.casefold() in _searched(step)]
+        steps = [step for step in steps if wanted.text.casefold() in _searched(step, sees_input)]
     counts = Counter(states[step.spec.number] for step in steps if _is_work(step, unused))
     if wanted.state:
         steps = [step for step in steps if states[step.spec.number] == wanted.state]
@@ -82,7 +85,7 @@ def _is_work(step: Step, unused_timeouts: set[int]) -> bool:
     return step.spec.kind != END and step.spec.number not in unused_timeouts
 
 
-def _as_at_end(job: Job, step: Step) -> Step:
+def as_at_end(job: Job, step: Step) -> Step:
     """A sleep still ends after its job has ended, although the function never noticed."""
     if step.spec.kind == SLEEP and 0 < (job.ended_at_ms or 0) < step.ended_at_ms:
         return replace(step, outcome=None, ended_at_ms=0)
@@ -93,9 +96,10 @@ def _series(step: Step) -> tuple[str, str, str]:
     return step.spec.kind, step.spec.name, step.spec.line
 
 
-def _searched(step: Step) -> str:
+def _searched(step: Step, sees_input: bool) -> str:
     error = step.outcome.error if step.outcome else ""
-    return f"{step.spec.name} {step.spec.arguments or ''} {step.child_id} {error}".casefold()
+    arguments = step.spec.arguments if sees_input else ""
+    return f"{step.spec.name} {arguments or ''} {step.child_id} {error}".casefold()
 
 
 def _entries(steps: Sequence[Step], longest: int) -> dict[int, list[Step]]:

@@ -51,6 +51,11 @@ def job_arguments(spec: JobSpec) -> str:
     return text[:TEXT_CHARS_MAX] if text and spec.groups[0].show_values else ""
 
 
+def with_arguments(info: JobInfo, job: Job) -> JobInfo:
+    """Add the arguments to the view of a job. Views lack them by default, because viewers must not see them."""
+    return replace(info, arguments=job_arguments(job.spec))
+
+
 def with_outcome(state: Tables, job: Job, info: JobInfo) -> JobInfo:
     """Add the result or the traceback to the view of a job that makes one call."""
     if not (info.ended and info.function) or info.is_map or job.expired:

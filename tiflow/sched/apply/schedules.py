@@ -154,7 +154,7 @@ def resume_run(draft: Draft, job: Job) -> None:
     """Apply `overlap` to the retry of an ended job that is a run, and make its schedule list the run again."""
     schedule = _schedule_of_run(draft, job)
     if schedule is not None:
-        _check_overlap(draft.state, schedule, is_retry=True)
+        _check_retry(draft.state, schedule, job)
         draft.schedules[schedule.name] = _with_run(draft, schedule, job)
 
 
@@ -162,7 +162,29 @@ def check_may_resume(state: Tables, job: Job) -> None:
     """Raise the error that `resume_run` would raise."""
     schedule = state.schedules.get(_schedule_name(job))
     if schedule is not None and job.ended_at_ms:
-        _check_overlap(state, schedule, is_retry=True)
+        _check_retry(state, schedule, job)
+
+
+def _check_retry(state: Tables, schedule: Schedule, job: Job) -> None:
+    has_succeeded = job_state(job, state.groups_of(job)) is JobState.SUCCEEDED  # it gets a better error elsewhere
+    other = other_run_for(state, schedule, time_of(job))
+    if other and not has_succeeded:
+        raise FailedPrecondition(
+            f"job {job.id} cannot be retried, because {other}; to repeat that time on purpose, use `tiflow backfill`"
+        )
+    _check_overlap(state, schedule, is_retry=True)
+
+
+def other_run_for(state: Tables, schedule: Schedule, at_ms: Millis) -> str:
+    """Say whether a run has done the work of a time, or is doing it; "" if none has, or if the time is 0."""
+    if not at_ms:
+        return ""
+    for run in active_runs(state, schedule):
+        if time_of(run) == at_ms:
+            return f"run {run.id} is for the same time, and has not ended"
+    if state_at(schedule, at_ms) == "succeeded":
+        return "another run for the same time has succeeded"
+    return ""
 
 
 def _check_overlap(state: Tables, schedule: Schedule, *, is_retry: bool = False) -> None:

@@ -177,7 +177,8 @@ async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bo
     def request(id: str, token: str, now_ms: int) -> api.SubmitJob:
         return api.SubmitJob(replace(spec, id=id), token, now_ms)
 
-    return await start(call, spec.id, request, name_of_job(spec))
+    # a repeated key must lead to the same id, whatever the body is
+    return await start(call, spec.id, request, "" if call.key else name_of_job(spec))
 
 
 async def start(

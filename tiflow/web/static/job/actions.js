@@ -177,5 +177,6 @@ export function merged(old, job) {
   const isSame = old.state === job.state && old.uid === job.uid;
   const { waiting, explanations, error, follow_up, result, traceback, usage } = old;
   const details = isSame ? { waiting, explanations, error, follow_up, result, traceback, usage } : { waiting: [] };
-  return { ...job, members: old.members, progress: isSame ? old.progress : null, parent: old.parent, ...details };
+  const { members, parent, arguments: given } = old;
+  return { ...job, members, parent, arguments: given, progress: isSame ? old.progress : null, ...details };
 }
