@@ -399,6 +399,21 @@ def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Client):
 
 
 @pytest.mark.tier(2)
+def test_joblib_sends_no_call_that_shows_the_results_of_a_hidden_function(connected: tiflow.Client, monkeypatch):
+    sent, original = [], calls_job._Draft.spec
+
+    def spec(draft: calls_job._Draft, reader: str) -> object:
+        sent.append(original(draft, reader))
+        return sent[-1]
+
+    monkeypatch.setattr(calls_job._Draft, "spec", spec)
+    with joblib.parallel_config(backend="tiflow"):
+        assert joblib.Parallel(2)([joblib.delayed(add.options(show_values=False))(1, 2)]) == [3]
+
+    assert {group.show_values for group in sent} == {False}
+
+
+@pytest.mark.tier(2)
 def test_the_calls_of_a_chunk_have_keys_of_their_own_and_are_not_retried_together(connected: tiflow.Client):
     with connected.executor() as executor:
         assert len(set(executor.map(lambda _: tiflow.current().key, range(6), chunksize=3))) == 6

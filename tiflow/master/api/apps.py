@@ -146,7 +146,7 @@ class AppService:
                 continue
             if len(found.calls) == FAILED_ROWS_MAX:
                 warning = warning or f"only {FAILED_ROWS_MAX} failures of each job are included"
-            by_uid[uid] = found
+            by_uid[uid] = found._replace(job=jobs[uid])  # the cached view was made for the role of another caller
             rows += len(found.calls)
         state = self._context.state
         with_calls = in_slices(one for one in by_uid.values() if one.calls)
