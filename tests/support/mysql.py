@@ -1,6 +1,7 @@
 """A private MariaDB or MySQL server in its own directory. It never uses a database of the machine.
 
-TIFLOW_TEST_MYSQL: path of a root file system with a real MySQL (scripts/mysql-server.sh); empty: the local MariaDB.
+TIFLOW_TEST_MYSQL: path of a root file system (scripts/mysql-server.sh) or a conda environment with a real MySQL;
+empty: the local MariaDB.
 """
 
 import atexit
@@ -211,7 +212,7 @@ class MariaDb(Server):
 
 
 class MySql(Server):
-    """A MySQL in the root file system of another distribution. It runs there, with its own loader and libraries."""
+    """A MySQL in a conda environment, or in the root file system of another distribution with its own libraries."""
 
     def __init__(self, root: Path, *options: str, directory: Path | None) -> None:
         super().__init__(*options, directory=directory)
@@ -226,11 +227,10 @@ class MySql(Server):
         return [*self._server(data), "--initialize-insecure", *SMALL]
 
     def _server(self, data: Path) -> Sequence[str]:
-        usr = self._root / "usr"
         return [
             *command_in(self._root, "sbin/mysqld"),
             "--no-defaults",
-            f"--basedir={usr}",
+            f"--basedir={_prefix(self._root)}",
             f"--datadir={data}",
             f"--user={getpass.getuser()}",
             "--mysqlx=OFF",
@@ -239,11 +239,17 @@ class MySql(Server):
 
 
 def command_in(root: Path, program: str) -> list[str]:
-    """Return the command that runs a program below /usr of another root file system."""
-    usr = root / "usr"
+    """Return the command that runs a program below /usr of another root file system, or in a conda environment."""
+    usr = _prefix(root)
+    if usr == root:
+        return [str(root / "bin" / Path(program).name)]
     (loader,) = (usr / "lib64").glob("ld-linux-*.so.2")
     (libraries,) = (usr / "lib").glob("*-linux-gnu")
     return [str(loader), "--library-path", str(libraries), str(usr / program)]
+
+
+def _prefix(root: Path) -> Path:
+    return root if (root / "conda-meta").exists() else root / "usr"
 
 
 _templates: dict[type[Server], Path] = {}
