@@ -11,15 +11,14 @@ from msgspec import Struct
 
 #: The columns of a table in their order, as rows for `Column.of`. Parameters: schema and table.
 COLUMNS_SQL = """
-    SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, CHARACTER_SET_NAME, IS_NULLABLE = 'YES',
-        IFNULL(GENERATION_EXPRESSION, '') <> '', COLUMN_DEFAULT IS NOT NULL OR INSTR(EXTRA, 'auto_increment') > 0,
-        IFNULL(COLLATION_NAME, '')
+    SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, IFNULL(NULLIF(CHARACTER_SET_NAME, 'binary'), ''), IS_NULLABLE = 'YES',
+        IFNULL(COLLATION_NAME, ''), COLUMN_DEFAULT, IFNULL(GENERATION_EXPRESSION, ''), UPPER(IFNULL(EXTRA, ''))
     FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s ORDER BY ORDINAL_POSITION
 """
 UTF8 = frozenset({"utf8", "utf8mb3", "utf8mb4"})
+EXACT_NUMBERS = frozenset({"tinyint", "smallint", "mediumint", "int", "bigint", "decimal", "year"})
+FLOATS = frozenset({"float", "double"})
 
-_EXACT_NUMBERS = frozenset({"tinyint", "smallint", "mediumint", "int", "bigint", "decimal", "year"})
-_FLOATS = frozenset({"float", "double"})
 #: the types whose text needs quotes but no escapes, with their implicit defaults
 _PLAIN = {
     "date": "0000-00-00",
@@ -31,6 +30,8 @@ _PLAIN = {
     "inet6": "::",
 }
 _MEMBER = re.compile(r"'(?:[^']|'')*'")
+_SIZES = re.compile(r"\w+(?:\((\d+)(?:,(\d+))?\))?")
+_OLD_UTF8 = re.compile(r"^utf8(?=_|$)")
 
 
 class Column(Struct, frozen=True):
@@ -44,14 +45,47 @@ class Column(Struct, frozen=True):
     generated: bool
     has_default: bool  #: whether an INSERT may omit it
     collation: str = ""
+    #: As the server prints it. MariaDB quotes strings and prints NULL as "NULL", and MySQL does neither.
+    default: str | None = None
+    expression: str = ""  #: of a generated column, as the server prints it
+    stored: bool = False  #: whether it is generated and STORED
+    auto_increment: bool = False
 
     @classmethod
     def of(cls, row: Sequence[Any]) -> Self:
         """Return the column for a row of `COLUMNS_SQL`."""
-        name, kind, full_type, charset, nullable, generated, default, collation = row
-        charset = "" if charset in (None, "binary") else charset
-        optional = bool(default or nullable or generated)
-        return cls(name, kind.lower(), full_type, charset, bool(nullable), bool(generated), optional, collation)
+        name, kind, full_type, charset, nullable, collation, default, expression, extra = row
+        auto_increment = "AUTO_INCREMENT" in extra
+        return cls(
+            name=name,
+            type=kind.lower(),
+            full_type=full_type,
+            charset=_OLD_UTF8.sub("utf8mb3", charset),
+            nullable=bool(nullable),
+            generated=bool(expression),
+            has_default=bool(default is not None or nullable or expression or auto_increment),
+            collation=_OLD_UTF8.sub("utf8mb3", collation),
+            default=default,
+            expression=expression,
+            stored="STORED" in extra or "PERSISTENT" in extra,
+            auto_increment=auto_increment,
+        )
+
+
+def sizes(column: Column) -> tuple[int, int]:
+    """Return the numbers after the name of the type, for example (8, 2) for decimal(8,2). A missing number is 0."""
+    first, second = _SIZES.findall(column.full_type)[0]
+    return int(first or 0), int(second or 0)
+
+
+def members(column: Column) -> list[str]:
+    """Return the literals of the members of an ENUM or SET."""
+    return _MEMBER.findall(column.full_type)
+
+
+def is_numbered(column: Column) -> bool:
+    """Return whether values are written as numbers: a BIT, or a SET whose text would hide its empty member."""
+    return column.type == "bit" or (column.type == "set" and "''" in members(column))
 
 
 def quote_name(name: str) -> str:
@@ -68,14 +102,14 @@ def literal_sql(column: Column) -> str:
     """Return an expression that gives the value of a column as a literal which stores exactly that value.
 
     Its result is NULL only if the literal is larger than max_allowed_packet. The invalid empty value of an
-    ENUM can be stored only without strict mode.
+    ENUM can be stored only without strict mode. For JSON, see `marked_literal_sql`.
     """
     name = quote_name(column.name)
-    if column.type in _EXACT_NUMBERS:
+    if column.type in EXACT_NUMBERS:
         return f"IFNULL({_number_text(name)}, 'NULL')"
-    if column.type == "bit" or (column.type == "set" and "''" in _members(column)):
+    if is_numbered(column):
         return f"IFNULL({_number_text(f'CAST({name} AS UNSIGNED)')}, 'NULL')"
-    if column.type in _FLOATS:
+    if column.type in FLOATS:
         # -0 keeps its sign only with an exponent.
         return f"IFNULL(IF({name} = 0, CONCAT({name} * 1e0, 'e0'), {_float_text(column)}), 'NULL')"
     if column.type in _PLAIN:
@@ -86,9 +120,19 @@ def literal_sql(column: Column) -> str:
         # Not converted, because some characters do not survive the way to Unicode and back.
         prefix = f"_{column.charset} " if column.charset else ""
         literal = f"IF({name} IS NULL, 'NULL', CONCAT('{prefix}X''', HEX(CAST({name} AS BINARY)), ''''))"
-    if column.type == "enum" and "''" in _members(column):
+    if column.type == "enum" and "''" in members(column):
         return f"IF({name} + 0 = 0, '0', {literal})"  # the invalid value, which has the same name as that member
     return literal
+
+
+def marked_literal_sql(column: Column) -> str:
+    """Like `literal_sql`, but the JSON of MySQL is its text between two NUL characters, which no literal contains.
+
+    Pass the result to `binlog.json.finish_literals`. Only then do all numbers in JSON keep their digits.
+    """
+    if column.type == "json":
+        return f"IFNULL(CONCAT('\\0', CONVERT({quote_name(column.name)} USING utf8mb4), '\\0'), 'NULL')"
+    return literal_sql(column)
 
 
 def _number_text(number: str) -> str:
@@ -110,7 +154,10 @@ def can_order(column: Column) -> bool:
 
 
 def digest_sql(columns: Sequence[Column]) -> str:
-    """Return an expression for the CRC32 of a row. It does not depend on character sets and the width of integers.
+    """Return an expression for the CRC32 of a row.
+
+    The result depends on the values and not on their types. It is the same in all exact numeric types, in FLOAT and
+    DOUBLE, in all types with a date, in every TIME, in all types and character sets of text, and in all binary types.
 
     Aggregate it with SUM. With BIT_XOR, values that have changed places between two rows can cancel out.
     """
@@ -121,37 +168,41 @@ def digest_sql(columns: Sequence[Column]) -> str:
 def _digest_part(column: Column) -> str:
     """Return an expression for a short ASCII text without commas."""
     name = quote_name(column.name)
-    if column.type in _EXACT_NUMBERS:
+    if column.type == "decimal" and sizes(column)[1]:
+        return _without_trailing_zeros(f"{name} + 0")
+    if column.type in EXACT_NUMBERS:
         return f"{name} + 0"  # without ZEROFILL
-    if column.type == "bit":
+    if is_numbered(column):
         return f"CAST({name} AS UNSIGNED)"
-    if column.type in _FLOATS:
+    if column.type in FLOATS:
         # Servers print these differently, so use an exponent and an exact mantissa. 0.999 keeps POW in range.
         exponent = f"FLOOR(LOG2(ABS({name})) * 0.999)"
         mantissa = f"CAST({name} / POW(2, {exponent}) * POW(2, 56) AS SIGNED)"
         return f"IF({name} = 0, '0', CONCAT({mantissa}, 'p', {exponent}))"
-    if column.type in _PLAIN:
-        return f"CONCAT({name})"
-    if column.type == "json":
-        # Parsed again, as its copy was: that turns the DECIMAL 1.50 into the DOUBLE 1.5.
-        return f"CRC32(JSON_EXTRACT(CONVERT({name} USING utf8mb4), '$'))"
-    return f"CRC32(CONVERT({name} USING utf8mb4))" if column.charset else f"CRC32({name})"
+    if column.type == "date":
+        return f"CONCAT({name}, ' 00:00:00')"
+    if column.type in ("time", "datetime", "timestamp"):
+        text = f"CONCAT({name})"
+        return _without_trailing_zeros(text) if sizes(column)[0] else text
+    if column.charset or column.type in ("json", "uuid", "inet4", "inet6"):
+        return f"CRC32(CONVERT({name} USING utf8mb4))"
+    return f"CRC32({name})"
+
+
+def _without_trailing_zeros(text: str) -> str:
+    """Return an expression that shortens 1.50 to 1.5 and 10.00 to 10. The text must contain a point."""
+    return f"TRIM(TRAILING '.' FROM TRIM(TRAILING '0' FROM {text}))"
 
 
 def blank(column: Column) -> str:
     """Return the literal of the value that ADD COLUMN … NOT NULL without a default gives the existing rows."""
-    if column.type in _EXACT_NUMBERS | _FLOATS | {"bit"}:
+    if column.type in EXACT_NUMBERS | FLOATS | {"bit"}:
         return "0"
     if column.type in _PLAIN:
         return quote_text(_PLAIN[column.type])
     if column.type == "enum":
-        first = _members(column)[0]
+        first = members(column)[0]
         return "1" if "?" in first else first  # information_schema shows ? for characters of four bytes
     if column.type == "binary":
-        return f"X'{'00' * int(column.full_type.partition('(')[2].partition(')')[0])}'"
+        return f"X'{'00' * sizes(column)[0]}'"
     return "'null'" if column.type == "json" else "''"
-
-
-def _members(column: Column) -> list[str]:
-    """Return the literals of the members of an ENUM or SET."""
-    return _MEMBER.findall(column.full_type)

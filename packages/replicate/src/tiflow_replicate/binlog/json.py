@@ -1,17 +1,80 @@
-"""Turns the binary JSON of MySQL into the text that MySQL prints."""
+"""Turns the binary JSON of MySQL into the text that MySQL prints, and that text into a literal."""
 
 import base64
 import json
+import re
 import struct
+from collections.abc import Iterator
 from decimal import Decimal
 
 from tiflow_replicate.binlog import packed
+from tiflow_replicate.columns import quote_text
 
 _LARGE_ARRAY, _CONSTANT, _INT32, _UINT32, _DOUBLE, _STRING, _OPAQUE = 3, 4, 7, 8, 11, 12, 15
 _INTEGERS = {5: "<h", 6: "<H", _INT32: "<i", _UINT32: "<I", 9: "<q", 10: "<Q"}
 # types of columns, in opaque values
 _TIMESTAMP, _DATE, _TIME, _DATETIME, _DECIMAL, _VAR_STRING = 7, 10, 11, 12, 246, 253
 _quote = json.JSONEncoder(ensure_ascii=False).encode
+#: A number that MySQL may change when it parses a text. The parser reads integers of 64 bits exactly, and makes all
+#: other numbers a DOUBLE, which is certain to be the nearest one only for up to 15 digits and a small exponent.
+_FRAGILE = re.compile(
+    r"""[ \[] (?:
+        -9\d{18}                        # perhaps below the smallest integer
+        | -?\d (?:
+            \d{19,}+                    # perhaps above the largest integer
+            | (?=[\d.]{16}) \d*+\.\d++  # more than 15 digits
+            | \d*+\.\d+0                # a DECIMAL with a trailing zero
+            | [\d.]*+e-?\d++
+        )
+    ) [,\]}]""",
+    re.VERBOSE,
+)
+
+
+class _Number(str):
+    """The text of a number in a document."""
+
+
+def json_literal(text: str) -> str:
+    """Return a constant SQL expression that stores a document so that the target prints the same text.
+
+    `text` must be formatted as MySQL prints it. Numbers that the parser of MySQL would change are set again from SQL
+    literals. That part is in comments which only MySQL executes, because MariaDB stores the text as it is.
+    """
+    literal = quote_text(text)
+    if not _is_fragile(text):
+        return literal
+    document = json.loads(text, parse_int=_Number, parse_float=_Number)
+    arguments = "".join(f", {quote_text(path)}, {number}" for path, number in _fragile_numbers(document, "$"))
+    if not arguments:  # the match was inside a string
+        return literal
+    arguments = arguments.replace("/", r"\\u002f")  # a key must not open or close a comment
+    return f"/*!50708 JSON_REPLACE(*/{literal}/*!50708 {arguments})*/"
+
+
+def finish_literals(text: str) -> str:
+    """Replace the documents that `columns.marked_literal_sql` has marked in a text by their literals."""
+    parts = text.split("\0")
+    parts[1::2] = map(json_literal, parts[1::2])
+    return "".join(parts)
+
+
+def _is_fragile(text: str) -> bool:
+    return _FRAGILE.search(f"[{text}]") is not None
+
+
+def _fragile_numbers(value: object, path: str) -> Iterator[tuple[str, str]]:
+    """Yield the JSON path and the SQL literal of each fragile number."""
+    if isinstance(value, dict):
+        for key, member in value.items():
+            yield from _fragile_numbers(member, f"{path}.{_quote(key)}")
+    elif isinstance(value, list):
+        for index, element in enumerate(value):
+            yield from _fragile_numbers(element, f"{path}[{index}]")
+    elif isinstance(value, _Number) and _is_fragile(value):
+        # In SQL, only a number with an exponent is a DOUBLE.
+        needs_exponent = "e" not in value and _double(float(value)) == value
+        yield path, f"{value}e0" if needs_exponent else value
 
 
 def json_text(data: bytes) -> str:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TypeAlias
 
 from tiflow_replicate.binlog import packed
-from tiflow_replicate.binlog.json import json_text
+from tiflow_replicate.binlog.json import json_literal, json_text
 from tiflow_replicate.columns import UTF8, quote_text
 
 #: Takes an event and the offset of a value. Returns its literal and the offset after it.
@@ -145,7 +145,7 @@ def _quote(charset: str, codec: str, value: bytes) -> str:
 
 def quote_json(value: bytes) -> str:
     """Quote the binary JSON of MySQL."""
-    return quote_text(json_text(value))
+    return json_literal(json_text(value))
 
 
 def quote_padded(size: int, value: bytes) -> str:

@@ -5,7 +5,16 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from tiflow_replicate.binlog.events import Name, Row
-from tiflow_replicate.columns import Column, can_order, digest_sql, literal_sql, quote_name, quote_text
+from tiflow_replicate.binlog.json import finish_literals
+from tiflow_replicate.columns import (
+    Column,
+    can_order,
+    digest_sql,
+    literal_sql,
+    marked_literal_sql,
+    quote_name,
+    quote_text,
+)
 from tiflow_replicate.database import Blocked, Database, quote_table, show_table
 from tiflow_replicate.rules import Destination
 from tiflow_replicate.state import Bounds, Table
@@ -111,12 +120,12 @@ class Shard(Side):
         mapping = self.mapping
         fixed = mapping.constants | mapping.blanks
         values = [
-            quote_text(fixed[name]) if name in fixed else literal_sql(self.columns[name])
+            quote_text(fixed[name]) if name in fixed else marked_literal_sql(self.columns[name])
             for name in (*mapping.written, *mapping.blanks)
         ]
         rows = "GROUP_CONCAT(" + ", ',', ".join(values) + " SEPARATOR '),(')"
         count, (text, listing) = self.concatenated([rows, _listing(listed)], condition)
-        return count, f"({text})", listing
+        return count, f"({finish_literals(text)})", listing
 
     def count_invalid_enums(self, condition: str) -> int:
         terms = [f"({quote_name(one.name)} + 0 <=> 0)" for one in self.columns.values() if one.type == "enum"]
