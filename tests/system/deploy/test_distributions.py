@@ -59,18 +59,17 @@ def test_replicate_is_available_only_with_its_distribution(tmp_path: Path):
     uv, python = Path(sys.executable).with_name("uv"), tmp_path / "venv/bin/python"
     call(uv, "venv", "--quiet", "--python", sys.executable, tmp_path / "venv")
     code = """
-from importlib.util import find_spec
 from tiflow.cli.main import cli
 from tiflow.framework.types import is_installed
 from tiflow.web.panels import read_panels
 has_command = cli.get_command(None, "replicate") is not None
-print(has_command, is_installed("replicate"), "replicate" in read_panels(), bool(find_spec("pymysqlreplication")))
+print(has_command, is_installed("replicate"), "replicate" in read_panels())
 """
 
     def parts_after_installing(pattern: str) -> list[str]:
         call(uv, "pip", "install", "--quiet", "--python", python, *tmp_path.glob(pattern))
         return call(python, "-I", "-c", code).split()
 
-    assert parts_after_installing("tiflow-*.whl") == ["False"] * 4
-    assert parts_after_installing("tiflow_replicate-*.whl") == ["True"] * 4
+    assert parts_after_installing("tiflow-*.whl") == ["False"] * 3
+    assert parts_after_installing("tiflow_replicate-*.whl") == ["True"] * 3
     call(python, "-I", "-c", "import tiflow_replicate.job")

@@ -41,6 +41,6 @@ def test_the_panel_is_accepted_and_imports_only_the_public_module():
     assert re.findall(r'(?:from|import)\W+"(.+?)"', code) == ["../plugin.js"]
 
 
-def test_tiflow_needs_neither_this_package_nor_its_library():
+def test_tiflow_does_not_need_this_package():
     for file in Path(tiflow.__file__).parent.rglob("*.py"):
-        assert not re.search("tiflow_replicate|pymysqlreplication", file.read_text()), file
+        assert "tiflow_replicate" not in file.read_text(), file

@@ -1,18 +1,21 @@
-"""Asks a server to send its binary log."""
+"""Asks a server to send its binary log.
 
-import logging
+The commands are COM_BINLOG_DUMP and COM_BINLOG_DUMP_GTID of the replication protocol, which both servers document.
+"""
+
 import secrets
+import struct
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, TypeAlias
+from uuid import UUID
 
 import pymysql
 from msgspec import Struct
+from pymysql.constants.COMMAND import COM_BINLOG_DUMP
 from pymysql.constants.CR import CR_SERVER_LOST
-from pymysqlreplication import BinLogStreamReader
-from pymysqlreplication.event import RotateEvent
 
-from tiflow_replicate.binlog.position import Position, server_version
+from tiflow_replicate.binlog.position import Gtids, Position, parse_gtids, server_version
 
 Connection: TypeAlias = "pymysql.Connection[Any]"
 
@@ -20,11 +23,18 @@ HEARTBEAT_S = 0.1
 READ_TIMEOUT_S = 5
 #: the code of a server's error when it cannot send its log from a position
 CANNOT_READ_LOG = 1236
-#: The library takes an empty GTID set of MySQL to mean the end of the log. No server has this UUID.
-_NO_GTIDS = "00000000-0000-0000-0000-000000000000:1"
+COM_BINLOG_DUMP_GTID = 0x1E
 
-# It warns of settings that the prechecks explain better.
-logging.getLogger("pymysqlreplication").addHandler(logging.NullHandler())
+#: offset, flags, server id; the name of the file follows
+_DUMP = struct.Struct("<IHI")
+#: flags, server id, length of the file name (which we leave empty), offset, length of the GTID set that follows
+_DUMP_GTID = struct.Struct("<HIIQI")
+#: the header of an event, which is skipped, and an offset; the name of the file follows
+_ROTATE = struct.Struct("<19xQ")
+_NO_FLAGS = 0  #: the server skips nothing, and waits for new events at the end of its log
+_FIRST_OFFSET = 4  #: a file starts with a magic number
+_HEARTBEAT_NS = round(HEARTBEAT_S * 1e9)
+_UNDERSTANDS_GTIDS = 4  #: with a lower capability, MariaDB replaces its GTID events
 
 
 class Source(Struct, frozen=True):
@@ -50,11 +60,11 @@ def open_log(connect: Callable[..., Connection], start: Position) -> tuple[Conne
         connection = connect(read_timeout=READ_TIMEOUT_S)
         on_error.callback(close, connection)
         source = _describe(connection)
-        with connect(read_timeout=READ_TIMEOUT_S) as second:
-            second.cursorclass = pymysql.cursors.DictCursor
-            first_event = _handshake([connection, second], source, start)
+        _request_log(connection, source, start)
+        rotate = _read_event(connection)  # the server makes up this event to name the file
         on_error.pop_all()
-    return connection, source, Position(first_event.next_binlog, first_event.position)
+    (offset,) = _ROTATE.unpack_from(rotate)
+    return connection, source, Position(rotate[_ROTATE.size :].decode(), offset)
 
 
 def close(connection: Connection) -> None:
@@ -79,31 +89,43 @@ def _describe(connection: Connection) -> Source:
     return Source(mariadb, version, {row[0]: row[1] for row in rows}, {row[0]: row[2] for row in rows})
 
 
-def _handshake(connections: list[Connection], source: Source, start: Position) -> Any:
-    """Let the library request the log on the first connection, and return the first event, which names the file."""
+def _request_log(connection: Connection, source: Source, start: Position) -> None:
+    """Send the command that starts the stream. Its options are user variables of the session."""
+    with connection.cursor() as cursor:
+        # Any value announces that we understand checksums. The events of each file keep that file's algorithm, and
+        # NONE applies only to the first event. MySQL 8.0.26 has renamed both variables.
+        for prefix in ("master", "source"):
+            cursor.execute(f"SET @{prefix}_binlog_checksum = 'NONE', @{prefix}_heartbeat_period = {_HEARTBEAT_NS}")
+        if source.mariadb:
+            cursor.execute(f"SET @mariadb_slave_capability = {_UNDERSTANDS_GTIDS}")
+        if source.mariadb and start.gtids is not None:
+            # Without strict mode, the server would accept a GTID that is missing from its log.
+            cursor.execute("SET @slave_connect_state = %s, @slave_gtid_strict_mode = 1", [start.gtids])
+    server_id = 2**31 + secrets.randbelow(2**31)  # a server ends the older of two streams with the same id
+    if start.gtids is None:
+        command = COM_BINLOG_DUMP
+        payload = _DUMP.pack(max(start.offset, _FIRST_OFFSET), _NO_FLAGS, server_id) + start.file.encode()
+    elif source.mariadb:
+        command = COM_BINLOG_DUMP
+        payload = _DUMP.pack(_FIRST_OFFSET, _NO_FLAGS, server_id)
+    else:
+        command = COM_BINLOG_DUMP_GTID
+        gtids = _encode_gtids(parse_gtids(start.gtids))
+        payload = _DUMP_GTID.pack(_NO_FLAGS, server_id, 0, _FIRST_OFFSET, len(gtids)) + gtids
+    connection._execute_command(command, payload)  # type: ignore[attr-defined]
 
-    def next_connection(**_: object) -> Connection:
-        if not connections:  # the library wants to reconnect
-            raise lost()
-        return connections.pop(0)
 
-    with connections[0].cursor() as cursor:
-        # The library omits this if checksums are off now, but older files may have them.
-        cursor.execute("SET @master_binlog_checksum = @@GLOBAL.binlog_checksum")
-    reader = BinLogStreamReader(
-        connection_settings={},
-        pymysql_wrapper=next_connection,
-        server_id=2**31 + secrets.randbelow(2**31),  # a server ends the older of two streams with the same id
-        blocking=True,
-        slave_heartbeat=HEARTBEAT_S,
-        only_events=[RotateEvent],
-        enable_logging=False,
-        resume_stream=True,
-        log_file=start.file,
-        log_pos=max(start.offset, 4),
-        is_mariadb=source.mariadb and start.gtids is not None,  # with this, the library ignores file and offset
-        auto_position=_NO_GTIDS if start.gtids == "" and not source.mariadb else start.gtids,
-    )
-    if (event := reader.fetchone()) is None:
+def _read_event(connection: Connection) -> bytes:
+    packet: bytes = connection._read_packet().get_all_data()  # type: ignore[no-untyped-call]
+    if packet[0]:  # the server shuts down
         raise lost()
-    return event
+    return packet[1:]
+
+
+def _encode_gtids(gtids: Gtids) -> bytes:
+    """Return a GTID set of MySQL in its binary form, in which a range excludes its end."""
+    data = struct.pack("<Q", len(gtids.ranges))
+    for uuid, ranges in gtids.ranges.items():
+        data += UUID(uuid).bytes + struct.pack("<Q", len(ranges))
+        data += b"".join(struct.pack("<QQ", first, last + 1) for first, last in ranges)
+    return data

@@ -46,7 +46,7 @@ class Stream:
     def _packets(self) -> Iterator[bytes]:
         connection = self._connection
         while connection.open:
-            # PyMySQL has no public method for this. The library uses the same one.
+            # PyMySQL has no public method for this.
             packet = connection._read_packet().get_all_data()  # type: ignore[no-untyped-call]
             if packet[0]:  # the server shuts down
                 break
