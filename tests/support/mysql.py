@@ -174,6 +174,8 @@ class Server:
         while True:
             try:
                 socket.create_connection(("127.0.0.1", self.port), timeout=1).close()
+                with socket.socket(socket.AF_UNIX) as local:  # MySQL opens it after the port
+                    local.connect(str(self.socket_path))
                 return
             except OSError as error:
                 if self._process.poll() is None and time.monotonic() < deadline:
