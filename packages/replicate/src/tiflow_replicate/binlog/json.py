@@ -18,7 +18,7 @@ _quote = json.JSONEncoder(ensure_ascii=False).encode
 #: A number that MySQL may change when it parses a text. The parser reads integers of 64 bits exactly, and makes all
 #: other numbers a DOUBLE, which is certain to be the nearest one only for up to 15 digits and a small exponent.
 _FRAGILE = re.compile(
-    r"""[ \[] (?:
+    r"""[ \[] (?=[-\d]) (?:
         -9\d{18}                        # perhaps below the smallest integer
         | -?\d (?:
             \d{19,}+                    # perhaps above the largest integer
@@ -27,7 +27,7 @@ _FRAGILE = re.compile(
             | [\d.]*+e-?\d++
         )
     ) [,\]}]""",
-    re.VERBOSE,
+    re.VERBOSE | re.ASCII,
 )
 
 
