@@ -31,9 +31,10 @@ class _Table(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_f
 
 
 class Security(_Table, frozen=True, kw_only=True):
-    """Files on the executors for TLS."""
+    """Makes TLS mandatory. The files are on the executors."""
 
-    ssl_ca: str  #: the certificate and the host name of the server are verified with it
+    ssl_ca: str  #: the certificate of the server is verified with it
+    ssl_mode: Literal["VERIFY_IDENTITY", "VERIFY_CA"] = "VERIFY_IDENTITY"  #: VERIFY_CA accepts any host name
     ssl_cert: str = ""
     ssl_key: str = ""
 

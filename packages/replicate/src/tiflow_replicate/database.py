@@ -3,6 +3,7 @@
 import os
 import re
 import socket
+import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from decimal import Decimal
@@ -10,13 +11,14 @@ from hashlib import sha256
 from typing import Any, ClassVar, Self
 
 import pymysql
+from pymysql.constants import CLIENT
 from pymysql.constants.FIELD_TYPE import NEWDECIMAL
 from pymysql.constants.SERVER_STATUS import SERVER_STATUS_IN_TRANS
 
 from tiflow_replicate.binlog.events import Name
 from tiflow_replicate.binlog.position import Position, current_position
 from tiflow_replicate.columns import quote_name
-from tiflow_replicate.config import Server
+from tiflow_replicate.config import Security, Server
 
 CONNECT_S = 5
 DEAD_PEER_S = 6  #: a machine that acknowledges no packet for this long is taken as dead
@@ -29,6 +31,7 @@ NO_SUCH_TABLE = (1049, 1051, 1146)
 DENIED = (1044, 1045, 1142, 1143, 1227, 1698)
 CONFLICT = (1205, 1213, 1412)  # a lock was not granted, or the table has changed
 DISCONNECTED = (1040, 1053, 1317, 1927, 2003, 2006, 2013, 4031)
+_WRONG_HOST = (62, 64)  #: OpenSSL's codes for a certificate that lacks the host name, or the IP address
 
 
 class Blocked(Exception):
@@ -90,15 +93,48 @@ def too_large(table: Name, key: str) -> Blocked:
 
 
 class _Connection(pymysql.Connection):
-    """For TLS without verification, PyMySQL would read all public CAs for each connection, which takes 20 ms."""
+    """A connection that never falls back to plain text if it was given a TLS context."""
 
     _unverified: ClassVar[Any] = None
 
+    def __init__(self, *, tls: ssl.SSLContext | None, **options: Any) -> None:
+        self._needs_tls = tls is not None
+        super().__init__(ssl=tls, **options)
+
+    def _request_authentication(self) -> None:
+        # PyMySQL 1.1 would log in without TLS.
+        if self._needs_tls and not self.server_capabilities & CLIENT.SSL:  # type: ignore[attr-defined]
+            raise Blocked(
+                f"security of {self.host}:{self.port}: the server does not offer TLS, so the password was not sent; "
+                "enable TLS on the server, or remove security"
+            )
+        super()._request_authentication()  # type: ignore[misc]
+
     def _create_ssl_ctx(self, options: Any) -> Any:
+        """For TLS without verification, PyMySQL would read all public CAs for each connection, which takes 20 ms."""
         if options:
             return super()._create_ssl_ctx(options)  # type: ignore[misc]
         _Connection._unverified = _Connection._unverified or super()._create_ssl_ctx(options)  # type: ignore[misc]
         return _Connection._unverified
+
+
+def _tls_context(security: Security) -> ssl.SSLContext:
+    """Raises OSError if a file is missing or invalid."""
+    # Unlike create_default_context() since Python 3.13, this accepts the certificates that MySQL generates.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = security.ssl_mode == "VERIFY_IDENTITY"
+    context.load_verify_locations(security.ssl_ca)
+    if security.ssl_cert:
+        context.load_cert_chain(security.ssl_cert, security.ssl_key or None)
+    return context
+
+
+def _rejected_certificate(server: Server, error: ssl.SSLCertVerificationError) -> Blocked:
+    remedy = "set ssl-ca to the certificate of the CA that signed it, or renew it if it has expired"
+    if error.verify_code in _WRONG_HOST:
+        remedy = 'set host to a name in the certificate, or set ssl-mode = "VERIFY_CA" to verify only who signed it'
+    reason = error.verify_message.rstrip(".")
+    return Blocked(f"security of {server}: the server's certificate was rejected ({reason}); {remedy}")
 
 
 def connect(server: Server, **options: Any) -> "pymysql.Connection[Any]":
@@ -108,12 +144,10 @@ def connect(server: Server, **options: Any) -> "pymysql.Connection[Any]":
             f'password-env = "{server.password_env}": this variable is not set; add it to [secrets] of the job file, '
             "and export it for `tiflow replicate precheck`"
         )
-    if (tls := server.security) is not None:
-        options |= {"ssl_ca": tls.ssl_ca, "ssl_cert": tls.ssl_cert or None, "ssl_key": tls.ssl_key or None}
-        options |= {"ssl_verify_cert": True, "ssl_verify_identity": True}
     password = os.environ[server.password_env] if server.password_env else server.password
     try:
         connection = _Connection(
+            tls=_tls_context(server.security) if server.security else None,
             host=server.host,
             port=server.port,
             user=server.user,
@@ -126,6 +160,10 @@ def connect(server: Server, **options: Any) -> "pymysql.Connection[Any]":
         )
     except OSError as error:
         raise Blocked(f"security of {server}: {error}; name files that exist on the executors") from None
+    except pymysql.OperationalError as error:
+        if isinstance(error.__context__, ssl.SSLCertVerificationError):
+            raise _rejected_certificate(server, error.__context__) from None
+        raise
     # A statement may take hours, so only the kernel can tell that the other machine is gone.
     for name, value in (("KEEPIDLE", 2), ("KEEPINTVL", 1), ("KEEPCNT", DEAD_PEER_S - 2), ("USER_TIMEOUT", 60_000)):
         if hasattr(socket, f"TCP_{name}"):
