@@ -11,6 +11,7 @@ from tiflow_replicate.columns import quote_name
 from tiflow_replicate.config import Config
 from tiflow_replicate.database import DENIED, Blocked, Database, SqlError, quote_table, show_table
 from tiflow_replicate.follow import ddl
+from tiflow_replicate.objects import describe_objects
 from tiflow_replicate.rules import Destination, Rules
 from tiflow_replicate.sql import tokenize
 from tiflow_replicate.tables import (
@@ -25,7 +26,6 @@ from tiflow_replicate.tables import (
 )
 
 _IGNORE = "or put the table into ignore-tables."
-_OBJECTS = {"triggers": ("TRIGGERS", "TRIGGER"), "routines": ("ROUTINES", "ROUTINE"), "events": ("EVENTS", "EVENT")}
 
 
 class Flaw(Struct, frozen=True):
@@ -55,13 +55,8 @@ class TableChecks:
                 problem = f"{show_table(name)} is of type {kind}, which is not supported"
                 yield Flaw("table_schema", problem, "Put it into ignore-tables.")
         schemas = sorted({name[0] for name in listed})
-        counts = {"views": sum(kind == "VIEW" for kind, _ in listed.values())}
-        for word, (table, prefix) in _OBJECTS.items():
-            query = f"SELECT COUNT(*) FROM information_schema.{table} WHERE {prefix}_SCHEMA IN %s"
-            counts[word] = source.value(query, ["", *schemas])
-        if others := ", ".join(f"{word} ({count})" for word, count in counts.items() if count):
-            remedy = "Create them in the target when you switch over."
-            yield Flaw("other_objects", f"only tables are replicated, but there are {others}", remedy, fatal=False)
+        for problem, remedy in describe_objects(source, rules):
+            yield Flaw("other_objects", problem, remedy, fatal=False)
         if self._config.task_mode != "full" and not logs_cascades(source):
             for key in read_foreign_keys(source, schemas):
                 if key.cascades and key.child in listed:
