@@ -136,7 +136,10 @@ def create_objects(config: Config, objects: Sequence[StoredObject]) -> list[str]
         _create_all(target, list(missing.values()))
         target.run("USE information_schema")  # the text of a view omits the name of the current schema
         for one in copied:
-            if missing.get(_identity(one)) != one and _with_statement(target, one).statement != one.statement:
+            kept = missing.get(_identity(one)) or _with_statement(target, one)
+            if not kept.statement:
+                notes.append(f"The {one} already exists in the target, and was kept. The user cannot see its text.")
+            elif kept.statement != one.statement:
                 notes.append(f"The {one} already exists in the target with a different text, and was kept.")
     return list(dict.fromkeys(notes))
 

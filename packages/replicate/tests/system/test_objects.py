@@ -135,6 +135,8 @@ def test_objects_behave_in_the_target_as_in_the_source(pair: Pair) -> None:
     notes = create_objects(pair.config(), found + found)  # as if two sources had them
     assert len(notes) == 1
     assert "event hr_db.e" in notes[0]
+    assert "The user cannot see its text" in create_objects(pair.config(), found)[1]
+    run(pair.target, f"GRANT {SEE_ROUTINES} TO u")
     assert create_objects(pair.config(), found) == notes
     results = []
     for server in pair.source, pair.target:
