@@ -3,6 +3,7 @@
 They are not replicated earlier, because a trigger in the target would repeat effects that the binary log already has.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -28,6 +29,8 @@ _ROUTINE_DENIED = 1370
 
 #: modes of MariaDB that MySQL has removed; they only affect GRANT and the output of SHOW CREATE TABLE
 _HARMLESS_MODES = ("NO_AUTO_CREATE_USER", "NO_FIELD_OPTIONS", "NO_KEY_OPTIONS", "NO_TABLE_OPTIONS")
+#: the text before the parameters of a routine, or before the body of a trigger
+_HEADER = re.compile(r"""(?:`[^`]*`|"[^"]*"|[^`"])*?(?=\(| FOR EACH ROW )""")
 #: Each query returns the kind, name, definer and table of objects in one schema, in the order of their creation.
 _LISTS = (
     "SELECT ROUTINE_TYPE, ROUTINE_NAME, DEFINER, '' FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA = %s "
@@ -233,11 +236,10 @@ def _with_statement(database: Database, one: StoredObject) -> StoredObject:
     else:
         one = replace(one, sql_mode=row[1], statement=row[2] or "", collation_database=row[5])
         one = replace(one, character_set_client=row[3], collation_connection=row[4])
-    if one.kind in ("procedure", "function") and not database.is_mariadb:
-        # MySQL writes the definer and the name in UTF-8, but the rest in the character set of the routine's author.
-        header, parenthesis, rest = one.statement.partition("(")
-        header = database.value(f"SELECT CAST(CONVERT(%s USING {one.character_set_client}) AS BINARY)", header)
-        one = replace(one, statement=header + parenthesis + rest)
+    if one.kind != "view" and not database.is_mariadb and (header := _HEADER.match(one.statement)):
+        # MySQL writes the header in UTF-8, but the rest in the character set of the object's author.
+        converted = database.value(f"SELECT CAST(CONVERT(%s USING {one.character_set_client}) AS BINARY)", header[0])
+        one = replace(one, statement=converted + one.statement[header.end() :])
     return one
 
 
