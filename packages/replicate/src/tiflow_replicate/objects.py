@@ -142,7 +142,7 @@ def create_objects(config: Config, objects: Sequence[StoredObject]) -> list[str]
             kept = missing.get(_identity(one)) or _with_statement(target, one)
             if not kept.statement:
                 notes.append(f"The {one} already exists in the target, and was kept. The user cannot see its text.")
-            elif kept.statement != one.statement:
+            elif kept.statement.rstrip(";") != one.statement.rstrip(";"):  # MySQL sometimes stores the delimiter
                 notes.append(f"The {one} already exists in the target with a different text, and was kept.")
     return list(dict.fromkeys(notes))
 
