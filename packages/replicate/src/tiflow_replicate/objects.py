@@ -55,6 +55,7 @@ class StoredObject(Struct, frozen=True):
     character_set_client: str = ""
     collation_connection: str = ""
     collation_database: str = ""  #: the default for its parameters and variables; "" for a view
+    parameter_collations: tuple[str, ...] = ()  #: of the text parameters and the result of a routine
 
     def __str__(self) -> str:
         return f"{self.kind} {show_table(self.name)}"
@@ -144,6 +145,12 @@ def create_objects(config: Config, objects: Sequence[StoredObject]) -> list[str]
                 notes.append(f"The {one} already exists in the target, and was kept. The user cannot see its text.")
             elif kept.statement.rstrip(";") != one.statement.rstrip(";"):  # MySQL sometimes stores the delimiter
                 notes.append(f"The {one} already exists in the target with a different text, and was kept.")
+            elif _parameter_collations(target, one) != tuple(_collation(target, c) for c in one.parameter_collations):
+                # MySQL takes the default from the author's current schema, but does not record which one that was.
+                notes.append(
+                    f"The parameters of the {one} have other collations in the target. Create it again there with "
+                    f"COLLATE clauses for those of the source: {', '.join(one.parameter_collations)}."
+                )
     return list(dict.fromkeys(notes))
 
 
@@ -236,11 +243,24 @@ def _with_statement(database: Database, one: StoredObject) -> StoredObject:
     else:
         one = replace(one, sql_mode=row[1], statement=row[2] or "", collation_database=row[5])
         one = replace(one, character_set_client=row[3], collation_connection=row[4])
+        one = replace(one, parameter_collations=_parameter_collations(database, one))
     if one.kind != "view" and not database.is_mariadb and (header := _HEADER.match(one.statement)):
         # MySQL writes the header in UTF-8, but the rest in the character set of the object's author.
         converted = database.value(f"SELECT CAST(CONVERT(%s USING {one.character_set_client}) AS BINARY)", header[0])
         one = replace(one, statement=converted + one.statement[header.end() :])
     return one
+
+
+def _parameter_collations(database: Database, one: StoredObject) -> tuple[str, ...]:
+    if one.kind not in ("procedure", "function"):
+        return ()
+    rows = database.rows(
+        "SELECT COLLATION_NAME FROM information_schema.PARAMETERS WHERE SPECIFIC_SCHEMA = %s AND SPECIFIC_NAME = %s "
+        "AND ROUTINE_TYPE = %s AND COLLATION_NAME IS NOT NULL ORDER BY ORDINAL_POSITION",
+        *one.name,
+        one.kind.upper(),
+    )
+    return tuple(row[0] for row in rows)
 
 
 @contextmanager

@@ -104,7 +104,8 @@ def test_objects_behave_in_the_target_as_in_the_source(pair: Pair) -> None:
         pair.source,
         r"""
         CREATE DATABASE hr_code COLLATE latin1_german2_ci;
-        CREATE DEFINER = owner FUNCTION hr_code.same(a CHAR(9)) RETURNS INT RETURN a = 'ae';
+        USE hr_code;
+        CREATE DEFINER = owner FUNCTION same(a CHAR(9)) RETURNS INT BEGIN RETURN a = 'ae'; END; USE hr_db;
         ALTER DATABASE hr_code COLLATE utf8mb4_general_ci;
         SET NAMES utf8mb4 COLLATE utf8mb4_bin;
         CREATE DEFINER = owner SQL SECURITY INVOKER VIEW z AS SELECT 'é%' AS `ü`, 'a' = 'A' AS b, hr_code.same('ä') c;
@@ -117,7 +118,7 @@ def test_objects_behave_in_the_target_as_in_the_source(pair: Pair) -> None:
         """,
     )
     queries = ["SELECT * FROM a", "CALL `ö p`()", "SELECT text FROM t", "SELECT `é`(), v.* FROM `vé` v"]
-    queries += ["SHOW CREATE DATABASE hr_code", "SHOW CREATE VIEW z", "SHOW CREATE FUNCTION hr_code.same"]
+    queries += ["SHOW CREATE DATABASE hr_code", "SHOW CREATE VIEW z"]
     with pymysql.connect(user="root", unix_socket=str(pair.source.socket_path), charset="latin1") as old_client:
         old_client.select_db("hr_db")
         old_client.query("CREATE DEFINER = owner FUNCTION `é`() RETURNS TEXT RETURN CONCAT('ß', HEX(_binary'ß'))")
@@ -149,6 +150,9 @@ def test_objects_behave_in_the_target_as_in_the_source(pair: Pair) -> None:
     run(pair.target, "ALTER DEFINER = owner VIEW a AS SELECT 2")
     assert "view hr_db.a already exists" in create_objects(pair.config(), found)[1]
     assert pair.target.execute("SELECT * FROM hr_db.a") == ((2,),)
+    if MYSQL_ROOT:
+        run(pair.source, "CREATE DEFINER = owner PROCEDURE hr_code.from_elsewhere(a TEXT) DO 1")
+        assert "from_elsewhere have other collations" in create_objects(pair.config(), pair.read()[0])[1]
     for _ in range(2):
         drop_triggers(pair.config(), found)
         assert not pair.target.execute("SHOW TRIGGERS FROM hr_db")
