@@ -11,9 +11,13 @@ data. The job master (`job`) runs the `prechecks`, reports the `status`, and dec
   The package `binlog` reads and decodes the log.
 - Meanwhile, a pool of workers copies and checks the tables in ranges of keys (`chunks`).
 
-Both kinds of workers share the remaining modules: the settings (`config`) and the `rules` that select and rename
-tables, connections (`database`), the definitions of `tables` and `columns`, a tokenizer for `sql`, and the errors
-that make a replication wait (`problems`).
+A table is trusted only after its `definitions` were compared and its rows were checked. Whatever a follower cannot
+apply as rows is a doubt, for which the job master begins another check (`verification`). Explicit checks and the
+cut-over are `user_requests`; the cut-over also copies the stored `objects`.
+
+The workers share the remaining modules: the settings (`config`) and the `rules` that select and rename tables,
+connections (`database`), the definitions of `tables` and `columns`, a tokenizer for `sql`, and the errors that make
+a replication wait (`problems`).
 
 docs/decisions/0047-replicate.md explains why it is correct to copy and to follow at the same time.
 """

@@ -20,6 +20,7 @@ CHECKING_ITEMS = (
     *("version", "server_id", "binlog_enable", "binlog_format", "binlog_row_image", "binlog_row_metadata"),
     *("binlog_options", "binlog_db", "meta_position", "durability", "dump_privilege", "replication_privilege"),
     *("target_privilege", "target_empty", "table_schema", "character_set", "foreign_key", "other_objects", "rules"),
+    *("narrower_column", "time_zone", "index"),
 )
 
 _is_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,39}").fullmatch
@@ -156,6 +157,7 @@ class Config(_Table, frozen=True, kw_only=True):
     expression_filter: dict[str, ExpressionFilter] = {}
     pool_size: Annotated[int, Meta(ge=1, le=64)] = 2
     worker_count: Annotated[int, Meta(ge=1, le=64)] = 4
+    max_rows_per_second: Annotated[int, Meta(ge=0)] = 0  #: that are copied or checked; 0: no limit
     safe_mode: bool = False
     check_after_copy: bool = True
     ignore_checking_items: tuple[str, ...] = ()

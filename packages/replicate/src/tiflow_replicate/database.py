@@ -4,7 +4,7 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from decimal import Decimal
 from hashlib import sha256
@@ -195,7 +195,7 @@ class Database:
     def reset_session(self) -> None:
         unlimited = "max_statement_time = 0" if self.is_mariadb else "max_execution_time = 0"
         self.run(
-            f"SET SESSION sql_mode = '{SQL_MODE}', time_zone = '+00:00', timestamp = DEFAULT, {unlimited}, "
+            f"SET NAMES utf8mb4, SESSION sql_mode = '{SQL_MODE}', time_zone = '+00:00', timestamp = DEFAULT, {unlimited}, "
             "foreign_key_checks = 0, sql_safe_updates = 0, sql_select_limit = 18446744073709551615, "
             f"wait_timeout = 86400, group_concat_max_len = {self.packet_bytes}"
         )
@@ -238,6 +238,11 @@ class Database:
         """Run a statement, and return the number of rows that it has changed."""
         return self._execute(sql, values)[0]
 
+    def run_encoded(self, sql: bytes) -> None:
+        """Run a statement that is in the character set of the client."""
+        with self.errors():
+            self.connection.query(sql)  # type: ignore[no-untyped-call]
+
     def write(self, sql: str, count_invalid_enums: Callable[[], int]) -> int:
         """Run a statement that writes rows, in a transaction. Return the number of rows that it has changed.
 
@@ -261,6 +266,27 @@ class Database:
 
     def rows(self, sql: str, *values: Any) -> list[tuple[Any, ...]]:
         return self._execute(sql, values)[1]
+
+    def stream(self, sql: str, chars: int) -> Generator[list[tuple[Any, ...]], None, None]:
+        """Yield the rows of a large result in parts, whose first values have about `chars` characters together."""
+        connection: Any = self.connection
+        part, size = [], 0
+        with self.errors():
+            connection.use_unicode = False
+            try:
+                cursor = connection.cursor(pymysql.cursors.SSCursor)
+                cursor.execute(sql.encode(errors="surrogateescape"))
+            finally:
+                connection.use_unicode = True
+            with cursor:
+                for row in cursor:
+                    part.append(tuple(map(_decoded, row)))
+                    size += len(row[0] or "") + 3
+                    if size >= chars:
+                        yield part
+                        part, size = [], 0
+        if part:
+            yield part
 
     def value(self, sql: str, *values: Any) -> Any:
         """Return the first value of the first row, or None."""
@@ -304,6 +330,13 @@ class Database:
                 self.run("ROLLBACK")
             raise
         self.run("COMMIT")
+
+    @contextmanager
+    def snapshot(self) -> Iterator[None]:
+        """Let all queries of a block see the same moment."""
+        self.run("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        with self.transaction():
+            yield
 
     def position(self, use_gtid: bool) -> Position:
         """Return the end of the binary log. Raises Blocked if its GTIDs are not supported."""

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -13,19 +13,23 @@ from msgspec import Struct, json
 from tiflow import NotFound
 from tiflow.errors import Unavailable
 from tiflow.framework import Final, JobMaster, Request, WorkerSpec, WorkerView
-from tiflow_replicate.chunks.checking import begin_check
 from tiflow_replicate.config import Config
 from tiflow_replicate.database import NO_SUCH_TABLE, Blocked, SqlError
 from tiflow_replicate.members import Chunks, Follow
 from tiflow_replicate.prechecks import Finding, run_prechecks
 from tiflow_replicate.problems import Problem, start_over
 from tiflow_replicate.state import State
-from tiflow_replicate.status import Overview, Summary, check_of, read_overview, shortened, tables_of
+from tiflow_replicate.status import Overview, Summary, read_overview, shortened, tables_of
+from tiflow_replicate.user_requests import Cutover, Requests, read_report
 
 POLL_S = 0.25
 TIMEOUT_S = 30.0  #: for an answer of the target
 CONNECT_WAIT_S = 5.0  #: how long a new job waits for a server that does not answer
 SLOT_WAIT_S = 5.0  #: how long a follower waits for a slot before the workers for chunks give up theirs
+RESULT_TABLES = 50  #: of the report of a cut-over that stay in the result of the job
+LINGER_S = 10.0  #: how long the workers for chunks stay, since one schema change often follows another
+#: how long a check waits for a follower that is stopped, and for one whose server does not answer
+STOPPED_WAIT_S, RETRYING_WAIT_S = 3.0, 30.0
 OWNER_KEY, WARNINGS_KEY = "owner", "warnings"
 #: a worker fails only if it is killed or has a bug, and each second of backoff is one of lag
 RETRY: dict[str, Any] = {"retries": -1, "backoff": 0.2, "backoff_max": 2}
@@ -37,7 +41,7 @@ class CheckRequest(Struct, forbid_unknown_fields=True):
     repair: bool = False
 
 
-class SkipRequest(Struct, forbid_unknown_fields=True):
+class SourceRequest(Struct, forbid_unknown_fields=True):
     source: str | None = None
 
 
@@ -63,18 +67,22 @@ class Replicate(JobMaster):
         self._summary = Summary(self._settings, self.job_id, await self.load(WARNINGS_KEY, []))
         self._overview = Overview()
         self._followers_ran_s = time.monotonic()
+        self._chunks_until_s = 0.0
+        self._stopped_s: dict[str, float] = {}  #: by follower: since when it has an error
         self._is_ready = False
         self._publish()
         self.route("GET", "/status", self._get_status)
         self.route("GET", "/tables", self._get_tables)
         self.route("GET", "/check", self._get_check)
         self.route("POST", "/check", self._post_check)
+        self.route("POST", "/cutover", self._post_cutover)
+        self.route("POST", "/resync", self._post_resync)
         self.route("POST", "/skip", self._post_skip)
 
     async def on_status(self, worker: WorkerView) -> None:
         self._summary.see_status(worker, time.monotonic())
 
-    async def run(self) -> dict[str, int]:
+    async def run(self) -> dict[str, Any]:
         async with asyncio.TaskGroup() as tasks:
             publishing = tasks.create_task(self._publish_forever())  # also while the target does not answer
             await self._prepare()
@@ -84,14 +92,17 @@ class Replicate(JobMaster):
         self._publish()
         return result
 
-    async def _supervise(self) -> dict[str, int]:
+    async def _supervise(self) -> dict[str, Any]:
         declared = None
         while True:
             try:
-                overview = self._overview = await self._with_state(self._poll)
+                overview = self._overview = await self._with_state(partial(self._poll, self._stopped_sources()))
                 self._problem.clear()
-                if self._settings.task_mode == "full" and overview.phase == "following":
+                if self._settings.task_mode == "full" and overview.phase == "following" and not overview.problems:
                     return overview.result()
+                if overview.is_cut_over:
+                    report = await self._with_state(read_report) or {}
+                    return overview.result() | {"cutover": report | {"tables": report["tables"][:RESULT_TABLES]}}
                 if (wanted := self._wanted_workers(overview)) != declared:
                     await self.set_workers(declared := wanted)
             except (Blocked, SqlError) as error:
@@ -114,7 +125,8 @@ class Replicate(JobMaster):
                         await asyncio.sleep(POLL_S)
                         continue
                     self._refuse(findings)
-                    self._summary.warnings = [str(one) for one in findings]
+                    # The followers keep the warnings about single tables up to date.
+                    self._summary.warnings = [str(one) for one in findings if one.item != "table_schema"]
                     await self.save(WARNINGS_KEY, self._summary.warnings)
                 await asyncio.to_thread(_create_state, settings, self.job_id, is_new)
                 return await self.save(OWNER_KEY, self.job_id)
@@ -140,24 +152,31 @@ class Replicate(JobMaster):
 
     # ---- afterwards
 
-    def _poll(self, state: State) -> Overview:
+    def _poll(self, stopped: list[str], state: State) -> Overview:
         settings = self._settings
         try:
-            overview = read_overview(state)
+            owner = state.value("SELECT owner FROM job")
         except SqlError as error:
             if error.code in NO_SUCH_TABLE:
                 raise Final(
                     f"the schema {state.schema} is gone from the target; restart the job to begin again"
                 ) from None
             raise
-        if overview.owner != self.job_id:
-            raise Final(f'the job {overview.owner} has taken over the replication with name = "{settings.name}"')
-        if settings.check_after_copy and overview.has_unchecked and overview.phase == "following":
-            with suppress(ValueError):  # the copy of another table has just begun
-                # rows that were in the target before must not be deleted as extra
-                begin_check(settings, state, repair=not settings.ignores("target_empty"), only_new=True)
-            return read_overview(state)
-        return overview
+        if owner != self.job_id:
+            raise Final(f'the job {owner} has taken over the replication with name = "{settings.name}"')
+        Requests(settings, state).advance(stopped)
+        return read_overview(state)
+
+    def _stopped_sources(self) -> list[str]:
+        """Return the errors for which a check or a cut-over gives up, instead of waiting for the followers."""
+        now_s, reasons = time.monotonic(), []
+        for name, worker in self.workers.items():
+            wait_s = STOPPED_WAIT_S if "is_stopped" in worker.status else RETRYING_WAIT_S
+            if worker.state != "running" or {"is_stopped", "is_retrying"}.isdisjoint(worker.status):
+                self._stopped_s.pop(name, None)
+            elif now_s > self._stopped_s.setdefault(name, now_s) + wait_s and "waiting" in worker.status:
+                reasons.append(f"the source {name.removeprefix('follow-')} is stopped: {worker.status['waiting'][0]}")
+        return reasons
 
     def _wanted_workers(self, overview: Overview) -> dict[str, WorkerSpec]:
         settings, now_s = self._settings, time.monotonic()
@@ -172,9 +191,9 @@ class Replicate(JobMaster):
             self._followers_ran_s = now_s
         # Chunks wait for the followers, so they must not take their slots.
         are_followers_placed = self.workers.keys() >= followers.keys() and now_s < self._followers_ran_s + SLOT_WAIT_S
-        # The first ones start while the tables are searched, which saves their start-up time.
-        is_first_copy = overview.phase == "copying" and not overview.tables
-        count = settings.pool_size if is_first_copy or overview.has_chunks else 0
+        if overview.phase != "following":
+            self._chunks_until_s = now_s + LINGER_S
+        count = settings.pool_size if now_s < self._chunks_until_s else 0
         count *= are_followers_placed
         return followers | {f"chunks-{number}": spec("chunks") for number in range(count)}
 
@@ -191,7 +210,7 @@ class Replicate(JobMaster):
                 self.gauge("replicate_lag_seconds", one["lag_s"], source=source)
         self.gauge("replicate_waiting", "waiting" in status)
         self.gauge("replicate_copy_progress", self._overview.copy_progress)
-        self.gauge("replicate_check_different_rows", self._overview.different - self._overview.repaired)
+        self.gauge("replicate_check_different_rows", self._overview.different)
 
     async def _with_state(self, work: Callable[[State], T]) -> T:
         def run() -> T:
@@ -224,29 +243,43 @@ class Replicate(JobMaster):
         return {"tables": await self._answer(tables_of) if self._is_ready else []}
 
     async def _get_check(self, request: Request) -> dict[str, Any]:
-        if (check := await self._answer(check_of)) is None:
+        if (check := await self._answer(read_report)) is None:
             raise NotFound(f"no check has run; start one with `tiflow replicate check {self.job_id}`")
-        return check
+        return json.decode(json.encode(check).replace(b"<job>", self.job_id.encode()), type=dict[str, Any])
+
+    async def _begin(self, begin: Callable[[Requests], int]) -> dict[str, Any]:
+        self._stopped_s.clear()  # a user may just have removed the cause
+        return {"number": await self._answer(lambda state: begin(Requests(self._settings, state)))}
 
     async def _post_check(self, request: Request) -> dict[str, Any]:
         repair = json.decode(request.body or b"{}", type=CheckRequest).repair
-        return {"number": await self._answer(lambda state: begin_check(self._settings, state, repair=repair))}
+        return await self._begin(lambda requests: requests.begin_check(repair=repair))
+
+    async def _post_cutover(self, request: Request) -> dict[str, Any]:
+        options = json.decode(request.body or b"{}", type=Cutover)
+        return await self._begin(lambda requests: requests.begin_cutover(options))
+
+    async def _post_resync(self, request: Request) -> dict[str, Any]:
+        wanted = json.decode(request.body or b"{}", type=SourceRequest).source
+        source = self._only_source("is_stopped", wanted, "stopped")
+        self.log.warning("resync", source=source)
+        return await self._begin(lambda requests: requests.begin_resync(source))
+
+    def _only_source(self, key: str, wanted: str | None, what: str) -> str:
+        """Return the source whose follower has a key in its status. Raises ValueError unless there is exactly one."""
+        found = [name.removeprefix("follow-") for name, worker in self.workers.items() if key in worker.status]
+        found = [source for source in found if wanted in (None, source)]
+        if not found:
+            which = "no source has" if wanted is None else f"the source {wanted!r:.80} has not"
+            raise ValueError(f"{which} {what}; see `tiflow replicate status {self.job_id}`")
+        if len(found) > 1:
+            raise ValueError(f"several sources have stopped: {', '.join(found)}; name one with --source")
+        return found[0]
 
     async def _post_skip(self, request: Request) -> dict[str, Any]:
-        wanted = json.decode(request.body or b"{}", type=SkipRequest).source
-        stopped = {
-            name.removeprefix("follow-"): worker.status["stopped_at"]
-            for name, worker in self.workers.items()
-            if "stopped_at" in worker.status and wanted in (None, name.removeprefix("follow-"))
-        }
-        if not stopped:
-            which = "no source has" if wanted is None else f"the source {wanted!r:.80} has not"
-            raise ValueError(
-                f"{which} stopped at a statement that can be skipped; see `tiflow job get {self.job_id}`"
-            )
-        if len(stopped) > 1:
-            raise ValueError(f"several sources have stopped: {', '.join(stopped)}; name one with --source")
-        ((source, at),) = stopped.items()
+        wanted = json.decode(request.body or b"{}", type=SourceRequest).source
+        source = self._only_source("stopped_at", wanted, "stopped at a statement that can be skipped")
+        at = self.workers[f"follow-{source}"].status["stopped_at"]
         query = "UPDATE sources SET skipped = %s WHERE source = %s"
         await self._answer(lambda state: state.run(query, at["transaction"], source))
         self.log.warning("transaction_skipped", source=source, **at)
@@ -261,7 +294,9 @@ def _known_sources(config: Config) -> set[str]:
 def _create_state(config: Config, job_id: str, claim: bool) -> None:
     with State(config, timeout_s=TIMEOUT_S, use=False) as state:
         state.create(job_id, claim=claim)
-        if claim and config.task_mode == "full" and read_overview(state).phase == "following":
+        overview = read_overview(state)
+        is_copied = config.task_mode == "full" and overview.phase == "following" and not overview.problems
+        if claim and (is_copied or overview.is_cut_over):
             raise Final(
-                f'the copy with name = "{config.name}" was completed earlier. To copy again, {start_over(config)}'
+                f'the replication with name = "{config.name}" was completed earlier. To copy again, {start_over(config)}'
             )

@@ -95,13 +95,16 @@ class Follow(_ThreadWorker):
                 "lag_s": lag_s and round(lag_s, 3),
                 "rows_per_s": round(rate.update(follower.changes, now_s), 1),
             }
+            if error is not None:
+                is_lasting = isinstance(error, Blocked) or not error.is_temporary
+                found["is_stopped" if is_lasting else "is_retrying"] = True
             if isinstance(error, Blocked) and error.statement:
                 found["stopped_at"] = {"transaction": error.transaction, "statement": error.statement[:300]}
             lag = "" if lag_s is None else f"; lag {lag_s:.1f} s"
             found["summary"] = (
                 f"{'waiting' if error else 'following'} at {found['position'][:60] or 'the start'}{lag}"
             )
-            return found | self.status_of([follower.problem], follower.activity.if_slow() + follower.table_problems)
+            return found | self.status_of([follower.problem], follower.activity.if_slow())
 
         await self.run_reporting(follower.run, status)
 

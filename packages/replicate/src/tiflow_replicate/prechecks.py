@@ -13,8 +13,9 @@ from tiflow_replicate.binlog.stream import Stream
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.config import Config, Server, Source
 from tiflow_replicate.database import DENIED, Blocked, Database, SqlError, connect, quote_table
+from tiflow_replicate.definitions import Flaw
 from tiflow_replicate.rules import Rules
-from tiflow_replicate.table_checks import Flaw, TableChecks
+from tiflow_replicate.table_checks import TableChecks
 
 TIMEOUT_S = 60.0
 _OLDEST = {True: (10, 6), False: (8, 0, 14)}  #: by whether it is MariaDB; SKIP LOCKED, and names in the binary log
@@ -111,9 +112,7 @@ def _binary_log(source: Source, database: Database) -> Iterator[Flaw]:
         yield Flaw("meta_position", f"gtid_mode = {found['gtid_mode']}", "Switch it on, or remove enable-gtid.")
     if lax := [f"{name} = {found[name]}" for name in _DURABLE if found[name] != "1"]:
         problem = f"with {' and '.join(lax)}, a power failure can take back changes that the target has"
-        yield Flaw(
-            "durability", problem, "Set 1, or run `tiflow replicate check ID --repair` after one.", fatal=False
-        )
+        yield Flaw("durability", problem, "Set 1, or run `tiflow replicate resync ID` after one.", fatal=False)
 
 
 def _reading_binary_log(source: Source, rules: Rules, database: Database) -> Iterator[Flaw]:

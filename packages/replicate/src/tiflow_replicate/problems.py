@@ -41,7 +41,7 @@ class Problem:
             "time": time.time(),
             "source": self._source,
             "table": show_table(table) if table else "",
-            "key": _printable(key),
+            "key": printable(key),
             "message": describe(error),
         }
         return RECONNECT_S if isinstance(error, SqlError) and error.is_temporary else RETRY_S
@@ -80,14 +80,13 @@ def describe(error: Blocked | SqlError) -> str:
         remedy = ". Grant the privilege, or change user or password with `tiflow job update`."
     elif isinstance(error, SqlError) and error.code in CONFLICT:
         remedy = ". Another transaction holds a lock; find it with SHOW PROCESSLIST."
-    return _printable(f"{error}{remedy}")
+    return printable(f"{error}{remedy}")
 
 
-def _printable(text: str) -> str:
-    return text[:TEXT_CHARS].encode(errors="replace").decode()
+def printable(text: str, chars: int = TEXT_CHARS) -> str:
+    """Return the beginning of a text, without the bytes that are not UTF-8."""
+    return text[:chars].encode(errors="replace").decode()
 
 
 def start_over(config: Config) -> str:
-    return (
-        f"start over: drop the schema {config.state_schema} and the copied tables in the target, and run a new job."
-    )
+    return f"drop the schema {config.state_schema} and the copied tables in the target, and run a new job."

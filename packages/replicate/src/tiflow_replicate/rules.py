@@ -22,6 +22,9 @@ from tiflow_replicate.config import (
 
 SYSTEM_SCHEMAS = frozenset({"mysql", "sys", "information_schema", "performance_schema"})
 
+#: the temporary tables of gh-ost and pt-online-schema-change
+_SCRATCH = re.compile(r"(_+)(.+?)(?:_\d{14})?_(?:gho|ghc|ghk|del|new|old)", re.DOTALL)
+
 T = TypeVar("T")
 
 
@@ -67,14 +70,25 @@ class Rules:
     def wants(self, table: Name) -> bool:
         """Whether a table is to be replicated. As in DM, what is allowed by name is not blocked."""
 
-        def listed(patterns: Sequence[TablePattern]) -> bool:
-            return any(
-                self.matches(one.db_name, table[0]) and self.matches(one.tbl_name, table[1]) for one in patterns
-            )
+        def listed(patterns: Sequence[TablePattern], name: Name) -> bool:
+            return any(self.matches(one.db_name, name[0]) and self.matches(one.tbl_name, name[1]) for one in patterns)
 
         if allowed := [pattern for one in self.lists for pattern in one.do_tables]:
-            return self.wants_schema(table[0]) and listed(allowed)
-        return self.wants_schema(table[0]) and not any(listed(one.ignore_tables) for one in self.lists)
+            return self.wants_schema(table[0]) and listed(allowed, table)
+        blocked = [pattern for one in self.lists for pattern in one.ignore_tables]
+        return self.wants_schema(table[0]) and not any(listed(blocked, name) for name in (table, *originals(table)))
+
+    def wants_any_table(self, schema: str) -> bool:
+        """Whether tables of a schema are selected by a pattern or by default, and not one by one."""
+        allowed = [pattern for one in self.lists for pattern in one.do_tables]
+        names = [one.tbl_name for one in allowed if self.matches(one.db_name, schema)]
+        return self.wants_schema(schema) and (not allowed or any(re.search(r"^~|[*?\[]", name) for name in names))
+
+    def is_plain(self, table: Name) -> bool:
+        """Whether a table is replicated as it is: under its own name, with all columns and all changes."""
+        is_filtered = self.expressions(table) or any(self.covers(one, table) for one in self._filters)
+        schema = self.target_schema(table[0]) or table[0]
+        return not is_filtered and self.destination(table) == Destination((schema, table[1]))
 
     def target_schema(self, schema: str) -> str | None:
         """Return the schema that stands for a whole schema of the source; None: only its tables have routes."""
@@ -89,10 +103,12 @@ class Rules:
         )
         schema = next((one.target_schema for one in routes if one.target_schema), table[0])
         name = next((one.target_table for one in routes if one.target_table), table[1])
+        # An ignored column must not reach the target in a temporary copy of its table.
+        ignoring = [one for one in self.routes for name in (table, *originals(table)) if self.covers(one, name)]
         return Destination(
             table=(schema, name),
             renamed={old.lower(): new for one in reversed(routes) for old, new in one.rename_columns.items()},
-            ignored=frozenset(column.lower() for one in routes for column in one.ignore_columns),
+            ignored=frozenset(column.lower() for one in ignoring for column in one.ignore_columns),
             constants={
                 extract.target_column: _groups(extract.regexp, text)
                 for one in reversed(routes)
@@ -128,14 +144,35 @@ class Rules:
 
     def skips_rows(self, table: Name) -> bool:
         """Whether changes of rows may be skipped, so that the target is meant to differ from the source."""
-        return bool(self.expressions(table)) or any(self.skips(table, event) for event in ROW_EVENTS)
+        return self.skips_writes(table) or self.skips_deletes(table)
+
+    def skips_writes(self, table: Name) -> bool:
+        """Whether inserts or updates may be skipped. The rows of such a table cannot be checked."""
+        conditions = [
+            one.insert_value_expr or one.update_old_value_expr or one.update_new_value_expr
+            for one in self.expressions(table)
+        ]
+        return any(conditions) or self.skips(table, "insert") or self.skips(table, "update")
+
+    def skips_deletes(self, table: Name) -> bool:
+        return any(one.delete_value_expr for one in self.expressions(table)) or self.skips(table, "delete")
 
     def keeps_rows(self, table: Name) -> bool:
-        """Whether the target keeps the rows of a table that is dropped or truncated."""
-        return any(self.skips(table, event) for event in ("truncate table", "drop table", "drop database"))
+        """Whether the target may keep rows that the source removes."""
+        events = ("truncate table", "drop table", "drop database")
+        return self.skips_deletes(table) or any(self.skips(table, event) for event in events)
 
     def covers(self, rule: Route | Filter, table: Name) -> bool:
         return self.matches(rule.schema_pattern, table[0]) and self.matches(rule.table_pattern or "*", table[1])
+
+
+def originals(table: Name) -> list[Name]:
+    """Return the tables for which an online schema change would give this name to a temporary table."""
+    found = _SCRATCH.fullmatch(table[1])
+    if found is None:
+        return []
+    underscores, name = found.groups()  # pt-online-schema-change adds underscores until the name is free
+    return [(table[0], underscores[:count] + name) for count in range(len(underscores))]
 
 
 @lru_cache(maxsize=1024)

@@ -101,6 +101,7 @@ class Reader:
 
     def table(self, schema: str) -> tuple[str, str]:
         """Pass the name of a table, which is in `schema` unless it names another. Raises ValueError."""
+        self.take(".")  # MariaDB accepts .t
         first = self.name()
         return (first, self.name()) if self.take(".") else (schema, first)
 

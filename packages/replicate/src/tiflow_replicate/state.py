@@ -3,70 +3,124 @@
 If the target loses its last transactions or is restored from a backup, the state goes back with the data.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Literal, TypeAlias
 
 from msgspec import Struct, json
 
 from tiflow.framework import Final
-from tiflow_replicate.binlog.events import Name, Row
+from tiflow_replicate.binlog.events import Name, Place, Row
 from tiflow_replicate.binlog.position import Position
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.config import Config
 from tiflow_replicate.database import NO_SUCH_TABLE, Database, SqlError
+from tiflow_replicate.problems import printable
 
-FORMAT = 1
+FORMAT = 2
+#: The fields of `Table` explain most columns of `tables`.
 _TABLES = {
     "sources": """
         source VARCHAR(64) PRIMARY KEY,
         server VARCHAR(100) NOT NULL DEFAULT '' COMMENT 'the server to which files and offsets belong',
-        discovering BOOL NOT NULL DEFAULT TRUE COMMENT 'whether tables of the source may be missing in `tables`',
+        asked INT NOT NULL DEFAULT 1 COMMENT 'grows to make the follower list and compare all tables',
+        answered INT NOT NULL DEFAULT 0 COMMENT 'the last request that the follower has caught up with',
+        left_out TEXT COMMENT 'the temporary tables of online schema changes',
+        gap TEXT COMMENT 'why the binary log cannot be followed any further',
+        resync BOOL NOT NULL DEFAULT FALSE COMMENT 'whether a user has told to continue at the end of the log',
         skipped VARCHAR(600) NOT NULL DEFAULT '' COMMENT 'the transaction that a user has told to skip',
         schema_change MEDIUMTEXT COMMENT 'how far the last schema change has got'""",
     "positions": """
-        source VARCHAR(64), lane INT, position MEDIUMTEXT NOT NULL,
+        source VARCHAR(64), lane INT, position MEDIUMTEXT NOT NULL, mark TEXT NOT NULL,
         divisions MEDIUMTEXT COMMENT 'how the last batch was divided among the lanes', PRIMARY KEY (source, lane)""",
+    "prepared": """
+        source VARCHAR(64), xid VARCHAR(300) COMMENT 'an XA transaction that is neither committed nor rolled back',
+        changes LONGTEXT NOT NULL, PRIMARY KEY (source, xid)""",
     "tables": """
         id BIGINT AUTO_INCREMENT PRIMARY KEY,
         source VARCHAR(64) NOT NULL, source_schema VARCHAR(64) NOT NULL, source_table VARCHAR(64) NOT NULL,
         target_schema VARCHAR(64) NOT NULL, target_table VARCHAR(64) NOT NULL,
-        version BIGINT NOT NULL DEFAULT 0 COMMENT 'grows before and after each schema change',
-        overwrite BIGINT NOT NULL COMMENT 'not 0: a chunk may have written a row that a change will insert',
-        unchecked BOOL NOT NULL COMMENT 'whether no check has begun since its copy',
-        keeps_rows BOOL NOT NULL DEFAULT FALSE COMMENT 'whether a filter has skipped a statement that removes rows',
-        rows_copied BIGINT NOT NULL DEFAULT 0, rows_estimated BIGINT NOT NULL,
-        KEY (source, source_schema, source_table), KEY (target_schema, target_table)""",
+        status VARCHAR(8) NOT NULL, version BIGINT NOT NULL DEFAULT 0, overwrite BIGINT NOT NULL DEFAULT 0,
+        keeps_rows BOOL NOT NULL DEFAULT FALSE, owned BOOL NOT NULL DEFAULT FALSE,
+        keyless BOOL NOT NULL DEFAULT FALSE, made VARCHAR(64) NOT NULL DEFAULT '',
+        compare VARCHAR(4) NOT NULL DEFAULT '', problem VARCHAR(2000) NOT NULL DEFAULT '',
+        warning VARCHAR(1000) NOT NULL DEFAULT '', doubt VARCHAR(1000) NOT NULL DEFAULT '',
+        verified BOOL NOT NULL DEFAULT FALSE, verdict VARCHAR(2000) NOT NULL DEFAULT '',
+        check_id BIGINT NOT NULL DEFAULT 0, doubts BIGINT NOT NULL DEFAULT 0, doubts_checked BIGINT NOT NULL DEFAULT 0,
+        tries INT NOT NULL DEFAULT 0 COMMENT 'checks in a row after which there was a doubt again',
+        due_s BIGINT NOT NULL DEFAULT 0 COMMENT 'the earliest time of the next automatic check',
+        alterations MEDIUMTEXT COMMENT 'the statements of an online schema change that has not swapped yet',
+        rows_copied BIGINT NOT NULL DEFAULT 0, rows_estimated BIGINT NOT NULL DEFAULT 0,
+        rows_repaired BIGINT NOT NULL DEFAULT 0,
+        KEY (source, source_schema, source_table), KEY (target_schema, target_table), KEY (check_id)""",
     "chunks": """
         id BIGINT AUTO_INCREMENT PRIMARY KEY, table_id BIGINT NOT NULL, source VARCHAR(64) NOT NULL,
-        kind VARCHAR(8) NOT NULL, size BIGINT NOT NULL DEFAULT 0, bounds MEDIUMTEXT, KEY (table_id)""",
+        check_id BIGINT NOT NULL COMMENT '0: it is to be copied', size BIGINT NOT NULL DEFAULT 0, bounds MEDIUMTEXT,
+        error VARCHAR(2000) NOT NULL DEFAULT '' COMMENT 'why it has failed repeatedly', KEY (table_id)""",
     "checks": """
-        table_id BIGINT PRIMARY KEY, name VARCHAR(300) NOT NULL, skipped TEXT NOT NULL,
+        id BIGINT AUTO_INCREMENT PRIMARY KEY, table_id BIGINT NOT NULL COMMENT 'the first of its shards',
+        mode VARCHAR(8) NOT NULL, is_open BOOL NOT NULL DEFAULT TRUE,
         rows_estimated BIGINT NOT NULL, rows_checked BIGINT NOT NULL DEFAULT 0,
-        different BIGINT NOT NULL DEFAULT 0, repaired BIGINT NOT NULL DEFAULT 0, examples MEDIUMTEXT NOT NULL""",
+        different BIGINT NOT NULL DEFAULT 0, repaired BIGINT NOT NULL DEFAULT 0, examples MEDIUMTEXT NOT NULL,
+        repaired_before BIGINT NOT NULL COMMENT 'by earlier checks for the same request',
+        next_id DECIMAL(20) NOT NULL DEFAULT 0 COMMENT 'to which AUTO_INCREMENT was raised', KEY (is_open)""",
     "awaited": """
         table_id BIGINT COMMENT 'a shard that has yet to make a schema change that another one has made',
         digest CHAR(64), statement TEXT NOT NULL, PRIMARY KEY (table_id, digest), KEY (digest)""",
     "job": """
         format INT PRIMARY KEY, owner VARCHAR(300) NOT NULL COMMENT 'the job that runs this replication',
-        check_number INT NOT NULL DEFAULT 0, check_repairs BOOL NOT NULL DEFAULT FALSE""",
+        request MEDIUMTEXT COMMENT 'the last check or cut-over that a user has asked for',
+        report MEDIUMTEXT COMMENT 'its results by table',
+        cut_over BOOL NOT NULL DEFAULT FALSE COMMENT 'whether the followers must stop'""",
 }
-_TABLE = "id, source, source_schema, source_table, target_schema, target_table, version, overwrite, keeps_rows"
+DOUBT_CHARS = 1_000
 
-Kind: TypeAlias = Literal["copy", "check"]
 #: the lane that has all rows of a table, or the indexes of the values whose hash chooses the lane of each row
 Division: TypeAlias = int | tuple[int, ...]
+#: What a check does: "compare" rows, also "repair" them, or only raise the "counter" of a verified table.
+Mode: TypeAlias = Literal["compare", "repair", "counter"]
 
 
 class Table(Struct, frozen=True):
-    """A table of a source that is replicated. Changes of other tables are not applied."""
+    """A selected table of a source.
 
-    id: int
-    source: str
+    A table is trusted only while it is `verified`: a check has found it equal, and since then the follower has
+    applied all its changes as rows. Whatever breaks this chain is a `doubt`, which queues another check.
+    """
+
     name: Name
     target: Name
-    version: int
-    overwrite: int
-    keeps_rows: bool
+    id: int
+    source: str
+    #: Only the changes of a "followed" table are applied. A "new" one was never followed, and one "aside" was.
+    status: Literal["new", "followed", "aside"]
+    version: int  #: grows before and after each schema change
+    overwrite: int  #: not 0: the target may have a row that a change will insert
+    keeps_rows: bool  #: whether the target has rows that a filter has kept when the source removed them
+    owned: bool  #: whether all rows of the target are from this replication, so that it may repair them unasked
+    keyless: bool  #: if so, its rows are not followed; it is copied again as a whole
+    made: str  #: the fingerprint of the target as the job has left it; "": a user has defined the target
+    #: the comparison of definitions that is due: whether the target can hold the rows, or is also the same
+    compare: Literal["", "fit", "same"]
+    problem: str  #: what a user must change in the definitions or the privileges
+    warning: str  #: why its rows cannot be trusted between two checks
+    doubt: str  #: why a check is due
+    verified: bool
+    verdict: str  #: what the last check has left different
+    check_id: int  #: of the last check
+    doubts: int  #: grows with each doubt
+    doubts_checked: int  #: the value of `doubts` when the last check began
+
+
+_COLUMNS = ", ".join(["source_schema, source_table, target_schema, target_table", *Table.__struct_fields__[2:]])
+
+
+class Mark(Struct, frozen=True):
+    """What is saved beside a position."""
+
+    server: str = ""
+    place: Place = Place()  #: in the binary log of this server
+    changed_by: str = ""  #: the last transaction that has concerned a selected table
+    finished_xid: str = ""  #: the XA transaction that has ended exactly at the position
 
 
 class Bounds(Struct, frozen=True):
@@ -77,12 +131,15 @@ class Bounds(Struct, frozen=True):
     high: Row | None = None
 
 
+WHOLE = Bounds()
+
+
 class Chunk(Struct, frozen=True):
     """Rows that have yet to be copied or checked."""
 
     id: int
     table_id: int
-    kind: Kind
+    check_id: int  #: 0: they are to be copied
     size: int  #: the number of rows when it was cut; 0: it is the rest of the table
     bounds: Bounds
 
@@ -119,7 +176,9 @@ class State(Database):
             self.run(f"CREATE TABLE IF NOT EXISTS `{name}` ({_TABLES[name]}) {options}")
         with self.transaction():
             if (found := self.value("SELECT format FROM job FOR UPDATE")) not in (None, FORMAT):
-                raise Final(f"the schema {self.schema} has format {found}, not {FORMAT}; upgrade the executors")
+                raise Final(
+                    f"the schema {self.schema} has format {found}, not {FORMAT}; use the release that made it"
+                )
             self.run("INSERT IGNORE INTO job (format, owner) VALUES (%s, %s)", FORMAT, job_id)
             if claim:
                 self.run("UPDATE job SET owner = %s", job_id)
@@ -133,16 +192,23 @@ class State(Database):
         rows = self.rows("SELECT position FROM positions WHERE source = %s ORDER BY lane", source)
         return [json.decode(text, type=Position) for (text,) in rows]
 
-    def reset_positions(self, source: str, position: Position, lanes: int) -> None:
-        with self.transaction():
-            self.run("DELETE FROM positions WHERE source = %s", source)
-            for lane in range(lanes):
-                self.run("INSERT INTO positions VALUES (%s, %s, %s, '{}')", source, lane, as_json(position))
+    def marks(self, source: str) -> list[Mark]:
+        """Return the mark of each lane."""
+        rows = self.rows("SELECT mark FROM positions WHERE source = %s ORDER BY lane", source)
+        return [json.decode(text, type=Mark) for (text,) in rows]
 
-    def save_position(self, source: str, lane: int, position: Position, divisions: dict[int, Division]) -> None:
+    def reset_positions(self, source: str, position: Position, mark: Mark, lanes: int) -> None:
+        """Give all lanes the same position. Call it in a transaction."""
+        self.run("DELETE FROM positions WHERE source = %s", source)
+        for lane in range(lanes):
+            self.run("INSERT INTO positions VALUES %s", (source, lane, as_json(position), as_json(mark), "{}"))
+
+    def save_position(
+        self, source: str, lane: int, position: Position, mark: Mark, divisions: dict[int, Division]
+    ) -> None:
         self.run(
-            "UPDATE positions SET position = %s, divisions = %s WHERE source = %s AND lane = %s",
-            *(as_json(position), as_json(divisions), source, lane),
+            "UPDATE positions SET position = %s, mark = %s, divisions = %s WHERE source = %s AND lane = %s",
+            *(as_json(position), as_json(mark), as_json(divisions), source, lane),
         )
 
     def divisions(self, source: str, lane: int) -> dict[int, Division]:
@@ -154,26 +220,45 @@ class State(Database):
 
     def tables(self, condition: str = "TRUE", *values: Any) -> list[Table]:
         """Return the tables of the configured sources for which an SQL condition holds."""
-        query = f"SELECT {_TABLE} FROM `tables` WHERE source IN %s AND {condition} ORDER BY id"
-        return [Table(*row[:2], row[2:4], row[4:6], *row[6:]) for row in self.rows(query, self.source_ids, *values)]  # type: ignore[call-arg]
+        query = f"SELECT {_COLUMNS} FROM `tables` WHERE source IN %s AND ({condition}) ORDER BY id"
+        return [Table(row[:2], row[2:4], *row[4:]) for row in self.rows(query, self.source_ids, *values)]
 
-    def is_discovering(self) -> bool:
-        """Whether a source may have selected tables that are not yet among `tables`."""
-        return bool(self.rows("SELECT 1 FROM sources WHERE discovering AND source IN %s", self.source_ids))
+    def has_tables(self, condition: str) -> bool:
+        return bool(
+            self.rows(f"SELECT 1 FROM `tables` WHERE source IN %s AND ({condition}) LIMIT 1", self.source_ids)
+        )
+
+    def is_listing(self) -> bool:
+        """Whether a follower has yet to list its tables and to catch up."""
+        return bool(self.rows("SELECT 1 FROM sources WHERE answered < asked AND source IN %s", self.source_ids))
 
     def shards(self, target: Name) -> list[Table]:
-        """Return all tables that have this target."""
-        return self.tables("target_schema = %s AND target_table = %s", *target)
+        """Return all tables that have written to this target."""
+        return self.tables("target_schema = %s AND target_table = %s AND status <> 'new'", *target)
 
-    def add_table(self, source: str, name: Name, target: Name, *, copy_rows: int | None) -> None:
-        """Begin to replicate a table. `copy_rows`: the estimated number of rows to copy; None: there is no copy."""
-        self.run(
-            "INSERT INTO `tables` (source, source_schema, source_table, target_schema, target_table, overwrite, "
-            "unchecked, rows_estimated) VALUES %s",
-            (source, *name, *target, copy_rows is not None, copy_rows is not None, copy_rows or 0),
-        )
-        if copy_rows is not None:
-            self.add_chunk(self.value("SELECT LAST_INSERT_ID()"), source, "copy")
+    def add_table(self, source: str, name: Name, target: Name, **fields: Any) -> int:
+        """Add a table with these other columns, and return its id."""
+        names = ", ".join(["source, source_schema, source_table, target_schema, target_table", *fields])
+        self.run(f"INSERT INTO `tables` ({names}) VALUES %s", (source, *name, *target, *fields.values()))
+        return int(self.value("SELECT LAST_INSERT_ID()"))
+
+    def update(self, tables: Iterable[Table], **fields: Any) -> None:
+        """Set columns of tables."""
+        if ids := [table.id for table in tables]:
+            assignments = ", ".join(f"{name} = %s" for name in fields)
+            self.run(f"UPDATE `tables` SET {assignments} WHERE id IN %s", *fields.values(), ids)
+
+    def doubt(self, targets: Collection[Name], reason: str, *, has_missed: bool) -> None:
+        """Stop trusting the rows of these targets, and queue their checks.
+
+        With `has_missed`, changes were not applied. Later changes then overwrite the rows that they find.
+        """
+        if targets:
+            self.run(
+                "UPDATE `tables` SET doubt = %s, doubts = doubts + 1, verified = FALSE, overwrite = overwrite + %s "
+                "WHERE (target_schema, target_table) IN %s AND status <> 'new'",
+                *(printable(reason, DOUBT_CHARS), has_missed, list(targets)),
+            )
 
     def move_table(self, table: Table) -> None:
         """Save the new names of a table."""
@@ -197,25 +282,35 @@ class State(Database):
 
     # ---- chunks
 
-    def add_chunk(self, table_id: int, source: str, kind: Kind, size: int = 0, bounds: Bounds | None = None) -> None:
+    def add_chunk(self, table_id: int, source: str, check_id: int, size: int = 0, bounds: Bounds = WHOLE) -> None:
         self.run(
-            "INSERT INTO chunks (table_id, source, kind, size, bounds) VALUES (%s, %s, %s, %s, %s)",
-            *(table_id, source, kind, size, as_json(bounds or Bounds())),
+            "INSERT INTO chunks (table_id, source, check_id, size, bounds) VALUES %s",
+            (table_id, source, check_id, size, as_json(bounds)),
         )
 
     def claim_chunk(self, except_tables: Sequence[int]) -> Chunk | None:
         """Lock a chunk that no other worker has, until the end of the transaction."""
         rows = self.rows(
-            "SELECT id, table_id, kind, size, bounds FROM chunks FORCE INDEX (PRIMARY) WHERE source IN %s AND "
+            "SELECT id, table_id, check_id, size, bounds FROM chunks FORCE INDEX (PRIMARY) WHERE source IN %s AND "
             "table_id NOT IN %s ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED",
             *(self.source_ids, [0, *except_tables]),
         )
         return Chunk(*rows[0][:4], json.decode(rows[0][4], type=Bounds)) if rows else None  # type: ignore[call-arg]
 
-    def open_tables(self, kind: Kind) -> set[int]:
-        """Return the ids of the tables that have chunks of this kind."""
-        query = "SELECT t.id FROM chunks c JOIN `tables` t ON t.id = c.table_id WHERE kind = %s AND t.source IN %s"
-        return {row[0] for row in self.rows(query, kind, self.source_ids)}
+    def open_tables(self, condition: str = "TRUE") -> dict[int, str]:
+        """Return the ids of the tables that have chunks `c` for which an SQL condition holds.
+
+        Each comes with an error if all these chunks keep failing, and otherwise with "".
+        """
+        query = (
+            "SELECT t.id, MIN(c.error) FROM chunks c JOIN `tables` t ON t.id = c.table_id "
+            f"WHERE t.source IN %s AND c.check_id IN (0, t.check_id) AND {condition} GROUP BY t.id"
+        )
+        return dict(self.rows(query, self.source_ids))
+
+    def copying(self) -> dict[int, str]:
+        """Return the `open_tables` whose copy is not complete."""
+        return self.open_tables("c.check_id = 0")
 
 
 def as_json(value: Any) -> str:

@@ -3,120 +3,148 @@
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from msgspec import Struct, json, msgpack
+from msgspec import Struct, msgpack
 
 from tiflow.framework import STATUS_BYTES_MAX, WorkerView
 from tiflow_replicate.config import Config
 from tiflow_replicate.database import show_table
 from tiflow_replicate.members import REPORT_S, Rate
 from tiflow_replicate.problems import Problem, describe
-from tiflow_replicate.state import State
+from tiflow_replicate.state import State, Table
+from tiflow_replicate.user_requests import Request, left_out_notes, read_request
+from tiflow_replicate.verification import IS_AWAITED, IS_RUNNING, TABLES_MAX
 
-TABLES_MAX = 10_000  #: in an answer
+TEXTS_MAX = 10  #: about single tables, of each kind
 
 
 class Overview(Struct, frozen=True):
     """The state at one moment; by default, before it is known."""
 
-    owner: str = ""
     phase: Literal["prechecks", "copying", "checking", "following"] = "prechecks"
     tables: dict[str, int] = {}  #: their number, by source
+    verified: int = 0  #: tables
     copied: int = 0  #: rows
     to_copy: int = 0  #: estimated, including those that are copied
-    has_chunks: bool = False
-    has_unchecked: bool = False  #: whether a table was copied since the last check
-    check_number: int = 0  #: 0: there was none
-    is_checking: bool = False
-    repairs: bool = False
-    checked: int = 0
+    checked: int = 0  #: rows, by the checks that are running
     to_check: int = 0
-    different: int = 0
-    repaired: int = 0
-    not_checked: int = 0  #: tables
-    awaited: list[str] = []  #: schema changes that some shards have yet to make
+    different: int = 0  #: rows that the last checks of their tables have left different
+    repaired: int = 0  #: rows, by all checks
+    request: Request | None = None
+    problems: list[str] = []  #: of tables for which a user must act
+    warnings: list[str] = []
 
     @property
     def copy_progress(self) -> float:
         return self.copied / max(self.to_copy, self.copied + 1) if self.phase in ("prechecks", "copying") else 1.0
 
-    def check(self) -> dict[str, Any]:
-        state = "running" if self.is_checking else "done"
-        counts = {"rows": self.checked, "different": self.different, "repaired": self.repaired}
-        return {"number": self.check_number, "state": state, "repair": self.repairs} | counts
+    @property
+    def is_cut_over(self) -> bool:
+        return self.request is not None and self.request.switches and self.request.passed
 
     def result(self) -> dict[str, int]:
-        """Return the result of a job that only copies."""
-        check = {"different": self.different, "repaired": self.repaired} if self.check_number else {}
-        return {"tables": sum(self.tables.values()), "rows": self.copied} | check
+        """Return the result of a job that ends."""
+        return {"tables": sum(self.tables.values()), "rows": self.copied, "repaired": self.repaired}
 
 
 def read_overview(state: State) -> Overview:
-    # in this order, so that work is seen in a later query when it has left an earlier one
-    owner, number, repairs = state.rows("SELECT owner, check_number, check_repairs FROM job")[0]
-    is_discovering, copying, checking = state.is_discovering(), state.open_tables("copy"), state.open_tables("check")
+    with state.snapshot():  # work moves from one table of the state to another
+        return _read_overview(state)
+
+
+def _read_overview(state: State) -> Overview:
+    request, copying = read_request(state), state.copying()
     sources = state.rows(
-        "SELECT source, COUNT(*), SUM(rows_copied), SUM(GREATEST(rows_copied, IF(id IN %s, rows_estimated, 0))) "
-        "FROM `tables` WHERE source IN %s GROUP BY source",
+        "SELECT source, COUNT(*), SUM(verified), SUM(rows_repaired), SUM(rows_copied), "
+        "SUM(GREATEST(rows_copied, IF(id IN %s, rows_estimated, 0))) FROM `tables` WHERE source IN %s GROUP BY source",
         *([0, *copying], state.source_ids),
     )
-    sums = "SUM(rows_checked), SUM(rows_estimated), SUM(different), SUM(repaired), SUM(skipped <> '')"
-    checked, to_check, different, repaired, skipped = (
-        int(n or 0) for n in state.rows(f"SELECT {sums} FROM checks")[0]
+    verified, repaired, copied, to_copy = (sum(int(row[at]) for row in sources) for at in range(2, 6))
+    sums = state.rows(
+        "SELECT SUM(rows_checked * is_counted), SUM(rows_estimated * is_counted), SUM((different - repaired) * is_done) "
+        "FROM (SELECT *, is_open OR %s AS is_counted, NOT is_open AS is_done FROM checks) AS c "
+        "WHERE id IN (SELECT check_id FROM `tables`)",
+        request is not None and request.stage == "checking",
     )
-    awaited = state.rows(
-        "SELECT MIN(statement), COUNT(*), MIN(CONCAT(source_schema, '.', source_table, ' of ', source)) FROM awaited "
-        "JOIN `tables` ON id = table_id GROUP BY digest LIMIT 5"
-    )
+    checked, to_check, different = (int(number or 0) for number in sums[0])
+    is_starting = state.rows("SELECT 1 FROM sources WHERE answered = 0 AND source IN %s", state.source_ids)
+    is_requested = request is not None and request.stage != "done"
+    phase: Any = "following"
+    if is_starting or copying or state.has_tables("status <> 'followed' AND compare <> ''"):
+        phase = "copying"
+    elif is_requested or state.has_tables(f"compare <> '' OR {IS_RUNNING} OR {IS_AWAITED}"):
+        phase = "checking"
+    problems = _texts(state, "problem", "problem <> ''")
+    problems += _texts(state, "verdict", "verdict <> '' AND NOT keyless")
     return Overview(
-        owner=owner,
-        phase="copying" if is_discovering or copying else "checking" if checking else "following",
+        phase=phase,
         tables={row[0]: row[1] for row in sources},
-        copied=sum(int(row[2]) for row in sources),
-        to_copy=sum(int(row[3]) for row in sources),
-        has_chunks=bool(copying or checking),
-        has_unchecked=bool(state.tables("unchecked")),
-        check_number=number,
-        is_checking=bool(checking),
-        repairs=bool(repairs),
+        verified=verified,
+        copied=copied,
+        to_copy=to_copy,
         checked=checked,
         to_check=to_check,
         different=different,
         repaired=repaired,
-        not_checked=skipped,
-        awaited=[
-            f"{first}{f' and {count - 1} more shards' * (count > 1)} did not yet follow: {statement[:200]}"
-            for statement, count, first in awaited
-        ],
+        request=request,
+        problems=problems,
+        warnings=_warnings(state),
     )
 
 
+def _texts(state: State, expression: str, condition: str) -> list[str]:
+    query = f"SELECT DISTINCT {expression} FROM `tables` WHERE source IN %s AND {condition} LIMIT {TEXTS_MAX}"
+    return [text for (text,) in state.rows(query, state.source_ids)]
+
+
+def _warnings(state: State) -> list[str]:
+    warnings = _texts(state, "warning", "warning <> ''")
+    name = "source_schema, '.', source_table"
+    warnings += _texts(state, f"CONCAT({name}, ' is set aside: ', doubt)", "status = 'aside'")
+    is_doubted = "status = 'followed' AND doubts > 0 AND doubt <> '' AND NOT keyless"
+    warnings += _texts(
+        state, f"CONCAT({name}, ' may differ until it is checked, because of this: ', doubt)", is_doubted
+    )
+    awaited = state.rows(
+        f"SELECT MIN(statement), COUNT(*), MIN(CONCAT({name}, ' of ', source)) FROM awaited "
+        "JOIN `tables` ON id = table_id GROUP BY digest LIMIT 5"
+    )
+    for statement, count, first in awaited:
+        shards = first if count == 1 else f"{first} and {count - 1} more shards"
+        warnings.append(f"{shards} did not yet follow: {statement[:200]}")
+    return warnings + left_out_notes(state)
+
+
 def tables_of(state: State) -> list[dict[str, Any]]:
-    copying = state.open_tables("copy")
-    rows = {row[0]: row[1:] for row in state.rows("SELECT id, rows_copied, rows_estimated FROM `tables`")}
+    copying = state.copying()
+    query = "SELECT id, rows_copied, rows_estimated, rows_repaired FROM `tables`"
+    rows = {row[0]: row[1:] for row in state.rows(query)}
     return [
         {
             "source": table.source,
-            "table": show_table(table.name),
+            "table": show_table((table.name[0], table.name[1] or "*")),
             "target": show_table(table.target),
-            "state": "copying" if table.id in copying else "following",
+            "state": "copying" if table.id in copying else _state_of(table),
             "rows_copied": rows[table.id][0],
-            "rows_estimated": max(rows[table.id]) if table.id in copying else rows[table.id][0],
+            "rows_estimated": max(rows[table.id][:2]) if table.id in copying else rows[table.id][0],
+            "rows_repaired": rows[table.id][2],
         }
         for table in state.tables()[:TABLES_MAX]
         if table.id in rows
     ]
 
 
-def check_of(state: State) -> dict[str, Any] | None:
-    """Return the last check with its tables, those that differ first; None: there was none."""
-    overview = read_overview(state)
-    tables = state.rows(
-        "SELECT name, rows_checked, different, repaired, skipped, examples FROM checks "
-        f"ORDER BY different = 0, name LIMIT {TABLES_MAX}"
-    )
-    names = ("table", "rows", "different", "repaired", "skipped")
-    listed = [dict(zip(names, row, strict=False), keys=json.decode(row[-1])) for row in tables]
-    return overview.check() | {"tables": listed} if overview.check_number else None
+def _state_of(table: Table) -> str:
+    if table.problem:
+        return "stopped"
+    if table.status == "new":
+        return "new"
+    if table.status == "aside" or table.keyless:
+        return "set aside"
+    if table.doubt:
+        return "checking"
+    if table.verdict:
+        return "different"
+    return "verified" if table.verified else "following"
 
 
 class Summary:
@@ -145,13 +173,15 @@ class Summary:
             "rows_per_s": round(sum(one["rows_per_s"] for one in sources.values()), 1),
             "copy_rows_per_s": 0.0,
             "sources": sources,
-            "warnings": [*self.warnings, *overview.awaited],
+            "verified_tables": overview.verified,
+            "repaired_rows": overview.repaired,
+            "warnings": [*overview.warnings, *self.warnings],
         }
         speed = f"{status['rows_per_s']:,.0f} changes/s"
-        if overview.phase in self._rates:
+        if overview.phase == "copying" or overview.to_check:
             is_copying = overview.phase == "copying"
             done, total = (overview.copied, overview.to_copy) if is_copying else (overview.checked, overview.to_check)
-            rate, total = self._rates[overview.phase].update(done, now_s), max(total, done)
+            rate, total = self._rates["copying" if is_copying else "checking"].update(done, now_s), max(total, done)
             left_s = round((total - done) / rate, 1) if rate and total > done else None
             status["progress"] = {
                 "done": done,
@@ -161,16 +191,9 @@ class Summary:
                 "left_s": left_s,
             }
             status["copy_rows_per_s"], speed = round(rate * is_copying, 1), f"{rate:,.0f} rows/s"
-        if overview.check_number:
-            status["check"] = overview.check()
-        if unrepaired := overview.different - overview.repaired:
-            status["warnings"].append(
-                f"check {overview.check_number} has found {unrepaired:,} rows that differ; "
-                f"run `tiflow replicate check {self._job_id} --repair`"
-            )
-        if overview.not_checked:
-            status["warnings"].append(f"tables that filters keep from being checked: {overview.not_checked}")
-        status |= self._errors(workers, problem)
+        if overview.request is not None:
+            status["check"] = overview.request.summary()
+        status |= self._errors(workers, problem, overview)
         if "waiting" in status and "progress" in status:
             status["progress"]["left_s"] = None
         count = sum(overview.tables.values())
@@ -189,7 +212,7 @@ class Summary:
         rate = status.get("rows_per_s", 0.0) * is_fresh
         return {"position": status.get("position", ""), "lag_s": lag_s, "rows_per_s": rate, "tables": tables}
 
-    def _errors(self, workers: Mapping[str, WorkerView], problem: Problem) -> dict[str, Any]:
+    def _errors(self, workers: Mapping[str, WorkerView], problem: Problem, overview: Overview) -> dict[str, Any]:
         texts = {describe(problem.error): ""} if problem.error else {}
         errors = [self._last_error, problem.last]
         for name, worker in workers.items():
@@ -197,6 +220,7 @@ class Summary:
             for text in worker.status.get("waiting", []) if worker.state == "running" else []:
                 texts.setdefault(text, source * (not text.startswith(("the source", "the target ("))))
             errors.append(worker.status.get("last_error", {}))
+        texts |= dict.fromkeys(overview.problems, "")
         self._last_error = last = max(errors, key=lambda one: one.get("time", 0))
         waiting = [prefix + text.replace("<job>", self._job_id) for text, prefix in texts.items()]
         found: dict[str, Any] = {"waiting": waiting} if waiting else {}

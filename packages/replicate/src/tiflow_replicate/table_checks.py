@@ -2,39 +2,29 @@
 
 import os
 from collections.abc import Iterator
-
-from msgspec import Struct
+from contextlib import suppress
 
 from tiflow_replicate.binlog.events import Name
-from tiflow_replicate.chunks.ranges import source_key
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.config import Config
 from tiflow_replicate.database import DENIED, Blocked, Database, SqlError, quote_table, show_table
+from tiflow_replicate.definitions import Comparer, Described, Flaw, describe_table, time_zone_flaws
 from tiflow_replicate.follow import ddl
 from tiflow_replicate.objects import describe_objects
-from tiflow_replicate.rules import Destination, Rules
+from tiflow_replicate.rules import Destination, Rules, originals
 from tiflow_replicate.sql import tokenize
 from tiflow_replicate.tables import (
     Definition,
     Mapping,
     collation_substitutes,
     has_rows,
+    hidden_schemas,
     list_tables,
     logs_cascades,
     read_definition,
-    read_foreign_keys,
 )
 
 _IGNORE = "or put the table into ignore-tables."
-
-
-class Flaw(Struct, frozen=True):
-    """A finding without its server."""
-
-    item: str
-    problem: str
-    remedy: str
-    fatal: bool = True
 
 
 class TableChecks:
@@ -42,34 +32,39 @@ class TableChecks:
 
     def __init__(self, config: Config, target: Database | None) -> None:
         self._config, self._target = config, target
-        self.targets: dict[Name, list[tuple[Definition, Destination]]] = {}  #: the shards of each table
-        self._cascading: set[Name] = set()  #: targets that must repeat cascades
+        #: the shards of each table
+        self.targets: dict[Name, list[tuple[Described, Destination, Comparer | None]]] = {}
 
     def of_source(self, rules: Rules, source: Database) -> Iterator[Flaw]:
-        listed = list_tables(source, rules)
+        listed, follows = list_tables(source, rules), self._config.task_mode != "full"
+        comparer = self._target and Comparer(source, self._target, follows=follows)
         yield from self._rules(rules, source, list(listed))
-        for name, (kind, _) in listed.items():
-            if kind == "BASE TABLE":
-                yield from self._table(rules, source, name)
-            elif kind != "VIEW":
+        for schema in hidden_schemas(source, rules):
+            remedy = f"Grant SELECT on {quote_name(schema)}.*, or name each table in do-tables."
+            yield Flaw("dump_privilege", f"the user cannot see all tables of the schema {schema}", remedy)
+        for name, kind in listed.items():
+            if kind == "VIEW" or any(one in listed and not rules.is_plain(one) for one in originals(name)):
+                continue
+            if kind != "BASE TABLE":
                 problem = f"{show_table(name)} is of type {kind}, which is not supported"
                 yield Flaw("table_schema", problem, "Put it into ignore-tables.")
-        schemas = sorted({name[0] for name in listed})
+                continue
+            try:
+                table = describe_table(source, name)
+            except SqlError as error:
+                if error.is_temporary:
+                    raise
+                remedy = f"Grant SELECT on {quote_name(name[0])}.*, {_IGNORE}"
+                yield Flaw("dump_privilege", f"{show_table(name)} cannot be read: {error.text}", remedy)
+                continue
+            if table is not None:
+                destination = rules.destination(name)
+                self.targets.setdefault(destination.table, []).append((table, destination, comparer))
+                yield from self._table(rules, source, table)
+                if follows and not logs_cascades(source):
+                    yield from _cascade_flaws(rules, table)
         for problem, remedy in describe_objects(source, rules):
             yield Flaw("other_objects", problem, remedy, fatal=False)
-        if self._config.task_mode != "full" and not logs_cascades(source):
-            for key in read_foreign_keys(source, schemas):
-                if key.cascades and key.child in listed:
-                    self._cascading.add(rules.destination(key.child).table)
-                    if rules.skips_rows(key.child) or rules.skips_rows(key.parent):
-                        problem = (
-                            f"filters skip changes, but {show_table(key.parent)} cascades to {show_table(key.child)}"
-                        )
-                        remedy = "Create the child in the target without the foreign key, and ignore this item."
-                        yield Flaw("foreign_key", problem, remedy)
-                    if key.parent not in listed:
-                        problem = f"changes of {show_table(key.parent)} cascade to {show_table(key.child)} unlogged"
-                        yield Flaw("foreign_key", problem, "Replicate both tables, or neither.")
 
     def _rules(self, rules: Rules, source: Database, names: list[Name]) -> Iterator[Flaw]:
         schemas = [row[0] for row in source.rows("SHOW DATABASES")]
@@ -101,32 +96,20 @@ class TableChecks:
                 problem = f"it is the target, too, and the copy of {show_table(name)} would be replicated again"
                 yield Flaw("rules", problem, "Select the schema with do-dbs, and route it to another one.")
 
-    def _table(self, rules: Rules, source: Database, name: Name) -> Iterator[Flaw]:
-        shown, destination = show_table(name), rules.destination(name)
-        try:
-            source.rows(f"SELECT * FROM {quote_table(name)} LIMIT 0")
-            create = source.rows(f"SHOW CREATE TABLE {quote_table(name)}")[0][1]
-        except SqlError as error:
-            if error.code in DENIED:
-                remedy = f"Grant SELECT on {quote_name(name[0])}.*, {_IGNORE}"
-                yield Flaw("dump_privilege", f"the user may not read {shown}", remedy)
-            elif error.is_temporary:
-                raise
-            return
-        if (definition := read_definition(source, name)) is None:
-            return
-        if not definition.row_keys():
-            problem = f"{shown} has no primary key, and no unique index of columns that are NOT NULL"
-            yield Flaw("table_schema", problem, f"Add one, {_IGNORE}")
-            return
-        self.targets.setdefault(destination.table, []).append((definition, destination))
-        try:
-            if self._target is None or read_definition(self._target, destination.table) is None:
-                ddl.Translator(name, rules.destination).create(ddl.parse(tokenize(create), name[0]))
-        except ddl.NotFollowed as error:
-            yield Flaw(
-                "table_schema", f"{shown} cannot be created in the target: {error}", f"Change its route, {_IGNORE}"
-            )
+    def _table(self, rules: Rules, source: Database, table: Described) -> Iterator[Flaw]:
+        name = table.definition.name
+        shown = show_table(name)
+        if not table.definition.row_keys():
+            problem = f"{shown} has no primary key or unique index of NOT NULL columns, so it will be set aside"
+            remedy = "Add a key. Otherwise it is copied again as a whole, also while the cut-over stops the writes."
+            yield Flaw("table_schema", problem, remedy, fatal=False)
+        if self._target is None or read_definition(self._target, rules.destination(name).table) is None:
+            yield from time_zone_flaws(table.definition, shown)
+            try:
+                ddl.Translator(name, rules.destination).create(ddl.parse(tokenize(table.declaration.sql), name[0]))
+            except ddl.NotFollowed as error:
+                remedy = f"Change its route, {_IGNORE}"
+                yield Flaw("table_schema", f"{shown} cannot be created in the target: {error}", remedy)
         for rule in rules.expressions(name):
             conditions = (rule.insert_value_expr, rule.update_old_value_expr, rule.update_new_value_expr)
             for expression in filter(None, (*conditions, rule.delete_value_expr)):
@@ -144,19 +127,20 @@ class TableChecks:
         collations |= collation_substitutes(target).keys()
         collations |= {name.replace("utf8_", "utf8mb3_") for name in collations}
         for name, shards in self.targets.items():
-            if (existing := read_definition(target, name)) is not None:
-                yield from self._existing(target, existing, shards)
+            if read_definition(target, name) is not None:
+                yield from self._existing(target, name)
                 continue
             if self._config.task_mode == "incremental":
                 remedy = 'Create and fill it, or use task-mode = "all".'
                 yield Flaw("table_schema", f"{show_table(name)} does not exist", remedy)
-            first = shards[0][0]
+            first = shards[0][0].definition
             for collation in {column.collation for column in first.columns.values()} - collations - {""}:
                 if collation.partition("_")[2] not in collations:  # MariaDB lists some without a character set
                     problem = f"it does not have the collation {collation} of {show_table(first.name)}"
                     yield Flaw("character_set", problem, f"Create {show_table(name)} yourself, with another one.")
-            for other, destination in shards[1:]:
-                if _outline(other, destination) != _outline(*shards[0]):
+            for described, destination, _ in shards[1:]:
+                other = described.definition
+                if _outline(other, destination) != _outline(first, shards[0][1]):
                     problem = (
                         f"the shards {show_table(first.name)} and {show_table(other.name)} have different columns"
                     )
@@ -165,67 +149,54 @@ class TableChecks:
                     )
                     break
 
-    def _existing(
-        self, target: Database, table: Definition, shards: list[tuple[Definition, Destination]]
-    ) -> Iterator[Flaw]:
-        shown, where = show_table(table.name), "WHERE {0}_SCHEMA = %s AND {1} = %s"
-        query = "SELECT ENGINE FROM information_schema.TABLES " + where.format("TABLE", "TABLE_NAME")
-        if (engine := target.value(query, *table.name)) != "InnoDB":
-            remedy = f"Run ALTER TABLE {quote_table(table.name)} ENGINE = InnoDB."
-            yield Flaw("table_schema", f"{shown} has the engine {engine}, but transactions are needed", remedy)
-        query = "SELECT 1 FROM information_schema.TRIGGERS " + where.format("EVENT_OBJECT", "EVENT_OBJECT_TABLE")
-        if target.rows(query, *table.name):
-            yield Flaw(
-                "other_objects",
-                f"{shown} has triggers, whose effects in the source are replicated, too",
-                "Drop them.",
-            )
-        if (
-            self._config.task_mode != "incremental"
-            and has_rows(target, table.name)
-            and not self._is_filled(table.name)
-        ):
+    def _existing(self, target: Database, name: Name) -> Iterator[Flaw]:
+        shown, shards = show_table(name), self.targets[name]
+        try:
+            table = describe_table(target, name)
+        except SqlError as error:
+            if error.code not in DENIED:
+                raise
+            return  # the privileges have their own finding
+        if table is None:
+            return
+        if self._config.task_mode != "incremental" and has_rows(target, name) and not self._is_filled(name):
             remedy = "Drop or empty it; to continue an earlier replication, use its name and source-id."
             yield Flaw("target_empty", f"{shown} has rows", remedy)
-        if table.name in self._cascading and not any(
-            key.cascades and key.child == table.name for key in read_foreign_keys(target, [table.name[0]])
-        ):
-            problem = f"{shown} lacks the cascading foreign key of the source, whose effects are not logged"
-            yield Flaw("foreign_key", problem, "Add it, or drop the table so that it is created.")
-        for source, destination in shards:
-            try:
-                mapping = Mapping(source.name, list(source.columns), destination, table)
-                source_key(source, mapping)
-            except Blocked as error:
-                problem, _, remedy = str(error).partition(". ")
-                yield Flaw("table_schema", problem, remedy)
-                continue
-            if mapping.blanks and len(shards) == 1:
-                problem = (
-                    f"{shown} needs values for {', '.join(mapping.blanks)}, which {show_table(source.name)} lacks"
-                )
-                yield Flaw("table_schema", problem, "Give these columns defaults.")
-            for name, origin in mapping.origins.items():
-                old, new = source.columns[origin], table.columns[name]
-                if old.charset and new.charset not in (old.charset, "utf8mb4", "") and old.charset != "ascii":
-                    problem = f"the column {name} of {shown} has {new.charset}, but that of the source {old.charset}"
-                    yield Flaw("character_set", problem, f"Change it to {old.charset} or utf8mb4.")
-                elif name in mapping.key and old.collation != new.collation:
-                    problem = f"the key {name} of {shown} has {new.collation}, but that of the source {old.collation}"
-                    has_case = bool(old.collation or "binary" in old.type) and not old.collation.endswith("_ci")
-                    merges = has_case and new.collation.endswith("_ci")
-                    yield Flaw("character_set", problem, "Different keys may be equal there; use the same.", merges)
+        for source, destination, comparer in shards:
+            assert comparer is not None
+            yield from comparer.flaws(source, table, destination)
+        if len(shards) == 1:
+            source, destination, _ = shards[0]
+            with suppress(Blocked):
+                origin = source.definition
+                if blanks := Mapping(origin.name, list(origin.columns), destination, table.definition).blanks:
+                    problem = f"{shown} needs values for {', '.join(blanks)}, which {show_table(origin.name)} lacks"
+                    yield Flaw("table_schema", problem, "Give these columns defaults.")
 
     def _is_filled(self, name: Name) -> bool:
         """Whether this replication has written to a table of the target."""
         assert self._target is not None
         try:
-            query = f"SELECT 1 FROM {quote_name(self._config.state_schema)}.`tables` WHERE target_schema = %s"
-            return bool(self._target.rows(query + " AND target_table = %s", *name))
+            query = f"SELECT 1 FROM {quote_name(self._config.state_schema)}.`tables` WHERE status <> 'new'"
+            return bool(self._target.rows(query + " AND target_schema = %s AND target_table = %s", *name))
         except SqlError as error:
             if error.is_temporary:
                 raise
             return False
+
+
+def _cascade_flaws(rules: Rules, table: Described) -> Iterator[Flaw]:
+    child = table.definition.name
+    for index, parent in table.declaration.indexes.items():
+        if parent is None or not index.cascades:
+            continue
+        if rules.skips_rows(child) or rules.skips_rows(parent):
+            problem = f"filters skip changes, but {show_table(parent)} cascades to {show_table(child)}"
+            remedy = "Create the child in the target without the foreign key, and ignore this item."
+            yield Flaw("foreign_key", problem, remedy)
+        if not rules.wants(parent):
+            problem = f"changes of {show_table(parent)} cascade to {show_table(child)} unlogged"
+            yield Flaw("foreign_key", problem, "Replicate both tables, or neither.")
 
 
 def _outline(table: Definition, destination: Destination) -> dict[str, tuple[str, str]]:

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from tiflow_replicate.binlog.events import Name, Row
 from tiflow_replicate.columns import COLUMNS_SQL, Column, blank, quote_name, quote_text
-from tiflow_replicate.database import Blocked, Database, quote_table, show_table
+from tiflow_replicate.database import DENIED, Blocked, Database, SqlError, quote_table, show_table
 from tiflow_replicate.rules import Destination, Rules
 
 KEYS_PER_STATEMENT = 500  #: with many more, servers stop using the index
@@ -66,8 +66,7 @@ def read_target(target: Database, name: Name) -> Definition:
     """Return the definition of a table that must exist in the target. Raises Blocked."""
     if (definition := read_definition(target, name)) is None:
         raise Blocked(
-            f"the table {show_table(name)} is missing in the target. Create it again, and fill it with "
-            "`tiflow replicate check <job> --repair`.",
+            f"the table {show_table(name)} is missing in the target. `tiflow replicate check <job>` copies it again.",
             table=name,
         )
     return definition
@@ -100,16 +99,31 @@ def logs_cascades(source: Database) -> bool:
     return source.variables("innodb_native_foreign_keys").get("innodb_native_foreign_keys") == "OFF"
 
 
-def list_tables(source: Database, rules: Rules) -> dict[Name, tuple[str, int]]:
-    """Return the tables and views that the rules select, with their type and estimated number of rows."""
+def list_tables(source: Database, rules: Rules) -> dict[Name, str]:
+    """Return the tables and views that the rules select, with their type."""
     found = {}
     for (schema,) in source.rows("SHOW DATABASES"):
         if rules.wants_schema(schema):
-            query = "SELECT TABLE_NAME, TABLE_TYPE, TABLE_ROWS FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s"
-            for name, kind, rows in source.rows(query + " ORDER BY 1", schema):
+            query = "SELECT TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s"
+            for name, kind in source.rows(query + " ORDER BY 1", schema):
                 if rules.wants((schema, name)) and kind != "TEMPORARY":
-                    found[schema, name] = kind, int(rows or 0)
+                    found[schema, name] = kind
     return found
+
+
+def hidden_schemas(source: Database, rules: Rules) -> list[str]:
+    """Return the selected schemas that may have selected tables which `list_tables` cannot see."""
+    hidden = []
+    for (schema,) in source.rows("SHOW DATABASES"):
+        if rules.wants_any_table(schema):
+            try:  # a server checks privileges before it looks for a table
+                has_rows(source, (schema, "tiflow_no_such_table"))
+            except SqlError as error:
+                if error.is_temporary:
+                    raise
+                if error.code in DENIED:
+                    hidden.append(schema)
+    return hidden
 
 
 def has_rows(database: Database, name: Name) -> bool:
@@ -119,7 +133,7 @@ def has_rows(database: Database, name: Name) -> bool:
 class Mapping:
     """The columns of a source table, matched with those of its target. Names are in lower case.
 
-    Raises Blocked if the target lacks a column, or has no key that consists of columns of the source.
+    Raises Blocked if the target lacks a column.
     """
 
     def __init__(self, source: Name, columns: Sequence[str], destination: Destination, target: Definition) -> None:
@@ -139,16 +153,9 @@ class Mapping:
                 f"{', '.join(missing)}. Add them, or name them in ignore-columns or rename-columns of a route.",
                 table=source,
             )
-        if not (
-            keys := [key for key in target.row_keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]
-        ):
-            raise Blocked(
-                f"{show_table(source)} has no key in the target. It needs a primary key, or a unique index of "
-                "columns that are NOT NULL, without ignored columns. Drop the table in the target: the other tables "
-                "then continue, and it is copied again when it has a key in the source.",
-                table=source,
-            )
-        self.key = keys[0]
+        keys = [key for key in target.row_keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]
+        #: empty: the target has no key that consists of columns of the source, so changes cannot be applied
+        self.key = keys[0] if keys else ()
         #: the columns that each change sets
         self.written = [name for name in given if not target.columns[name].generated]
         #: A shard may lack a column that another one has added. Its rows get the value that the old rows have got.

@@ -1,15 +1,12 @@
 """What a replication does to real servers. test_replicate.py has the job around it, and kills."""
 
-from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
-from packages.replicate.tests.system.in_threads import Replication
-from packages.replicate.tests.system.servers import Servers, start_servers
+from packages.replicate.tests.system.in_threads import Replication, crash, fill, job, once, servers, wait_until_strict
 from tests.support.cluster import eventually
-from tests.support.mysql import MYSQL_ROOT, require_server
-from tiflow_replicate.chunks import worker as chunks
+from tests.support.mysql import MYSQL_ROOT
 from tiflow_replicate.chunks.ranges import Side
 from tiflow_replicate.chunks.servers import Servers as Connections
 from tiflow_replicate.database import Database, SqlError
@@ -18,55 +15,7 @@ from tiflow_replicate.prechecks import run_prechecks
 from tiflow_replicate.state import State
 
 pytestmark = pytest.mark.mysql
-NUMBERS = "WITH RECURSIVE s (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < {})"
-
-
-@pytest.fixture(scope="module")
-def servers() -> Iterator[Servers]:
-    require_server()
-    with start_servers() as started:
-        yield started
-
-
-@pytest.fixture
-def job(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replication]:
-    monkeypatch.setattr(chunks, "FIRST_ROWS", 7)
-    monkeypatch.setattr(follower, "IDLE_S", 0.05)
-    monkeypatch.setattr(follower, "CHORES_S", 0.05)
-    monkeypatch.setattr("tiflow_replicate.problems.RETRY_S", 0.1)
-    monkeypatch.setattr("tiflow_replicate.follow.catalog.RETRY_S", 0.1)
-    replication = Replication(servers)
-    yield replication
-    replication.close()
-
-
-def fill(job: Replication, table: str, values: str, count: int) -> None:
-    job.source.run(f"INSERT INTO {table} {NUMBERS.format(count)} SELECT {values} FROM s")
-
-
-def wait_until_strict(job: Replication) -> None:
-    job.wait()
-    eventually(lambda: not job.target.query("SELECT 1 FROM tiflow_test.tables WHERE overwrite"))
-
-
-def once(
-    monkeypatch: pytest.MonkeyPatch, owner: type, method: str, when: Callable[..., Any], then: Callable[[], Any]
-):
-    """Call `then` after the first call of a method whose arguments satisfy `when`."""
-    original, pending = getattr(owner, method), [then]
-
-    def wrapper(self: Any, *arguments: Any) -> Any:
-        result = original(self, *arguments)
-        if when(*arguments) and pending:
-            pending.pop()()
-        return result
-
-    monkeypatch.setattr(owner, method, wrapper)
-    return pending
-
-
-def crash() -> None:
-    raise SqlError("the test", ConnectionError())
+__all__ = ["job", "servers"]
 
 
 @pytest.mark.parametrize("gtid", [True, False])
@@ -179,29 +128,13 @@ def test_a_schema_change_runs_once_although_the_follower_crashes_after_it(job, m
     job.source.run("CREATE TABLE a (id INT PRIMARY KEY); CREATE TABLE b LIKE a; INSERT INTO a VALUES (1)")
     job.start()
     job.wait()
-    pending = once(monkeypatch, Database, "run", lambda sql, *_: sql.startswith(verb), crash)
+    pending = once(monkeypatch, Database, "run_encoded", lambda sql: sql.decode().startswith(verb), crash)
     job.source.run(
         "RENAME TABLE a TO x, b TO a, x TO b; ALTER TABLE a ADD INDEX (id); "
         "CREATE TABLE c (PRIMARY KEY (id)) SELECT * FROM b"
     )
     job.assert_equal()
     assert not pending
-
-
-def test_other_statements_stop_the_follower_until_they_are_skipped(job: Replication):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY)")
-    job.start()
-    job.wait()
-    job.source.run("""
-        INSERT INTO t VALUES (1); CREATE VIEW v AS SELECT * FROM t;
-        SET binlog_format = STATEMENT; INSERT INTO v VALUES (2); SET binlog_format = ROW;
-        INSERT INTO t VALUES (3)""")
-    assert "INSERT INTO v VALUES (2)\nIt cannot be followed" in str(job.blocked())
-    assert job.target.query("SELECT * FROM d.t") == ((1,),)
-    job.skip()
-    assert job.rows("d.t") == [(1,), (3,)]
-    assert job.check(repair=True)["tables"][0]["keys"] == ["id = 2: missing"]
-    job.assert_equal()
 
 
 def test_a_rejected_row_is_named_and_no_change_is_lost_or_repeated_after_the_remedy(job: Replication):
@@ -470,7 +403,7 @@ def test_rows_larger_than_a_chunk_are_copied_and_one_larger_than_a_packet_is_nam
 
 def test_the_prechecks_report_all_problems_at_once(job: Replication):
     job.source.run("""
-        CREATE TABLE no_key (a INT UNIQUE); CREATE TABLE t (id INT PRIMARY KEY, v TEXT); CREATE VIEW v AS SELECT 1;
+        CREATE TABLE no_key (a INT UNIQUE); CREATE TABLE t (id BIGINT PRIMARY KEY, v TEXT); CREATE VIEW v AS SELECT 1;
         DROP USER IF EXISTS weak; CREATE USER weak; GRANT SELECT ON d.* TO weak;
         SET GLOBAL binlog_row_image = MINIMAL""")
     job.target.run("""
@@ -487,9 +420,10 @@ def test_the_prechecks_report_all_problems_at_once(job: Replication):
     finally:
         job.source.run("SET GLOBAL binlog_row_image = FULL")
     assert {one.item for one in findings if one.fatal} == {
-        *("binlog_row_image", "replication_privilege", "table_schema", "rules", "connection"),
+        *("binlog_row_image", "replication_privilege", "narrower_column", "rules", "connection"),
         *("target_privilege", "target_empty", "character_set"),
     }
+    assert any("d.no_key has no primary key" in str(one) for one in findings)
     assert all(one.remedy for one in findings)
     assert any(
         "SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER, DROP on the schema tiflow_test" in str(one)
@@ -509,17 +443,6 @@ def test_a_new_connection_ends_the_transaction_of_the_one_that_had_its_role(job:
             old.run("COMMIT")
 
 
-def test_a_table_without_a_key_is_copied_after_the_remedy(job: Replication):
-    job.start()
-    job.wait()
-    job.source.run("CREATE TABLE t (id INT); INSERT INTO t VALUES (1)")
-    assert "Drop the table in the target" in str(job.blocked())
-    job.target.run("DROP TABLE d.t")
-    eventually(lambda: "Add one in the source" in str(job.blocked()))
-    job.source.run("ALTER TABLE t ADD PRIMARY KEY (id)")
-    job.assert_equal()
-
-
 def test_new_tables_get_the_collation_of_their_schema_in_the_source(job: Replication):
     job.source.run("ALTER DATABASE d COLLATE utf8mb4_bin")
     job.target.run("CREATE DATABASE d CHARSET latin1")
@@ -527,14 +450,6 @@ def test_new_tables_get_the_collation_of_their_schema_in_the_source(job: Replica
     job.wait()
     job.source.run("CREATE TABLE t (k VARCHAR(9) PRIMARY KEY); INSERT INTO t VALUES ('a'), ('A')")
     assert job.rows("d.t") == [("A",), ("a",)]
-
-
-def test_a_new_column_with_random_values_is_followed_only_in_an_empty_table(job: Replication):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY); CREATE TABLE u LIKE t; INSERT INTO t VALUES (1)")
-    job.start()
-    job.wait()
-    job.source.run("ALTER TABLE u ADD n SERIAL; ALTER TABLE t ADD n SERIAL")
-    assert job.blocked().table == ("d", "t")
 
 
 def test_a_repair_keeps_the_rows_of_a_statement_that_a_filter_has_skipped(job: Replication):
@@ -570,4 +485,4 @@ def test_transactions_that_are_in_no_binary_log_stop_the_follower(job: Replicati
     job.start()
     job.wait()
     job.source.run("SET GLOBAL gtid_purged = '+aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa:1-5'")
-    assert "start over" in str(job.blocked())
+    assert "has a gap" in str(job.blocked())

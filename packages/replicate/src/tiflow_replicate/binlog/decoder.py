@@ -5,12 +5,24 @@ import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
+from typing import Any
 from uuid import UUID
 
 import pymysql
 from msgspec import structs
 
-from tiflow_replicate.binlog.events import Action, Begin, End, Event, Name, Rows, Statement, Unsupported
+from tiflow_replicate.binlog.events import (
+    Action,
+    Begin,
+    Control,
+    End,
+    Event,
+    Name,
+    Place,
+    Rows,
+    Statement,
+    Unsupported,
+)
 from tiflow_replicate.binlog.position import Gtids, Position
 from tiflow_replicate.binlog.source import CANNOT_READ_LOG, Source
 from tiflow_replicate.binlog.statements import parse_statement, query_text
@@ -19,6 +31,7 @@ from tiflow_replicate.binlog.tables import Table, parse_table, split_table_map
 #: time, type, server id, size, offset of the next event, flags
 _HEADER = struct.Struct("<IBIIIH")
 _IGNORABLE_FLAG = 0x80
+_PREPARED_XA = 0x40  #: a flag of the GTID events of MariaDB, which logs no XA START
 _NO_FOREIGN_KEY_CHECKS = 0x02  #: a flag of row events
 #: the CRC32 of any bytes that end with their own CRC32
 _VALID_CRC = 0x2144DF1C
@@ -41,15 +54,10 @@ _NO_CHANGE = frozenset({3, 5, 9, 11, 13, 14, 17, 28, 29, 35, 36, 37, 160, 161, 1
 _REASONS = {
     _LOAD_DATA: "LOAD DATA was logged as a statement; set binlog_format = ROW on the source, also in all sessions",
     _INCIDENT: "the source has logged an incident: some of its changes are missing in the binary log; "
-    "see its error log, and check the tables",
+    "see its error log",
     _PAYLOAD: "the transaction is compressed; set binlog_transaction_compression = OFF on the source",
 }
 _PARTIAL_JSON = "a JSON value was logged as a difference; set binlog_row_value_options = '' on the source"
-_PREPARED = "an XA transaction was prepared, and may still be rolled back; use XA COMMIT … ONE PHASE or no XA"
-_ROLLED_BACK = (
-    "a transaction was logged although all or a part of it was rolled back; do not use temporary tables "
-    "or tables without transactions, such as MyISAM, in transactions that roll back"
-)
 _CONTROL = re.compile(rb"(BEGIN|COMMIT|ROLLBACK)\Z|(SAVEPOINT|ROLLBACK TO|XA START|XA END|XA COMMIT|XA ROLLBACK) ")
 _END, _IDLE = End(), End(idle=True)
 
@@ -69,18 +77,24 @@ class Decoder:
         self._parse_table = lru_cache(maxsize=4096)(partial(parse_table, source))
         # after the last End
         self._file, self._offset = first.file, first.offset
+        self._created_s = 0
         self._checksums = False
         # of the current transaction
         self._open = False
         self._gtid: tuple[str, int] | tuple[int, int, int] | None = None
         self._until_commit = False  # otherwise it ends with its first statement
-        self._has_rows = False
+        self._xid = ""
         self._tables: dict[bytes, Table | Unsupported | None] = {}  # by id; None: not wanted
 
     @property
     def position(self) -> Position:
         """The position after the last `End`."""
         return Position(self._file, self._offset) if self._gtids is None else Position(gtids=str(self._gtids))
+
+    @property
+    def place(self) -> Place:
+        """The place after the last `End`."""
+        return Place(self._file, self._offset, self._created_s)
 
     def decode(self, events: Iterable[bytes]) -> Iterator[Event]:
         """Decode raw events, of which the first describes the format.
@@ -96,6 +110,8 @@ class Decoder:
                 offset = next_offset or self._offset  # 0: the event is not in this place of the file
                 if kind in _BEGINS:
                     yield self._begin(kind, body, time_s, server_id)
+                    if kind == _MARIADB_GTID and body[12] & _PREPARED_XA:
+                        yield Control("XA START")
                 else:
                     yield from self._between(kind, body, time_s, offset, flags)
                 continue
@@ -132,16 +148,19 @@ class Decoder:
                 return
         elif kind == _ROTATE:
             self._file, offset = body[8:].decode(), int.from_bytes(body[:8], "little")
+            self._created_s = 0
+        elif kind == _FORMAT:
+            self._created_s = time_s
         elif kind in _ROWS or kind in (_QUERY, _COMPRESSED_QUERY, _TABLE_MAP, _XID, _XA_PREPARE, _PAYLOAD):
             raise self._error("the position is inside a transaction; start at the beginning of one")
-        elif kind != _FORMAT and (unsupported := _other(kind, flags)):
+        elif unsupported := _other(kind, flags):
             yield Begin(f"{self._file}:{self._offset}", time_s)
             yield unsupported
         self._offset = offset
         yield _END
 
     def _begin(self, kind: int, body: bytes, time_s: float, server_id: int) -> Begin:
-        self._open, self._until_commit, self._has_rows = True, False, False
+        self._open, self._until_commit = True, False
         if kind == _MARIADB_GTID:
             number, domain, flags = struct.unpack_from("<QIB", body)
             self._until_commit = not flags & 1  # it stands for BEGIN, unless it has the flag "standalone"
@@ -179,10 +198,10 @@ class Decoder:
         if kind == _XID:
             return None, True
         if kind in (_QUERY, _COMPRESSED_QUERY):
-            return self._query(body, query_text(body, compressed=kind == _COMPRESSED_QUERY), time_s)
+            return self._query(body, query_text(body, compressed=kind == _COMPRESSED_QUERY), time_s, flags)
         if kind == _XA_PREPARE:
-            one_phase = body[0]
-            return Unsupported(_PREPARED) if self._has_rows and not one_phase else None, True
+            is_one_phase = body[0]
+            return Control("XA ONE PHASE" if is_one_phase else "XA PREPARE", self._xid), True
         unsupported = _other(kind, flags)
         return unsupported, unsupported is not None and not self._until_commit
 
@@ -193,24 +212,26 @@ class Decoder:
             return None  # it has no rows, and only marks the end of a statement
         if (table := self._tables[body[:6]]) is None:
             return None
-        self._has_rows = True
         if isinstance(table, Unsupported):
             return table
         if kind == _PARTIAL_UPDATE:
-            return Unsupported(_PARTIAL_JSON)
+            return Unsupported(_PARTIAL_JSON, table.name)
         rows = table.decode(action, rest, compressed=compressed)
         if body[6] & _NO_FOREIGN_KEY_CHECKS and isinstance(rows, Rows):
             return structs.replace(rows, checks_foreign_keys=False)
         return rows
 
-    def _query(self, body: bytes, text: bytes, time_s: int) -> tuple[Event | None, bool]:
+    def _query(self, body: bytes, text: bytes, time_s: int, flags: int) -> tuple[Event | None, bool]:
         if control := _CONTROL.match(text):
-            word = control[1] or control[2]
-            self._until_commit |= word in (b"BEGIN", b"XA START")
-            undone = self._has_rows and word.startswith(b"ROLLBACK")
-            last = word in (b"COMMIT", b"ROLLBACK", b"XA COMMIT", b"XA ROLLBACK")
-            return Unsupported(_ROLLED_BACK) if undone else None, last
-        statement = parse_statement(self._source, body, text, time_s)
+            verb: Any = (control[1] or control[2]).decode()
+            name = text[control.end() :].decode(errors="replace").strip('`"').lower()
+            self._until_commit |= verb in ("BEGIN", "XA START")
+            if verb == "XA END":
+                self._xid = name
+            if verb in ("BEGIN", "COMMIT", "XA END"):
+                return None, verb == "COMMIT"
+            return Control(verb, name), verb in ("ROLLBACK", "XA COMMIT", "XA ROLLBACK")
+        statement = parse_statement(self._source, body, text, time_s, flags)
         if isinstance(statement, Statement) and self._until_commit and text.startswith(b"CREATE TABLE"):
             statement = structs.replace(statement, sql=statement.sql.removesuffix(" START TRANSACTION"))
         return statement, not self._until_commit

@@ -38,12 +38,32 @@ class Statement(Struct, frozen=True):
     session: dict[str, str] = {}
     ansi_quotes: bool = False  #: whether "a" is a name
     backslash_escapes: bool = True
+    charset: str = "utf8mb4"  #: of the client; it decides which bytes a literal stands for
+    is_temporary: bool = False  #: whether it has used a temporary table, which may have the name of a real one
 
 
 class Unsupported(Struct, frozen=True):
-    """A part of a transaction that cannot be replicated. The stream continues after it."""
+    """A part of a transaction that cannot be applied as rows. The stream continues after it."""
 
     reason: str  #: what it is, and how to prevent it in future
+    table: Name | None = None  #: None: it may have changed any table
+
+
+class Control(Struct, frozen=True):
+    """A statement that decides which changes of a transaction count."""
+
+    verb: Literal[
+        "SAVEPOINT", "ROLLBACK TO", "ROLLBACK", "XA START", "XA PREPARE", "XA ONE PHASE", "XA COMMIT", "XA ROLLBACK"
+    ]
+    name: str = ""  #: of the savepoint, in lower case, or of the XA transaction that is prepared or ends
+
+
+class Place(Struct, frozen=True):
+    """How far a file of the binary log was read. It shows later whether the server still has the same log."""
+
+    file: str = ""
+    offset: int = 0
+    created_s: int = 0  #: when the file was begun, in seconds since 1970; 0: unknown
 
 
 class End(Struct, frozen=True):
@@ -52,4 +72,4 @@ class End(Struct, frozen=True):
     idle: bool = False  #: whether the source has nothing more to send; repeated about every 0.1 s while that lasts
 
 
-Event: TypeAlias = Begin | Rows | Statement | Unsupported | End
+Event: TypeAlias = Begin | Rows | Statement | Unsupported | Control | End

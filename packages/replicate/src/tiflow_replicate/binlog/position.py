@@ -100,7 +100,7 @@ class Position(Struct, frozen=True):
             ValueError: only one of the two has GTIDs.
         """
         if self.gtids is None and other.gtids is None:
-            return (_file_number(self.file), self.offset) >= (_file_number(other.file), other.offset)
+            return (file_number(self.file), self.offset) >= (_file_number(other.file), other.offset)
         if self.gtids is None or other.gtids is None:
             raise ValueError(f"cannot compare the positions {self} and {other}: only one of them has GTIDs")
         return parse_gtids(self.gtids).covers(parse_gtids(other.gtids))
@@ -111,7 +111,7 @@ class Position(Struct, frozen=True):
         return self.gtids or "(no transactions)"
 
 
-def _file_number(file: str) -> int:
+def file_number(file: str) -> int:
     suffix = file.rpartition(".")[2]
     return int(suffix) if suffix.isdecimal() else 0
 

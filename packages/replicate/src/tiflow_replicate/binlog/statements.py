@@ -3,7 +3,6 @@
 import codecs
 import re
 import struct
-from contextlib import suppress
 
 from tiflow_replicate.binlog.events import Statement, Unsupported
 from tiflow_replicate.binlog.source import Source
@@ -16,6 +15,7 @@ _EXPLICIT_DEFAULTS, _UTF8MB4_COLLATION, _MARIADB_MICROSECONDS, _ALTER_PHASE = 16
 #: Sizes in bytes. Servers write new variables last, so the first unknown one can end the parsing.
 _SIZES = {0: 4, 1: 8, 3: 4, 4: 6, 7: 2, 8: 2, 9: 8, 10: 4, 13: 3, 16: 1, 17: 8, 18: 2, 19: 1, 20: 1, 128: 3, 129: 8}
 _ANSI_QUOTES, _NO_BACKSLASH_ESCAPES = 1 << 2, 1 << 20
+_THREAD_SPECIFIC = 0x04  #: a flag of the event
 _START_ALTER, _COMMIT_ALTER, _ROLLBACK_ALTER = 2, 4, 8
 #: the character sets that Python knows by another name
 _CODECS = {
@@ -39,7 +39,9 @@ def query_text(body: bytes, *, compressed: bool) -> bytes:
     return decompress(text) if compressed else text
 
 
-def parse_statement(source: Source, body: bytes, text: bytes, time_s: int) -> Statement | Unsupported | None:
+def parse_statement(
+    source: Source, body: bytes, text: bytes, time_s: int, flags: int
+) -> Statement | Unsupported | None:
     """Decode a query event. Return None for the phases of an ALTER TABLE of MariaDB that change nothing."""
     schema_at = 13 + body[11] + (body[12] << 8)
     status = _status(body[13:schema_at])
@@ -47,11 +49,12 @@ def parse_statement(source: Source, body: bytes, text: bytes, time_s: int) -> St
         return None
     numbers = {code: int.from_bytes(value, "little") for code, value in status.items()}
     mode = numbers[_SQL_MODE]
-    client, _, server = struct.unpack("<HHH", status[_CHARSETS])
+    client, connection, server = struct.unpack("<HHH", status[_CHARSETS])
     microseconds = numbers.get(_MICROSECONDS) or numbers.get(_MARIADB_MICROSECONDS, 0)
     session = {
         "sql_mode": str(mode),
         "timestamp": f"{time_s}.{microseconds:06}",
+        "collation_connection": quote_text(source.collations[connection]),
         "collation_server": quote_text(source.collations[server]),
     }
     if _TIME_ZONE in status:
@@ -63,6 +66,9 @@ def parse_statement(source: Source, body: bytes, text: bytes, time_s: int) -> St
     if _UTF8MB4_COLLATION in status:
         session["default_collation_for_utf8mb4"] = quote_text(source.collations[numbers[_UTF8MB4_COLLATION]])
     charset = source.charsets[client]
+    if _GENERATED.match(text) and text.decode(errors="ignore").encode() == text:
+        charset = "utf8mb4"
+        del session["collation_connection"]
     try:
         sql = _decode(text, charset)
     except (UnicodeDecodeError, LookupError):
@@ -71,13 +77,18 @@ def parse_statement(source: Source, body: bytes, text: bytes, time_s: int) -> St
             "send statements in utf8mb4, and write binary strings as X'…'"
         )
     schema = body[schema_at : schema_at + body[8]].decode()
-    return Statement(schema, sql, session, bool(mode & _ANSI_QUOTES), not mode & _NO_BACKSLASH_ESCAPES)
+    ansi_quotes, backslash_escapes = bool(mode & _ANSI_QUOTES), not mode & _NO_BACKSLASH_ESCAPES
+    return Statement(schema, sql, session, ansi_quotes, backslash_escapes, charset, bool(flags & _THREAD_SPECIFIC))
+
+
+def encode(sql: str, charset: str) -> bytes:
+    """Return a statement as a client with this character set sends it. Raises UnicodeEncodeError."""
+    if charset == "latin1":
+        return codecs.charmap_encode(sql, "strict", codecs.charmap_build(_LATIN1))[0]
+    return sql.encode("ascii" if sql.isascii() else _CODECS.get(charset, charset))
 
 
 def _decode(text: bytes, charset: str) -> str:
-    if _GENERATED.match(text):
-        with suppress(UnicodeDecodeError):
-            return text.decode()
     if charset == "latin1":
         return codecs.charmap_decode(text, "strict", _LATIN1)[0]
     return text.decode("ascii" if text.isascii() and charset != "swe7" else _CODECS.get(charset, charset))

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from tiflow_replicate.binlog.decoder import Decoder
-from tiflow_replicate.binlog.events import Event, Name
+from tiflow_replicate.binlog.events import Event, Name, Place
 from tiflow_replicate.binlog.position import Position, parse_gtids
 from tiflow_replicate.binlog.source import Connection, close, lost, open_log
 
@@ -38,6 +38,11 @@ class Stream:
     def position(self) -> Position:
         """The position after the last `End` that was yielded; at first, the start."""
         return self._decoder.position
+
+    @property
+    def place(self) -> Place:
+        """The place after the last `End` that was yielded."""
+        return self._decoder.place
 
     def close(self) -> None:
         """Close the connection. Call it from the thread that iterates."""

@@ -77,7 +77,8 @@ class Table(Struct, frozen=True):
             if int.from_bytes(body[at : at + size], "little") & everything != everything:
                 return Unsupported(
                     f"a change of {'.'.join(self.name)} was logged without some of its columns; "
-                    "set binlog_row_image = FULL on the source, also in all sessions"
+                    "set binlog_row_image = FULL on the source, also in all sessions",
+                    self.name,
                 )
             at += size
         if compressed:
@@ -119,7 +120,8 @@ def parse_table(source: Source, name: Name, description: bytes) -> Table | Unsup
     if unknown := set(types) - set(_Type):
         return Unsupported(
             f"{'.'.join(name)} has a column of the unknown or obsolete type {min(unknown)}; "
-            "ALTER TABLE … FORCE on the source converts dates and times in the format of MySQL 5.5"
+            "ALTER TABLE … FORCE on the source converts dates and times in the format of MySQL 5.5",
+            name,
         )
     columns = [_column(_Type(code), parameters) for code in types]
     data.read((len(columns) + 7) // 8)  # which columns may be NULL
@@ -129,7 +131,8 @@ def parse_table(source: Source, name: Name, description: bytes) -> Table | Unsup
     if _NAMES not in fields:
         return Unsupported(
             f"a change of {'.'.join(name)} was logged without the names of its columns; "
-            "set binlog_row_metadata = FULL on the source"
+            "set binlog_row_metadata = FULL on the source",
+            name,
         )
     _add_details(source, columns, fields)
     data = BytesIO(fields[_NAMES])

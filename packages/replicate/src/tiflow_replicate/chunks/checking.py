@@ -2,6 +2,7 @@
 
 A row counts as different only if it stays the same in the source while the follower catches up and the target is
 read, several times in a row. A row that changes meanwhile is written by the follower, with all its columns.
+The second read of the source waits until it sees all that is logged, since the target may have that already.
 """
 
 from collections.abc import Sequence
@@ -14,10 +15,10 @@ from tiflow_replicate.binlog.events import Row
 from tiflow_replicate.chunks.copying import collision, siblings
 from tiflow_replicate.chunks.ranges import Shard, Side, TooLarge, rows_of
 from tiflow_replicate.chunks.servers import Servers
-from tiflow_replicate.config import Config
-from tiflow_replicate.database import Again, SqlError, quote_table, rejected_row, show_table
-from tiflow_replicate.rules import Rules
-from tiflow_replicate.state import Chunk, State, as_json
+from tiflow_replicate.database import Again, SqlError, quote_table, rejected_row
+from tiflow_replicate.definitions import Declaration
+from tiflow_replicate.problems import printable
+from tiflow_replicate.state import Chunk, Mode, as_json
 from tiflow_replicate.tables import KEYS_PER_STATEMENT, show_key
 
 ROUNDS = 4
@@ -27,85 +28,75 @@ EXAMPLES = 10  #: keys for each table
 Digests: TypeAlias = dict[Row, str]  #: the checksum of each row, by its key
 
 
-def begin_check(config: Config, state: State, *, repair: bool, only_new: bool = False) -> int:
-    """Add the chunks of a check, and return its number. Raises ValueError if it cannot begin now.
-
-    With `only_new`, it covers the tables that were copied since the last check.
-    """
-    rules = {source.source_id: Rules(config, source) for source in config.mysql_instances}
-    with state.transaction():
-        number = state.value("SELECT check_number FROM job FOR UPDATE") + 1
-        if state.open_tables("check"):
-            raise ValueError(f"check {number - 1} is running; wait for its end")
-        if state.is_discovering() or state.open_tables("copy"):
-            raise ValueError("the copy is not complete; wait for its end")
-        state.run("UPDATE job SET check_number = %s, check_repairs = %s", number, repair)
-        state.run("DELETE FROM checks")
-        sizes = dict(state.rows("SELECT id, IF(rows_copied, rows_copied, rows_estimated) FROM `tables`"))
-        groups: dict[object, list[int]] = {}
-        tables = {table.id: table for table in state.tables()}
-        for table in tables.values():
-            constants = rules[table.source].destination(table.name).constants
-            groups.setdefault((table.target, *sorted(constants.items())), []).append(table.id)
-        new = {row[0] for row in state.rows("SELECT id FROM `tables` WHERE unchecked")}
-        state.run("UPDATE `tables` SET unchecked = FALSE WHERE id IN %s", [0, *new])
-        for ids in groups.values():
-            if only_new and new.isdisjoint(ids):
-                continue
-            first = tables[ids[0]]
-            constants = rules[first.source].destination(first.name).constants
-            name = " ".join([show_table(first.target), *(f"({key} = {text})" for key, text in constants.items())])
-            is_filtered = any(rules[tables[one].source].skips_rows(tables[one].name) for one in ids)
-            state.run(
-                "INSERT INTO checks (table_id, name, skipped, rows_estimated, examples) "
-                "VALUES (%s, %s, %s, %s, '[]')",
-                *(first.id, name[:300], "filters skip changes of its rows" * is_filtered),
-                0 if is_filtered else sum(sizes.get(one, 0) for one in ids),
-            )
-            if not is_filtered:
-                state.add_chunk(first.id, first.source, "check")
-    return int(number)
-
-
 def check_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     """Check a chunk in the open transaction, and return its number of rows. Raises Again, Blocked and TooLarge."""
-    comparison, state = _Comparison(servers, shard), servers.state
+    comparison = _Comparison(servers, shard)
     rows, differences = comparison.compare(chunk)
-    repairs = differences and state.value("SELECT check_repairs FROM job")
-    repaired = comparison.repair(differences) if repairs else 0
-    examples = json.decode(
-        state.value("SELECT examples FROM checks WHERE table_id = %s FOR UPDATE", chunk.table_id) or "[]"
-    )
-    examples += [f"{show_key(shard.identity, key)}: {kind}" for key, kind in list(differences.items())[:EXAMPLES]]
+    repaired = 0
+    if differences and mode_of(servers, chunk) == "repair":
+        repaired = comparison.repair(differences)
+    examples = [f"{show_key(shard.identity, key)}: {kind}" for key, kind in list(differences.items())[:EXAMPLES]]
+    add_results(servers, chunk, rows, len(differences), repaired, examples)
+    return rows
+
+
+def mode_of(servers: Servers, chunk: Chunk) -> Mode | None:
+    mode: Mode | None = servers.target.value("SELECT mode FROM checks WHERE id = %s", chunk.check_id)
+    return mode
+
+
+def add_results(
+    servers: Servers, chunk: Chunk, rows: int, different: int, repaired: int, examples: list[str]
+) -> None:
+    state = servers.state
+    earlier = json.decode(state.value("SELECT examples FROM checks WHERE id = %s FOR UPDATE", chunk.check_id) or "[]")
+    shown = [printable(text) for text in [*earlier, *examples][:EXAMPLES]]
     state.run(
         "UPDATE checks SET rows_checked = rows_checked + %s, different = different + %s, repaired = repaired + %s, "
-        "examples = %s WHERE table_id = %s",
-        *(rows, len(differences), repaired, as_json(examples[:EXAMPLES]), chunk.table_id),
+        "examples = %s WHERE id = %s",
+        *(rows, different, repaired, as_json(shown), chunk.check_id),
     )
-    return rows
+
+
+def raise_counter(servers: Servers, shard: Shard, chunk: Chunk) -> None:
+    """Raise AUTO_INCREMENT to that of the sources. The log does not have the ids of rows that were rolled back."""
+    target, shards = shard.mapping.target, siblings(servers, shard)
+    if not any(column.auto_increment for column in target.columns.values()):
+        return
+    next_id = max(Declaration(one.database, one.name).next_id for one in shards)
+    servers.wait_for_followers(one.table for one in shards)
+    if next_id > max(1, Declaration(servers.target, target.name).next_id):
+        servers.target.run(f"ALTER TABLE {quote_table(target.name)} AUTO_INCREMENT = {next_id}")
+        servers.target.run("UPDATE checks SET next_id = %s WHERE id = %s", next_id, chunk.check_id)
+
+
+def compared_columns(shards: Sequence[Shard]) -> list[str]:
+    """Return the columns that all shards have, except those that both sides compute alike whenever they are read."""
+    first, in_target = shards[0], shards[0].mapping.target.columns
+
+    def is_virtual(name: str) -> bool:
+        old, new = first.columns[name], in_target[name]
+        return bool(old.expression) and old.expression == new.expression and not old.stored and not new.stored
+
+    return [name for name in first.columns if all(name in one.columns for one in shards) and not is_virtual(name)]
 
 
 class _Comparison:
     def __init__(self, servers: Servers, first: Shard) -> None:
         self._servers, self._first, self._key = servers, first, first.identity
         self._shards = siblings(servers, first)
+        self._tables = [shard.table for shard in self._shards]
         self._target = Side(servers.target, first.table.target, first.mapping.target.columns, first.only)
-        #: the columns that all shards have; generated ones follow from them
-        self._model = {
-            name: column
-            for name, column in first.columns.items()
-            if all(name in one.columns for one in self._shards)
-            and (name in first.mapping.written or name in self._key)
-        }
-        self._keeps_rows = any(one.table.keeps_rows for one in self._shards)
+        self._names = compared_columns(self._shards)
+        self._keeps_rows = any(table.keeps_rows for table in self._tables)
 
     def compare(self, chunk: Chunk) -> tuple[int, dict[Row, str]]:
         """Return the number of rows in the sources, and the keys that differ with the kind of difference."""
         sides = [*self._shards, self._target]
         conditions = {side: [side.between(self._first.key, chunk.bounds)] for side in sides}
-        sums = [shard.checksum(self._model, conditions[shard][0]) for shard in self._shards]
-        self._servers.wait_for_followers(one.table for one in self._shards)
-        in_target = self._target.checksum(self._model, conditions[self._target][0])
+        sums = [shard.checksum(self._names, conditions[shard][0]) for shard in self._shards]
+        self._servers.wait_for_followers(self._tables)
+        in_target = self._target.checksum(self._names, conditions[self._target][0])
         rows = sum(count for count, _ in sums)
         if in_target == (rows, sum(total for _, total in sums)):
             return rows, {}
@@ -121,8 +112,10 @@ class _Comparison:
                 break
             conditions = {side: side.among(self._key, list(suspects)) for side in sides}
             source = self._in_sources(conditions)
-            self._servers.wait_for_followers(one.table for one in self._shards)
-            target, again = self._digests(self._target, conditions[self._target]), self._in_sources(conditions)
+            self._servers.wait_for_followers(self._tables)
+            target = self._digests(self._target, conditions[self._target])
+            self._servers.wait_until_visible(self._tables)
+            again = self._in_sources(conditions)
             suspects = {
                 key: kind
                 for key, kind in _differences(source, target).items()
@@ -133,12 +126,13 @@ class _Comparison:
     def repair(self, differences: dict[Row, str]) -> int:
         """Write these rows as the sources have them. Raises Again if one of them has changed until it was locked.
 
-        Return their number, less the rows that they have displaced from a unique index: those may be missing now.
+        Return how many are equal now, less the rows that they have displaced from a unique index: those may be
+        missing now.
         """
         state, keys = self._servers.state, list(differences)
         conditions: dict[Side, list[str]] = {shard: shard.among(self._key, keys) for shard in self._shards}
         source = self._in_sources(conditions)
-        self._servers.wait_for_followers(one.table for one in self._shards)
+        self._servers.wait_for_followers(self._tables)
         for condition in self._first.in_target([key for key in keys if key not in source]):
             state.run(f"DELETE FROM {quote_table(self._target.name)} WHERE {condition}")
         deleted = sum(
@@ -147,12 +141,15 @@ class _Comparison:
             for start in range(0, len(keys), KEYS_PER_STATEMENT)
         )
         displaced = max(0, deleted - list(differences.values()).count("different"))
+        self._servers.wait_until_visible(self._tables)
         if self._in_sources(conditions) != source:
             raise Again
+        written = Side(state, self._target.name, self._target.columns, self._first.only)
+        remaining = _differences(source, self._digests(written, written.among(self._key, keys)))
         # a row may have been deleted and inserted again meanwhile, and the follower has yet to insert it
         ids = [shard.table.id for shard in self._shards]
         state.run("UPDATE `tables` SET overwrite = overwrite + 1 WHERE id IN %s", ids)
-        return max(0, len(keys) - displaced)
+        return max(0, len(keys) - displaced - len(remaining))
 
     def _write(self, shard: Shard, keys: list[Row], expected: Digests) -> int:
         """Return the number of rows that were replaced."""
@@ -169,7 +166,7 @@ class _Comparison:
             raise error if error.is_temporary else rejected_row(shard.name, "", error) from None
 
     def _listed(self, side: Side) -> list[str]:
-        return [*side.literals(self._key), side.digest(self._model)]
+        return [*side.literals(self._key), side.digest(self._names)]
 
     def _digests(self, side: Side, conditions: Sequence[str]) -> Digests:
         listed = self._listed(side)

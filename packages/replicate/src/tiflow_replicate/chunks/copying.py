@@ -4,6 +4,9 @@
 2. Insert those that the target lacks. The others were written by the follower, and are at least as new.
 3. Read the keys again, and delete the rows that are gone: the follower may have deleted them before step 2. Later
    changes wait for the locks of step 2.
+
+A source logs a transaction before its readers see it, and the follower may apply it in between. So both reads wait
+until all that is logged is visible.
 """
 
 import re
@@ -32,6 +35,7 @@ def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     """Copy a chunk in the open transaction, and return its number of rows. Raises Again, Blocked and TooLarge."""
     condition, listed = shard.between(shard.key, chunk.bounds), shard.literals([*shard.identity, *shard.silent])
     before = servers.position(shard.table.source)
+    servers.wait_until_visible([shard.table])
     count, values, listing = shard.read(condition, listed)
     insert = f"INSERT {shard.mapping.into()}{values}"
     if not servers.state.fits(insert) or (len(insert) > CHUNK_CHARS_MAX and count > 1):
@@ -51,6 +55,7 @@ def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
         key = show_key(shard.identity, _keys(shard, rows_of(listing))[int(number[1]) - 1]) if number else ""
         raise rejected_row(shard.name, key, error) from None
     gone: list[Row] = []
+    servers.wait_until_visible([shard.table])
     if servers.position(shard.table.source) != before:
         gone = _keys(shard, missing_in(listing, shard.listing(listed, condition)))
         if any(shard.listing(listed, one) for one in shard.among(shard.identity, gone)):

@@ -2,8 +2,6 @@
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from tiflow_replicate.binlog.events import Name, Row
 from tiflow_replicate.binlog.json import finish_literals
 from tiflow_replicate.columns import (
@@ -59,18 +57,13 @@ class Side:
     def literals(self, names: Sequence[str]) -> list[str]:
         return [literal_sql(self.columns[name]) for name in names]
 
-    def digest(self, model: dict[str, Column]) -> str:
-        """Return an expression for the checksum of a row, as if its columns had the types of the model."""
-        return digest_sql(
-            [
-                replace(one, name=self.columns[name].name, charset=self.columns[name].charset)
-                for name, one in model.items()
-            ]
-        )
+    def digest(self, names: Sequence[str]) -> str:
+        """Return an expression for the checksum of these columns of a row."""
+        return digest_sql([self.columns[name] for name in names])
 
-    def checksum(self, model: dict[str, Column], condition: str) -> tuple[int, int]:
+    def checksum(self, names: Sequence[str], condition: str) -> tuple[int, int]:
         """Return the number of rows and the sum of their checksums."""
-        count, total = self.database.rows(f"SELECT COUNT(*), SUM({self.digest(model)}) {self._from} {condition}")[0]
+        count, total = self.database.rows(f"SELECT COUNT(*), SUM({self.digest(names)}) {self._from} {condition}")[0]
         return count, int(total or 0)
 
     def listing(self, values: Sequence[str], condition: str) -> str:
@@ -100,7 +93,7 @@ class Shard(Side):
         self.table = table
         self.mapping = mapping = Mapping(table.name, list(definition.columns), destination, target)
         super().__init__(source, table.name, {new: definition.columns[old] for new, old in mapping.origins.items()})
-        self.key = source_key(definition, mapping)
+        self.key = source_key(definition, mapping) if mapping.key else []
         #: changes if the order of the rows does
         self.order = repr(
             [(one.full_type, one.collation, one.name) for one in map(self.columns.get, self.key) if one]
@@ -117,19 +110,26 @@ class Shard(Side):
 
     def read(self, condition: str, listed: Sequence[str]) -> tuple[int, str, str]:
         """Return the number of rows, the rows for `Mapping.into`, and the `listing` of `listed`. Raises TooLarge."""
+        rows = f"GROUP_CONCAT({self.row_sql()} SEPARATOR '),(')"
+        count, (text, listing) = self.concatenated([rows, _listing(listed)], condition)
+        return count, f"({finish_literals(text)})", listing
+
+    def row_sql(self) -> str:
+        """Return the arguments with which CONCAT gives a row for `Mapping.into`, after `finish_literals`."""
         mapping = self.mapping
         fixed = mapping.constants | mapping.blanks
         values = [
             quote_text(fixed[name]) if name in fixed else marked_literal_sql(self.columns[name])
             for name in (*mapping.written, *mapping.blanks)
         ]
-        rows = "GROUP_CONCAT(" + ", ',', ".join(values) + " SEPARATOR '),(')"
-        count, (text, listing) = self.concatenated([rows, _listing(listed)], condition)
-        return count, f"({finish_literals(text)})", listing
+        return ", ',', ".join(values)
+
+    def invalid_enums_sql(self) -> str:
+        terms = [f"({quote_name(one.name)} + 0 <=> 0)" for one in self.columns.values() if one.type == "enum"]
+        return " + ".join(["0", *terms])
 
     def count_invalid_enums(self, condition: str) -> int:
-        terms = [f"({quote_name(one.name)} + 0 <=> 0)" for one in self.columns.values() if one.type == "enum"]
-        return int(self.database.value(f"SELECT SUM({' + '.join(['0', *terms])}) {self._from} {condition}") or 0)
+        return int(self.database.value(f"SELECT SUM({self.invalid_enums_sql()}) {self._from} {condition}") or 0)
 
     def in_target(self, keys: Sequence[Row]) -> list[str]:
         """Return conditions for the rows of the target that have these values of `identity`."""

@@ -12,8 +12,10 @@ from tiflow_replicate.follow.lanes import earliest
 from tiflow_replicate.rules import Rules
 from tiflow_replicate.state import State, Table
 from tiflow_replicate.tables import read_target
+from tiflow_replicate.visibility import wait_until_visible
 
 FOLLOWER_WAIT_S = 2.0
+VISIBLE_WAIT_S = 2.0
 POLL_S = 0.01
 LOCK_WAIT_S = 2  #: shorter than that of the lanes, so that a chunk gives way to changes
 
@@ -28,6 +30,7 @@ class Servers:
         self.state.take_over(f"{self.state.schema} {name}")
         self.state.run(f"SET SESSION innodb_lock_wait_timeout = {LOCK_WAIT_S}, wait_timeout = 600")
         self.target = resources.enter_context(State(config))  #: reads, and keeps no locks that a schema change needs
+        self.target.run(f"SET SESSION lock_wait_timeout = {LOCK_WAIT_S}")
         self.waited_s = 0.0  #: for followers, in total
         self._sources: dict[str, Database] = {}
         self._shards: dict[int, Shard] = {}
@@ -70,6 +73,14 @@ class Servers:
                 time.sleep(POLL_S)
                 self._applied[source_id] = earliest(self.target.positions(source_id))
         self.waited_s += time.monotonic() - start_s
+
+    def wait_until_visible(self, tables: Iterable[Table]) -> None:
+        """Wait until reads in the sources of these tables see all that the target may have got. Raises Blocked."""
+        if self.config.task_mode != "full":
+            start_s = time.monotonic()
+            for source_id in {table.source for table in tables}:
+                wait_until_visible(self.source(source_id), VISIBLE_WAIT_S)
+            self.waited_s += time.monotonic() - start_s
 
     def is_unchanged(self, table: Table) -> bool:
         """Whether it is certain that no schema change of a table has happened since it was read from the state."""

@@ -4,12 +4,12 @@ import click
 
 from tiflow.cli.plugin import Group
 from tiflow_replicate.cli.precheck import precheck
-from tiflow_replicate.cli.running import check, skip, status
+from tiflow_replicate.cli.running import check, cutover, resync, skip, status
 
 
-@click.group(cls=Group, commands=[precheck, status, check, skip])
+@click.group(cls=Group, commands=[precheck, status, check, cutover, skip, resync])
 def replicate() -> None:
-    """Check and inspect jobs that replicate a database (beta).
+    """Inspect, check and finish jobs that replicate a database (beta).
 
     `tiflow job` starts, pauses, updates and cancels them, like other jobs.
 
@@ -18,4 +18,5 @@ def replicate() -> None:
       tiflow replicate precheck replicate.toml
       tiflow job run -d replicate.toml --id shop
       tiflow replicate status shop --watch
+      tiflow replicate cutover shop
     """

@@ -19,6 +19,7 @@ class Table(Struct, frozen=True):
     state: str
     rows_copied: int = 0
     rows_estimated: int = 0
+    rows_repaired: int = 0
 
 
 class Tables(Struct, frozen=True):
@@ -39,22 +40,43 @@ class CheckedTable(Struct, frozen=True):
     different: int = 0
     repaired: int = 0
     keys: tuple[str, ...] = ()  #: some of the rows that differ
-    skipped: str = ""  #: why it cannot be checked
+    skipped: str = ""  #: why it was not checked
+    trusted: bool = False  #: whether a cut-over has relied on an earlier check
+    accepted: bool = False  #: whether a cut-over was told that it need not be equal
+    next_id: int = 0  #: to which its AUTO_INCREMENT was raised
+
+    @property
+    def has_failed(self) -> bool:
+        return bool(self.skipped) or self.different > self.repaired
 
 
 class Check(Struct, frozen=True):
+    """A check or a cut-over."""
+
     number: int
     state: str = "running"
     repair: bool = False
+    cutover: bool = False
+    passed: bool = False
     rows: int = 0
     different: int = 0
     repaired: int = 0
-    tables: tuple[CheckedTable, ...] = ()  #: not in `Status`
+    not_checked: int = 0  #: tables
+    # not in `Status`
+    tables: tuple[CheckedTable, ...] = ()
+    problems: tuple[str, ...] = ()  #: that are not about a single table
+    notes: tuple[str, ...] = ()
+    objects: tuple[str, ...] = ()  #: the views, routines and triggers of a cut-over
 
     def __str__(self) -> str:
-        text = f"check {self.number} is {self.state}: {self.rows:,} rows, {self.different:,} different"
-        if self.repair:
+        if self.state != "done":
+            return f"check {self.number} is running"
+        text = f"check {self.number} has {'passed' if self.passed else 'failed'}"
+        text += f": {self.rows:,} rows, {self.different:,} different"
+        if self.repair or self.repaired:
             text += f", {self.repaired:,} repaired"
+        if self.not_checked:
+            text += f"; tables not checked: {self.not_checked:,}"
         return text
 
 
@@ -66,6 +88,8 @@ class Status(Struct, frozen=True):
     lag_s: float | None = None
     rows_per_s: float = 0.0
     copy_rows_per_s: float = 0.0
+    verified_tables: int = 0
+    repaired_rows: int = 0
     warnings: tuple[str, ...] = ()
     sources: dict[str, Source] = {}
     last_error: LastError | None = None

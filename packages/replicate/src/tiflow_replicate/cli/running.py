@@ -1,7 +1,7 @@
 """The commands that talk to the job master of a running `replicate` job."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -25,11 +25,11 @@ from tiflow.cli.plugin import (
 )
 from tiflow.errors import FailedPrecondition, OutcomeUnknown, Unavailable
 from tiflow.types import JobInfo
-from tiflow_replicate.cli.records import Check, LastError, Skipped, Status, Table, Tables
+from tiflow_replicate.cli.records import Check, CheckedTable, LastError, Skipped, Status, Table, Tables
 
 T = TypeVar("T")
 
-POLL_S = 0.5
+POLL_S = 0.25
 SHOWN_TABLES = 30
 
 
@@ -56,10 +56,11 @@ def status(job_id: str) -> None:
 @click.option("--repair", is_flag=True, help="Also make the rows that differ equal to those of the source.")
 @click.option("--no-wait", is_flag=True, help="Only start the check.")
 def check(job_id: str, repair: bool, no_wait: bool) -> int:
-    """Compare the target with the sources, by checksums.
+    """Compare the tables, definitions and rows of the target with the sources.
 
-    If a check is running, wait for that one. Replication continues meanwhile, and Ctrl-C does not stop the check.
-    The exit code is 1 if rows differ and were not repaired.
+    The exit code is 0 only if every selected table was checked and is equal. It is 1 if a source is stopped, or if
+    a table differs, cannot be read or cannot be checked. Replication continues meanwhile, and Ctrl-C does not stop
+    the check. If a check is running, this waits for that one.
 
     \b
     Examples:
@@ -71,25 +72,52 @@ def check(job_id: str, repair: bool, no_wait: bool) -> int:
     if no_wait:
         print_data(found, [found.number])
         return 0
+    return _show_outcome(job_id, _wait(job_id, found))
 
-    def updates() -> Iterator[JobInfo]:
-        nonlocal found
-        while found.state != "done":
-            yield _running_job(job_id)
-            time.sleep(POLL_S)
-            with suppress(FailedPrecondition):  # the job master restarts, and continues the check
-                found = _last_check(job_id) or found
 
-    if found.state != "done":
-        show_progress(updates())
-    if not print_data(found, (one.table for one in found.tables if one.different > one.repaired)):
-        _show_check(found)
-    is_different = found.different > found.repaired
-    if is_different and found.repair:
-        note("rows have displaced others from a unique index; check again. If that remains, two rows conflict")
-    elif is_different:
-        note(f"`tiflow replicate check {job_id} --repair` repairs them")
-    return int(is_different)
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+@click.option("--dry-run", is_flag=True, help="Only verify the tables and list the objects. Writes may continue.")
+@click.option("--accept", multiple=True, metavar="SCHEMA.TABLE", help="Go on although this table may not be equal.")
+@click.option("--without-objects", is_flag=True, help="Do not copy views, routines and triggers.")
+def cutover(job_id: str, dry_run: bool, accept: tuple[str, ...], without_objects: bool) -> int:
+    """Finish a migration, so that the application can use the target.
+
+    Make the sources read-only first. This waits for their last changes, checks the tables that are not verified
+    yet, raises AUTO_INCREMENT, copies views, routines and triggers, and ends the job. If anything is not equal,
+    the exit code is 1 and the replication continues. Ctrl-C does not stop a cut-over.
+
+    \b
+    Examples:
+      tiflow replicate cutover shop --dry-run
+      tiflow replicate cutover shop
+    """
+    _running_job(job_id)
+    options = {"dry_run": dry_run, "accept": accept, "without_objects": without_objects}
+    found = _wait(job_id, _ask(job_id, "cutover", Check, options))
+    if found.passed and not dry_run:
+        connect().job(job_id).wait()
+    if not print_data(found, _failed_tables(found)):
+        _show_cutover(found, dry_run)
+    return int(not found.passed)
+
+
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+@click.option("--source", metavar="SOURCE-ID", help="The source that has stopped. Needed only if several have.")
+def resync(job_id: str, source: str | None) -> int:
+    """Recover from a purged binary log, or from a failover that has lost transactions.
+
+    The stopped source continues at the end of its log, and a check makes the target equal to it. That deletes the
+    rows which only the target has, so save them first if the source has lost them. The exit code is that of `check`.
+
+    \b
+    Example: tiflow replicate resync shop
+    """
+    _running_job(job_id)
+    found = _ask(job_id, "resync", Check, {"source": source})
+    note(f"the source continues at the end of its binary log; check {found.number} repairs the tables")
+    return _show_outcome(job_id, _wait(job_id, found))
 
 
 @command()
@@ -98,7 +126,8 @@ def check(job_id: str, repair: bool, no_wait: bool) -> int:
 def skip(job_id: str, source: str | None) -> None:
     """Skip the transaction at which a source has stopped.
 
-    The target never gets its changes, so apply them by hand first. `tiflow replicate status` shows the statement.
+    The target never gets its changes, so apply them by hand first. Its tables are checked afterwards.
+    `tiflow replicate status` shows the statement.
 
     \b
     Example: tiflow replicate skip shop --source a
@@ -109,8 +138,8 @@ def skip(job_id: str, source: str | None) -> None:
         echo(f"source {done.source} skips: {done.skipped}")
 
 
-def _running_job(job_id: str) -> JobInfo:
-    job = connect().job(job_id).info()
+def _running_job(job_id: str, job: JobInfo | None = None) -> JobInfo:
+    job = job or connect().job(job_id).info()
     if job.type != "replicate":
         raise FailedPrecondition(f"job {job_id} has the type {job.type}; name a job of the type replicate")
     if job.ended:
@@ -143,12 +172,12 @@ def _last_check(job_id: str) -> Check | None:
 def _start_check(job_id: str, repair: bool) -> Check:
     """Start a check, or return the one that runs."""
     last = _last_check(job_id)
-    if last is None or last.state == "done":
+    if last is None or last.state == "done" or last.cutover:
         try:
             number = _ask(job_id, "check", Check, {"repair": repair}).number
         except (FailedPrecondition, OutcomeUnknown):  # another client was faster, or the answer was lost
             before, last = last, _last_check(job_id)
-            if last is None or last == before:
+            if last is None or last == before or last.cutover:
                 raise
         else:
             note(f"started check {number}")
@@ -186,6 +215,11 @@ def _show_status(found: Status) -> None:
             ("lag", _lag(found.lag_s)),
             ("changes", f"{found.rows_per_s:,.0f} rows/s"),
             ("copy", copy_speed),
+            (
+                "verified",
+                f"{found.verified_tables:,} of {sum(one.tables for one in found.sources.values()):,} tables",
+            ),
+            ("repaired", f"{found.repaired_rows:,} rows" if found.repaired_rows else ""),
             ("last check", found.check),
             *(("waiting", text) for text in found.waiting),
             *(("warning", text) for text in found.warnings),
@@ -199,7 +233,9 @@ def _show_status(found: Status) -> None:
         print_table(("SOURCE", "LAG", "ROWS/S", "TABLES", "POSITION"), rows)
     if found.tables:
         echo()
-        shown = sorted(found.tables, key=lambda one: one.state != "copying")[: None if is_wide() else SHOWN_TABLES]
+        shown = sorted(found.tables, key=lambda one: one.state in ("verified", "following"))[
+            : None if is_wide() else SHOWN_TABLES
+        ]
         print_table(
             ("SOURCE", "TABLE", "TARGET", "STATE", "COPIED"),
             [(one.source, one.table, one.target, one.state, _copied(one)) for one in shown],
@@ -208,20 +244,76 @@ def _show_status(found: Status) -> None:
             echo(f"… {len(found.tables)} in total; -o wide shows all")
 
 
-def _show_check(found: Check) -> None:
-    print_table(
-        ("TABLE", "ROWS", "DIFFERENT", "REPAIRED"),
-        [
-            (one.table, *(("-",) * 3 if one.skipped else (one.rows, one.different, one.repaired)))
-            for one in found.tables
-        ],
-    )
+def _wait(job_id: str, started: Check) -> Check:
+    """Show the progress of a check or a cut-over, and return it when it is done."""
+    job, found = connect().job(job_id), started
+
+    def updates() -> Iterator[JobInfo]:
+        nonlocal found
+        while found.state != "done":
+            info = job.info()
+            if info.state == "succeeded" and "cutover" in (result := job.result()):
+                found = msgspec.convert(result["cutover"], Check)
+                return
+            yield _running_job(job_id, info)
+            time.sleep(POLL_S)
+            with suppress(FailedPrecondition):  # the job master restarts, and continues the check
+                found = _last_check(job_id) or found
+
+    if found.state != "done":
+        show_progress(updates())
+    if found.number != started.number:  # it is the next one, which may have had other options
+        raise FailedPrecondition(f"check {found.number} has replaced check {started.number}; run this command again")
+    return found
+
+
+def _failed_tables(found: Check) -> list[str]:
+    return [one.table for one in found.tables if one.has_failed]
+
+
+def _show_outcome(job_id: str, found: Check) -> int:
+    """Print a check, and return the exit code."""
+    if not print_data(found, _failed_tables(found)):
+        _show_details(found, found.tables)
+        echo(str(found))
+    if found.different > found.repaired and found.repair:
+        note(f"some rows could not be repaired; `tiflow replicate status {job_id}` shows what to look for")
+    elif found.different > found.repaired:
+        note(f"`tiflow replicate check {job_id} --repair` repairs the rows")
+    return int(not found.passed)
+
+
+def _show_cutover(found: Check, is_dry_run: bool) -> None:
+    _show_details(found, [one for one in found.tables if not one.trusted])
+    if found.objects:
+        echo(f"{'to be copied' if is_dry_run else 'copied'}: {', '.join(found.objects)}")
+    accepted = [one.table for one in found.tables if one.accepted]
+    equal = f"all tables are equal, except perhaps {', '.join(accepted)}" if accepted else "all tables are equal"
+    if not found.passed:
+        echo(f"the cut-over {'would fail' if is_dry_run else 'has failed'}; the replication continues")
+        if any(one.skipped and not one.accepted for one in found.tables):
+            note("--accept SCHEMA.TABLE goes on without a table that cannot be checked")
+    elif is_dry_run:
+        echo(f"ready for the cut-over: {equal}")
+    else:
+        echo(f"the cut-over is complete: {equal}. The job has ended; point the application to the target.")
+
+
+def _show_details(found: Check, listed: Sequence[CheckedTable]) -> None:
+    if listed:
+        rows = [
+            (one.table, *(("-",) * 3 if one.skipped else (one.rows, one.different, one.repaired))) for one in listed
+        ]
+        print_table(("TABLE", "ROWS", "DIFFERENT", "REPAIRED"), rows)
     for one in found.tables:
         if one.skipped:
             echo(f"{one.table} was not checked: {one.skipped}")
+        if one.next_id:
+            echo(f"{one.table}: AUTO_INCREMENT was raised to {one.next_id}, as in the source")
         if one.keys:
             lines = [f"{one.table}:", *one.keys]
             if one.different > len(one.keys):
                 lines.append(f"… and {one.different - len(one.keys):,} more")
             echo("\n".join(lines))
-    echo(str(found))
+    for text in (*found.notes, *found.problems):
+        echo(text)

@@ -1,247 +1,251 @@
-"""The tables that a follower replicates: finds new ones in the source, and creates them in the target."""
+"""The tables of a source as its follower sees them, and what happens to a table whose changes cannot be applied."""
 
-import time
-from contextlib import suppress
-
-from msgspec import Struct
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 from tiflow_replicate.binlog.events import Name, Rows
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.config import Config
-from tiflow_replicate.database import NO_SUCH_TABLE, Blocked, Database, SqlError, quote_table, show_table
+from tiflow_replicate.database import Again, Blocked, Database, SqlError
+from tiflow_replicate.definitions import Comparer, fingerprint
 from tiflow_replicate.follow import ddl
 from tiflow_replicate.follow.changes import Shape
-from tiflow_replicate.rules import Rules
-from tiflow_replicate.sql import tokenize
+from tiflow_replicate.problems import printable
+from tiflow_replicate.rules import Rules, originals
 from tiflow_replicate.state import State, Table
-from tiflow_replicate.tables import (
-    ForeignKey,
-    Mapping,
-    collation_substitutes,
-    has_rows,
-    list_tables,
-    logs_cascades,
-    read_definition,
-    read_foreign_keys,
-    read_target,
-)
+from tiflow_replicate.tables import ForeignKey, Mapping, has_rows, read_definition, read_foreign_keys, read_target
 
-RETRY_S = 3.0  #: between two attempts to add a table
 _COLLATION = "SELECT DEFAULT_COLLATION_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = %s"
-
-
-class Found(Struct, frozen=True):
-    """A table of the source that is not yet replicated."""
-
-    create: str  #: its SHOW CREATE TABLE
-    columns: list[str]
-    has_key: bool
-    rows: int  #: estimated
+_KEYLESS = "its rows have changed"
+_NAMES_MAX = 10_000  #: of tables that are remembered as not selected
 
 
 class Catalog:
-    """The tables of one source. Only the connection that has taken over the source may change them."""
+    """The tables of one source. Only the connection that has taken over the source may add or remove them.
 
-    def __init__(self, config: Config, rules: Rules, source: Database, state: State) -> None:
-        self.config, self.rules, self.source, self.state = config, rules, source, state
-        self.collations = collation_substitutes(state)
+    `reload` replaces all shapes, and a batch must have only one shape for each table. So whatever changes a table in
+    the middle of a batch raises Again: the next session reads the batch once more.
+    """
+
+    def __init__(self, config: Config, rules: Rules, source: Database, state: State, log: Any) -> None:
+        self.config, self.rules, self.source, self.state, self.log = config, rules, source, state, log
+        self.comparer = Comparer(source, state, follows=config.task_mode != "full")
         self.tables: dict[Name, Table] = {}
-        self.found: dict[Name, Found] = {}
-        self.problems: list[Blocked] = []  #: why tables cannot be added
-        #: when the source is searched for new tables; None: the binary log shows all that are created
-        self.search_at_s: float | None = 0.0
+        #: selected tables that the binary log has named since the last `flush`, and whose rows were dropped
+        self.unfollowed: set[Name] = set()
+        self._missed: dict[str, set[Name]] = {}  #: since the last `flush`, by reason
         self._is_incremental = config.task_mode == "incremental"
-        self._logs_cascades = logs_cascades(source)
+        self._unwanted: set[Name] = set()
+        self._keyless: set[Name] = set()
         self._shapes: dict[tuple[Name, tuple[str, ...], str], Shape | None] = {}
         self._foreign_keys: list[ForeignKey] | None = None
         for table in state.tables("source = %s", rules.source_id):  # the rules may have been updated
             if not rules.wants(table.name) or rules.destination(table.name).table != table.target:
                 state.remove_table(table)
-        self.reload()
-
-    def forget_dropped(self) -> None:
-        """Let the search find the tables that a user has dropped in the target, so that they are copied again."""
-        query = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s"
-        schemas = {table.target[0] for table in self.tables.values()}
-        listed = {name for schema in schemas for name in self.state.rows(query, schema)}
-        for table in self.tables.values():
-            if table.target in listed or len(self.state.shards(table.target)) > 1:
-                continue
-            try:
-                has_rows(self.state, table.target)
-            except SqlError as error:  # it may only lack a privilege
-                if error.code not in NO_SUCH_TABLE:
-                    raise
-                self._set_discovering(True)
-                self.state.remove_table(table)
+            elif rules.skips_deletes(table.name) and not table.keeps_rows:
+                state.update([table], keeps_rows=True)
         self.reload()
 
     def reload(self) -> None:
         """Read the tables again, and forget all that was derived from their definitions."""
+        self._read_tables()
+        self._shapes, self._keyless, self._unwanted, self._foreign_keys = {}, set(), set(), None
+
+    def _read_tables(self) -> None:
         self.tables = {table.name: table for table in self.state.tables("source = %s", self.rules.source_id)}
-        self._shapes, self._foreign_keys = {}, None
+
+    def wants(self, name: Name) -> bool:
+        """Whether a table is replicated under its own name."""
+        return self.rules.wants(name) and self.real_table(name) is None
+
+    def real_table(self, name: Name) -> Name | None:
+        """Return the table that an online schema change alters by way of this one, if this one is left out.
+
+        Such a temporary table is replicated like any other if it can take the place of the real one in the target.
+        That is not so if rules or a user have made the target differ. Then only its ALTER TABLE is repeated.
+        """
+        if name in self.tables:
+            return None
+        for original in originals(name):
+            if (table := self.tables.get(original)) is not None:
+                is_plain = self.rules.is_plain(original) and self.rules.is_plain(name) and not self.is_merged(table)
+                is_users = table.status != "new" and not table.made
+                return None if is_plain and self.rules.wants(name) and not is_users else original
+        return None
 
     def follows(self, name: Name) -> bool:
-        """Whether the changes of a table are applied. Those before it was added are part of its copy."""
-        return name in self.tables or (self._is_incremental and self.rules.wants(name))
+        """Whether the rows of a table in the binary log are needed. Earlier ones are part of its copy."""
+        if name in self._unwanted:
+            return False
+        if self.table(name) is not None:
+            return True
+        if name in self.tables or self.wants(name):
+            self.unfollowed.add(name)
+        elif len(self._unwanted) < _NAMES_MAX:
+            self._unwanted.add(name)
+        return False
 
     def table(self, name: Name) -> Table | None:
-        """Return a replicated table. Without a copy, each selected table that exists in the target is one."""
-        if name not in self.tables and self.follows(name):
-            target = self.rules.destination(name).table
-            if read_definition(self.state, target) is not None:
-                self.state.add_table(self.rules.source_id, name, target, copy_rows=None)
-                self.tables = {table.name: table for table in self.state.tables("source = %s", self.rules.source_id)}
-        return self.tables.get(name)
+        """Return a followed table. Without a copy, each selected table that exists in the target is one."""
+        table = self.tables.get(name)
+        if table is None and self._is_incremental and self.wants(name):
+            exists = read_definition(self.state, self.rules.destination(name).table) is not None
+            self.add(name, status="followed" if exists else "new", compare="fit")
+            self._read_tables()
+            table = self.tables[name]
+        return table if table is not None and table.status == "followed" else None
+
+    def add(self, name: Name, **fields: Any) -> int:
+        """Add a table to the state, in place of one with this name. Return its id."""
+        if name in self.tables:
+            self.state.remove_table(self.tables[name])
+        fields["keeps_rows"] = fields.get("keeps_rows") or self.rules.skips_deletes(name)
+        return self.state.add_table(self.rules.source_id, name, self.rules.destination(name).table, **fields)
+
+    def discover(self, names: Iterable[Name]) -> bool:
+        """Note the selected tables that are unknown, for the next review. Return whether there were any."""
+        unknown = [name for name in sorted(names) if name not in self.tables and self.wants(name)]
+        for name in unknown:
+            if self.table(name) is None and name not in self.tables:
+                self.add(name, status="new", compare="fit")
+        if unknown:
+            self._read_tables()
+        return bool(unknown)
+
+    # ---- rows
 
     def shape(self, rows: Rows) -> Shape | None:
-        """Return how these rows are written; None: a filter skips them. Raises Blocked."""
+        """Return how these rows are written; None: they are not. Raises Again and Blocked."""
         key = rows.table, rows.columns, rows.action
         if key not in self._shapes:
             self._shapes[key] = None if self.rules.skips(rows.table, rows.action) else self._shape(rows)
+        if rows.table in self._keyless:
+            self._missed.setdefault(_KEYLESS, set()).add(rows.table)
         return self._shapes[key]
 
-    def _shape(self, rows: Rows) -> Shape:
+    def _shape(self, rows: Rows) -> Shape | None:
         for action in ("insert", "update", "delete"):  # the net effect of changes is computed for each shape
             if known := self._shapes.get((rows.table, rows.columns, action)):
                 return known
-        name, destination = rows.table, self.rules.destination(rows.table)
-        mapping = Mapping(name, rows.columns, destination, read_target(self.state, destination.table))
-        table = self.table(name)
-        assert table is not None
-        if self._foreign_keys is None:
-            schemas = set() if self._logs_cascades else {one.target[0] for one in self.tables.values()}
-            found = read_foreign_keys(self.state, schemas)
-            self._foreign_keys = found if any(one.cascades for one in found) else []
+        name, table = rows.table, self.tables[rows.table]
+        try:
+            mapping = Mapping(name, rows.columns, self.rules.destination(name), read_target(self.state, table.target))
+        except Blocked as error:
+            if not self.is_repairable(table) and fingerprint(self.state, table.target):
+                raise
+            self.set_aside([table], str(error))
+            raise Again from None
+        if not mapping.key:
+            self._keyless.add(name)
+            return None
         definition = read_definition(self.source, name)
         types = {key: column.type for key, column in definition.columns.items()} if definition else {}
         return Shape(
             table.id,
             mapping,
             rows.columns,
-            self._foreign_keys,
+            self._cascading_keys(),
             types=types,
             overwrite=self.config.safe_mode or bool(table.overwrite),
             is_partial=self.rules.skips(name, "insert")
             or any(e.insert_value_expr for e in self.rules.expressions(name)),
         )
 
-    # ---- new tables
+    def _cascading_keys(self) -> list[ForeignKey]:
+        if self._foreign_keys is None:
+            schemas = {one.target[0] for one in self.tables.values() if self.comparer.repeats_cascades}
+            found = read_foreign_keys(self.state, schemas)
+            self._foreign_keys = found if any(one.cascades for one in found) else []
+        return self._foreign_keys
+
+    # ---- changes that are not applied
+
+    def is_repairable(self, table: Table) -> bool:
+        """Whether a check can make up for changes that are not applied. It cannot restore what only the log had."""
+        return bool(table.owned) and not table.keeps_rows and not self.rules.skips_rows(table.name)
+
+    def is_merged(self, table: Table) -> bool:
+        return any(one.id != table.id for one in self.state.shards(table.target))
+
+    def is_replaceable(self, table: Table) -> bool:
+        """Whether nothing is lost if the target of a table is dropped and copied again."""
+        is_untouched = bool(table.made) and table.made == fingerprint(self.state, table.target)
+        return is_untouched and self.is_repairable(table) and not self.is_merged(table)
+
+    def followed(self, names: Iterable[Name] | None = None) -> list[Table]:
+        """Return those of these tables that are followed; by default, all."""
+        return [table for name in list(self.tables if names is None else names) if (table := self.table(name))]
+
+    def miss(self, tables: Sequence[Table], reason: str) -> None:
+        """Note that a change of these tables is not applied. Raises Again unless they overwrite rows already."""
+        self._missed.setdefault(reason, set()).update(table.name for table in tables)
+        if not all(table.overwrite for table in tables):
+            self.log.warning("changes_missed", reason=printable(reason), tables=len(tables))
+            self.flush()
+            raise Again
+
+    def set_aside(self, tables: Sequence[Table], reason: str) -> None:
+        """Stop following tables, until a review has copied them again or found that their targets fit."""
+        for table in tables:
+            self.log.warning("table_set_aside", table=".".join(table.name), reason=printable(reason))
+        with self.state.transaction():
+            self.state.doubt([table.target for table in tables], reason, has_missed=True)
+            self.state.update(tables, status="aside", compare="fit", due_s=0)
+            self.state.invalidate_chunks([table.target for table in tables])
 
     @property
-    def is_complete(self) -> bool:
-        """Whether all selected tables of the source are known to be replicated."""
-        return self.search_at_s is None and not self.found
+    def needs_flush(self) -> bool:
+        return bool(self._missed or self.unfollowed)
 
-    def search(self) -> None:
-        """Fill `found`. Call `add_found` when all changes up to now are applied."""
-        self.search_at_s, self.found = None, {}
-        for name, (kind, rows) in list_tables(self.source, self.rules).items():
-            if kind != "BASE TABLE" or name in self.tables:
-                continue
-            try:
-                create = self.source.rows(f"SHOW CREATE TABLE {quote_table(name)}")[0][1]
-            except SqlError as error:
-                if error.code not in NO_SUCH_TABLE:
-                    raise
-                continue  # the binary log will show what has happened to it
-            if (definition := read_definition(self.source, name)) is not None:
-                self.found[name] = Found(create, list(definition.columns), bool(definition.row_keys()), rows)
-        if self.found:
-            self._set_discovering(True)
+    def flush(self) -> None:
+        """Save what was not applied. This must happen before a position after it is saved."""
+        for reason, names in self._missed.items():
+            tables = [self.tables[name] for name in names if name in self.tables]
+            self.state.doubt([table.target for table in tables], reason, has_missed=True)
+            if reason != _KEYLESS:  # it may have been a schema change
+                self.state.update([table for table in tables if not table.compare], compare="fit")
+        self.discover(self.unfollowed)
+        self._missed, self.unfollowed = {}, set()
 
-    def note_change(self, change: ddl.Change) -> None:
-        """Search again if a statement has changed a table that was found, or has left one that is not replicated."""
-        named = change.tables + change.new_names
-        stale = [name for name in self.found if name in named or (name[0], "") in named]
-        for name in stale:
-            del self.found[name]
-        unknown = [name for name in change.remaining if self.rules.wants(name) and name not in self.tables]
-        if stale or unknown:
-            self.search_at_s = 0.0
-        if unknown:
-            self._set_discovering(True)
+    # ---- new tables
 
-    def add_found(self) -> None:
-        """Create the found tables in the target, and begin their copies."""
-        self.problems = []
-        for name, found in self.found.items():
-            try:
-                with self.state.exclusive(f"{self.state.schema} schema"):
-                    if name not in self.tables:
-                        self._add(name, found)
-            except Blocked as error:
-                self.problems.append(error)
-                self.search_at_s = time.monotonic() + RETRY_S
-        self.found = {}
-        self.reload()
-        self._set_discovering(not self.is_complete)
-
-    def _add(self, name: Name, found: Found) -> None:
-        destination = self.rules.destination(name)
-        if self._is_incremental:
-            self.table(name)
-            return
-        if not found.has_key:
-            raise Blocked(
-                f"{show_table(name)} is not copied, because it has no primary key, and no unique index of columns "
-                "that are NOT NULL. Add one in the source, or put the table into ignore-tables.",
-                table=name,
-            )
-        if self.needs_creating(name):
-            try:
-                self.create_schema(name[0], destination.table[0])
-                with self.state.session_like({"explicit_defaults_for_timestamp": "1"}):
-                    self.state.run(self.translator(name).create(ddl.parse(tokenize(found.create), name[0])))
-            except (SqlError, ddl.NotFollowed) as error:
-                if isinstance(error, SqlError) and error.is_temporary:
-                    raise
-                raise Blocked(
-                    f"{show_table(destination.table)} cannot be created in the target: {error}. Create it there "
-                    f"yourself, or put {show_table(name)} into ignore-tables.",
-                    table=name,
-                ) from None
-        Mapping(name, found.columns, destination, read_target(self.state, destination.table))
-        with self.state.transaction():
-            self.state.add_table(self.rules.source_id, name, destination.table, copy_rows=found.rows)
-
-    def needs_creating(self, name: Name) -> bool:
-        """Whether the target of a new table is missing. Raises Blocked if it has rows of unknown origin."""
+    def origin_of_rows(self, name: Name) -> dict[str, bool]:
+        """Return `owned` and `keeps_rows` for a new table whose target exists. Raises Blocked if it has others' rows."""
         target = self.rules.destination(name).table
-        if read_definition(self.state, target) is None:
-            return True
-        may_have_rows = (
-            self.config.ignores("target_empty") or self.rules.keeps_rows(name) or self.state.shards(target)
+        if shards := [
+            one for one in self.state.shards(target) if (one.source, one.name) != (self.rules.source_id, name)
+        ]:
+            return {"owned": all(one.owned for one in shards), "keeps_rows": any(one.keeps_rows for one in shards)}
+        if not has_rows(self.state, target):
+            return {"owned": True}
+        if self.rules.keeps_rows(name):
+            return {"owned": True, "keeps_rows": True}
+        if self.config.ignores("target_empty") or self._is_incremental:
+            return {"owned": False}
+        shown = ".".join(name), ".".join(target)
+        raise Blocked(
+            "{} is to be copied, but {} in the target has rows. Drop or empty it.".format(*shown), table=name
         )
-        if not may_have_rows and has_rows(self.state, target):
-            raise Blocked(
-                f"{show_table(name)} is to be copied, but {show_table(target)} in the target has rows. "
-                "Drop or empty it.",
-                table=name,
-            )
-        return False
 
     def create_schema(self, source_schema: str, target_schema: str) -> None:
         """Create a schema in the target unless it exists, with the default collation of one of the source."""
         if self.state.value(_COLLATION, target_schema) is None:
             create = f"CREATE DATABASE IF NOT EXISTS {quote_name(target_schema)}"
-            with suppress(SqlError):  # its tables name their collations anyway
+            try:
                 self.state.run(f"{create} COLLATE {self.inherited_collation(source_schema, target_schema)}")
-            self.state.run(create)
+            except SqlError:  # its tables name their collations anyway
+                self.state.run(create)
 
     def inherited_collation(self, source_schema: str, target_schema: str) -> str:
         """Return the collation that new tables get in the source; "": they get the same in the target."""
         collation = self.source.value(_COLLATION, source_schema) or ""
-        collation = self.collations.get(collation, collation)
+        collation = self.comparer.collations.get(collation, collation)
         return "" if collation == self.state.value(_COLLATION, target_schema) else collation
 
     def translator(self, name: Name) -> ddl.Translator:
         return ddl.Translator(
             name,
-            self.rules.destination,
-            self.collations,
-            lambda parent: self._logs_cascades or self.rules.wants(parent),
+            lambda table: self.rules.destination(self.real_table(table) or table),
+            self.comparer.collations,
+            lambda parent: not self.comparer.repeats_cascades or self.rules.wants(self.real_table(parent) or parent),
         )
-
-    def _set_discovering(self, value: bool) -> None:
-        self.state.run("UPDATE sources SET discovering = %s WHERE source = %s", value, self.rules.source_id)

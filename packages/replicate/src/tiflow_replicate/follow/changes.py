@@ -4,6 +4,7 @@ All changes of a key go to the same lane, and only their net effect is written: 
 that remain. So values of a unique index may change places within a batch.
 """
 
+import re
 from _socket import AF_INET, AF_INET6, inet_ntop  # pysyncobj replaces that of `socket` by one for Windows
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -21,13 +22,19 @@ from tiflow_replicate.database import quote_table, show_table
 from tiflow_replicate.state import Division
 from tiflow_replicate.tables import KEYS_PER_STATEMENT, ForeignKey, Mapping, among, show_key
 
+
+def _inet6_text(data: bytes) -> str:
+    text = inet_ntop(AF_INET6, data)
+    return text if "::" in text else re.sub(r"(^|:)0(:|$)", "::", text, count=1)  # MariaDB also omits a single 0
+
+
 #: types of which two values are the same key only if they have the same literal, unlike 'a' and 'A'
 _EXACT_TYPES = frozenset({"tinyint", "smallint", "mediumint", "int", "bigint", "binary", "varbinary", "uuid"})
 #: types of MariaDB that its binary log has as BINARY
 _AS_TEXT: dict[str, Callable[[bytes], object]] = {
     "uuid": lambda data: UUID(bytes=data),
     "inet4": partial(inet_ntop, AF_INET),
-    "inet6": partial(inet_ntop, AF_INET6),
+    "inet6": _inet6_text,
 }
 
 Verb: TypeAlias = Literal["delete", "insert", "replace", "upsert", "update"]

@@ -1,48 +1,65 @@
 """Understands schema changes, and translates them for the target. No I/O."""
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow_replicate.binlog.events import Name
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.database import quote_table, show_table
 from tiflow_replicate.rules import Destination
-from tiflow_replicate.sql import Reader, Token, closing, render, split
+from tiflow_replicate.sql import Reader, Token, closing, render, split, tokenize
 
 CONSTANT_TYPE = "VARCHAR(64) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL"
 
-#: first words of statements that change no table
-_HARMLESS = frozenset(
-    "ANALYZE OPTIMIZE REPAIR CHECK FLUSH GRANT REVOKE INSTALL UNINSTALL SET RESET CREATE ALTER DROP RENAME".split()  # noqa: SIM905
+#: the beginnings of statements that change no table
+_HARMLESS = (
+    *("OPTIMIZE", "CHECK", "FLUSH", "GRANT", "REVOKE", "INSTALL", "UNINSTALL", "SET", "RESET"),
+    *("ANALYZE TABLE", "ANALYZE TABLES"),  # ANALYZE UPDATE of MariaDB runs the update
+)
+#: the words after CREATE, ALTER, DROP and RENAME that begin something other than a table
+_OTHER_OBJECTS = (
+    *(
+        "TEMPORARY",
+        "VIEW",
+        "TRIGGER",
+        "PROCEDURE",
+        "FUNCTION",
+        "AGGREGATE",
+        "PACKAGE",
+        "LIBRARY",
+        "EVENT",
+        "SEQUENCE",
+    ),
+    *("DEFINER", "ALGORITHM", "SQL SECURITY", "JSON", "USER", "ROLE", "SERVER", "INSTANCE", "RESOURCE GROUP"),
+    *("TABLESPACE", "UNDO", "LOGFILE", "REFERENCE SYSTEM"),
 )
 #: first words of the clauses that define something other than a column
 _CONSTRAINTS = ("CONSTRAINT", "PRIMARY", "UNIQUE", "FOREIGN", "CHECK")
 _INDEXES = ("INDEX", "KEY", "FULLTEXT", "SPATIAL", "VECTOR INDEX", "VECTOR KEY")
 _NO_COLUMN = (*_CONSTRAINTS, *_INDEXES, "PARTITION", "PERIOD FOR", "SYSTEM VERSIONING")
-#: words that give the rows of the target other values than those of the source
-_VOLATILE = (
-    "AUTO_INCREMENT",
-    "SERIAL",
-    "UUID (",
-    "UUID_SHORT (",
-    "SYS_GUID (",
-    "UUID_V4 (",
-    "UUID_V7 (",
-    "NEXT VALUE",
-    "RAND (",
-    "RANDOM_BYTES (",
-    "SYSDATE (",
-    "NEXTVAL (",
+_INDEX_CLAUSES = {
+    "create index": tuple(f"ADD {word}" for word in (*_INDEXES, "UNIQUE")),
+    "drop index": ("DROP INDEX", "DROP KEY"),
+}
+_HOW = ("ALGORITHM", "LOCK")
+#: the beginnings of the clauses of ALTER TABLE that leave all rows as they are; any other one causes a check
+_KEEPING_VALUES = (
+    *(phrase for phrases in _INDEX_CLAUSES.values() for phrase in phrases),
+    *("RENAME INDEX", "RENAME KEY", "ALTER", "COMMENT", "AUTO_INCREMENT", "ADD PARTITION", *_HOW),
 )
+#: the clauses of ALTER TABLE that bring in or take away rows which are not in the binary log
+_MOVING_ROWS = ("EXCHANGE PARTITION", "IMPORT", "DISCARD", "CONVERT PARTITION", "CONVERT TABLE")
 
 
 class NotFollowed(Exception):
     """A schema change that cannot be repeated in the target. The text says why."""
 
 
-class Change(Struct, frozen=True):
+class Change(Struct, frozen=True, dict=True):
     """A statement of the source."""
 
     event: str  #: one of `config.SCHEMA_EVENTS`; "harmless": it changes no table; "unknown": it may change any
@@ -51,18 +68,46 @@ class Change(Struct, frozen=True):
     body: tuple[Token, ...] = ()  #: what follows the name; for an index, the clause of an equal ALTER TABLE
     flag: str = ""  #: OR REPLACE, IF NOT EXISTS or IGNORE
     like: Name | None = None  #: the model of CREATE TABLE … LIKE
+    partners: tuple[Name, ...] = ()  #: the tables with which it exchanges partitions
 
     @property
     def removes_rows(self) -> bool:
-        is_partition = Reader(self.body).pass_to("DROP PARTITION", "TRUNCATE PARTITION")
-        return self.event in ("truncate table", "drop table", "drop database") or bool(is_partition)
+        return not {"truncate table", "drop table"}.isdisjoint(self.effects)
+
+    @cached_property
+    def effects(self) -> set[str]:
+        """The events by which filters judge it. For example, a filter that keeps dropped tables keeps partitions."""
+        effects = {self.event}
+        if self.new_names:
+            effects.add("rename table")
+        if self.event == "drop database" or (self.event == "create table" and self.flag == "OR REPLACE"):
+            effects.add("drop table")
+        if self.event != "alter table":
+            return effects
+        clauses = [clause for clause in split(self.body) if not Reader(clause).take(*_HOW)]
+        if Reader(self.body).pass_to("TRUNCATE PARTITION"):
+            effects.add("truncate table")
+        if Reader(self.body).pass_to("DROP PARTITION") or any(Reader(one).take(*_MOVING_ROWS) for one in clauses):
+            effects |= {"truncate table", "drop table"}
+        for event, phrases in _INDEX_CLAUSES.items():
+            if clauses and all(Reader(clause).take(*phrases) for clause in clauses):
+                effects.add(event)
+        return effects
+
+    @property
+    def keeps_values(self) -> bool:
+        """Whether it is certain to leave the rows of its tables as they are."""
+        if self.event in ("alter table", "create index", "drop index"):
+            is_known = all(Reader(clause).take(*_KEEPING_VALUES) for clause in split(self.body))
+            return is_known and not self.removes_rows and self.flag != "IGNORE"
+        return self.event == "rename table"
 
     @property
     def remaining(self) -> set[Name]:
         """The tables that it names and that exist after it."""
         if self.event.endswith("database") or self.event == "drop table":
             return set()
-        names = set() if self.new_names else set(self.tables)
+        names = set() if self.new_names else set(self.tables + self.partners)
         for old, new in zip(self.tables, self.new_names, strict=False):
             names = names - {old} | {new}
         return names
@@ -75,12 +120,13 @@ def parse(tokens: Sequence[Token], schema: str) -> Change:
         reader.pass_to("FOR")
     try:
         return _parse(reader, schema)
-    except ValueError:
+    except (ValueError, IndexError):
         return Change("unknown")
 
 
 def _parse(reader: Reader, schema: str) -> Change:
-    first = reader.tokens[reader.at].word if reader.rest() else "SET"
+    if not reader.rest() or reader.take(*_HARMLESS):
+        return Change("harmless")
     verb = reader.take("CREATE", "ALTER", "DROP", "RENAME", "TRUNCATE")
     flag = reader.take("OR REPLACE")
     reader.take("ONLINE")
@@ -92,11 +138,11 @@ def _parse(reader: Reader, schema: str) -> Change:
     noun = verb and reader.take("TABLE", "TABLES", "DATABASE", "SCHEMA", "INDEX")
     condition = reader.take("IF NOT EXISTS", "IF EXISTS")
     if not noun:
-        return Change("harmless" if first in _HARMLESS else "unknown")
+        return Change("harmless" if verb and reader.take(*_OTHER_OBJECTS) else "unknown")
     if noun in ("DATABASE", "SCHEMA"):
         if flag:
-            return Change("unknown", ((reader.name(), ""),))
-        unnamed = verb == "ALTER" and Reader(reader.rest()).take("DEFAULT", "CHARACTER", "CHARSET", "COLLATE")
+            return Change("drop database", ((reader.name(), ""),))  # the new schema comes with its first table
+        unnamed = verb == "ALTER" and Reader(reader.rest()).take("DEFAULT", "CHARACTER", "CHARSET", "COLLATE", "READ")
         name = schema if unnamed else reader.name()
         return Change(f"{verb.lower()} database", ((name, ""),), body=tuple(reader.rest()))
     if noun == "INDEX":
@@ -106,7 +152,7 @@ def _parse(reader: Reader, schema: str) -> Change:
         words = f"{'ADD' if verb == 'CREATE' else 'DROP'} {index_kind} INDEX {condition}".split()
         end = Reader(rest := reader.rest())
         rest = rest[: end.at - 1] if _pass_outside(end, "ALGORITHM", "LOCK", "NOWAIT", "WAIT") else rest
-        drop = [Token("DROP INDEX IF EXISTS"), index[0], Token(",", ",")] if flag else []
+        drop = [*tokenize("DROP INDEX IF EXISTS"), index[0], Token(",", ",")] if flag else []
         return Change(f"{verb.lower()} index", (table,), body=(*drop, *(Token(w, w) for w in words), *index, *rest))
     if verb == "DROP":
         return Change("drop table", tuple(Reader(part).table(schema) for part in split(reader.rest())))
@@ -123,7 +169,31 @@ def _parse(reader: Reader, schema: str) -> Change:
     clauses = [(clause, _new_name(clause, schema)) for clause in split(body)]
     new_names = tuple(name for _, name in clauses if name)[-1:]
     others = [token for clause, name in clauses if not name for token in (Token(",", ",", spaced=False), *clause)][1:]
-    return Change("alter table" if others or not new_names else "rename table", (table,), new_names, (*others,), flag)
+    partner = Reader(others)
+    partners = (partner.table(schema),) if _pass_outside(partner, "TABLE") else ()
+    event = "alter table" if others or not new_names else "rename table"
+    return Change(event, (table,), new_names, _unqualified(others, table), flag, partners=partners)
+
+
+def _unqualified(tokens: Sequence[Token], table: Name) -> tuple[Token, ...]:
+    """Remove the schema and the table in front of the names of columns, which MariaDB accepts."""
+    reader, result = Reader(tokens), list[Token]()
+    qualifiers = {name.lower() for name in table if not name.isdigit()}
+    needs_space = False
+    while reader.at < len(tokens):
+        start, token = reader.at, tokens[reader.at]
+        if reader.take("REFERENCES"):
+            reader.table("")
+            result += tokens[start : reader.at]
+            continue
+        reader.at += 1
+        is_leading_dot = token.word == "." and token.spaced and not tokens[reader.at].text[0].isdigit()
+        if is_leading_dot or (token.name.lower() in qualifiers and reader.take(".")):
+            needs_space = True
+        else:
+            result.append(replace(token, spaced=token.spaced or needs_space))
+            needs_space = False
+    return tuple(result)
 
 
 def _pass_outside(reader: Reader, *phrases: str) -> str:
@@ -185,11 +255,11 @@ class Translator(Struct, frozen=True):
         clauses = []
         for clause in split(change.body):
             reader = Reader(clause)
-            if reader.take("EXCHANGE", "IMPORT", "DISCARD", "CONVERT PARTITION", "CONVERT TABLE"):
+            if reader.take(*_MOVING_ROWS):
                 raise NotFollowed("it moves rows that are not in the binary log")
             if reader.take("ADD (", "ADD COLUMN ("):
                 clauses += [[Token("ADD", "ADD"), *one] for one in split(reader.rest()[:-1])]
-            elif not (reader.take("ALGORITHM", "LOCK") and len(clause) <= 3):  # the target chooses what it can do
+            elif not (reader.take(*_HOW) and len(clause) <= 3):  # the target chooses what it can do
                 clauses.append(clause)
         return [new for clause in clauses if (new := self._clause(clause))]
 
@@ -327,31 +397,11 @@ def _refuse_versioning(tokens: Sequence[Token]) -> None:
         raise NotFollowed("tables with system versioning are not supported")
 
 
-def is_volatile(clauses: Sequence[Sequence[Token]]) -> bool:
-    """Return whether clauses of ALTER TABLE give the existing rows other values each time that they run."""
-    for clause in clauses:
-        end = -2 if len(clause) > 2 and clause[-2].word == "AFTER" else None
-        if (
-            clause[0].word == "ADD"
-            and (at := _column_places(clause))
-            and Reader(clause[at[0] + 1 : end]).pass_to(*_VOLATILE)
-        ):
-            return True
-    return False
+def turn_among_shards(clause: Sequence[Token]) -> Literal["first", "last"]:
+    """Return whether a clause alters a merged table with the first shard or with the last one.
 
-
-def turn_among_shards(clauses: Sequence[Sequence[Token]]) -> Literal["first", "last"]:
-    """Return whether a merged table is altered with the first shard or with the last one.
-
-    Between the two, it must accept the rows of both the old and the new definition. Raises NotFollowed.
+    Between the two, the table must accept the rows of both the old and the new definition. Raises NotFollowed.
     """
-    turns = {_turn(clause) for clause in clauses}
-    if len(turns) > 1:
-        raise NotFollowed("it both adds and removes something in a merged table; use two statements in future")
-    return turns.pop()
-
-
-def _turn(clause: Sequence[Token]) -> Literal["first", "last"]:
     names = {clause[at].name.lower() for at in _column_places(clause)}
     if len(names) > 1:
         raise NotFollowed("it renames a column of a merged table, while other shards have the old name")
@@ -362,3 +412,13 @@ def _turn(clause: Sequence[Token]) -> Literal["first", "last"]:
         changes_default = clause[0].word == "ALTER"
         return "last" if clause[0].word == "DROP" or changes_default else "first"
     return "last" if Reader(clause).take(*(f"ADD {word}" for word in _CONSTRAINTS)) else "first"
+
+
+def database_options(body: Sequence[Token]) -> list[Token]:
+    """Leave out READ ONLY, with which a user stops the writes to the source."""
+    reader = Reader(body)
+    if not reader.pass_to("READ ONLY"):
+        return list(body)
+    start = reader.at - 2
+    reader.take("=")
+    return [*body[:start], *database_options(body[reader.at + 1 :])]

@@ -13,7 +13,7 @@ from tiflow_replicate.rules import Rules
 from tiflow_replicate.sql import tokenize
 
 ROWS_PER_QUERY = 200
-_CASTS = {"date": "DATE", "datetime": "DATETIME(6)", "timestamp": "DATETIME(6)", "time": "TIME(6)"}
+_CASTS = {"date": "DATE", "datetime": "DATETIME(6)", "timestamp": "DATETIME(6)", "time": "TIME(6)", "json": "JSON"}
 
 
 def without_skipped(batch: list[tuple[Shape, Rows]], rules: Rules, target: Database) -> list[tuple[Shape, Rows]]:

@@ -18,7 +18,7 @@ from tiflow_replicate.follow.changes import Shape, Step, plan
 from tiflow_replicate.follow.expressions import without_skipped
 from tiflow_replicate.problems import Activity
 from tiflow_replicate.rules import Rules
-from tiflow_replicate.state import Division, State
+from tiflow_replicate.state import Division, Mark, State
 
 LOCK_WAIT_S = 4  #: ends a circle of waits that the server cannot see, because a part of it is in a worker
 _FOREIGN_KEY_FAILS = (1451, 1452)
@@ -64,13 +64,15 @@ class Lanes:
             connection.run(f"SET SESSION innodb_lock_wait_timeout = {LOCK_WAIT_S}")
         positions = state.positions(self._source)  # now that no earlier attempt can commit
         self.start = earliest(positions)
+        self.mark = state.marks(self._source)[positions.index(self.start)]  #: saved with the next positions
         self._ahead = {lane: one for lane, one in enumerate(positions) if not self.start.covers(one)}
         #: The rest of their batch must be divided as it was, even if a user has changed an index meanwhile.
         self._divisions: dict[int, Division] = {}
         for lane in self._ahead:
             self._divisions |= state.divisions(self._source, lane)
         if not self._ahead and len(positions) != self._wanted:
-            state.reset_positions(self._source, self.start, self._wanted)
+            with state.transaction():
+                state.reset_positions(self._source, self.start, self.mark, self._wanted)
             raise Again
         self._threads = resources.enter_context(ThreadPoolExecutor(len(positions) + 1, "lane"))
         self._writing: Future[None] | None = None
@@ -96,9 +98,10 @@ class Lanes:
             self._writing.result()
             self._writing = None
 
-    def write(self, batch: list[tuple[Shape, Rows]], position: Position | None) -> None:
+    def write(self, batch: list[tuple[Shape, Rows]], position: Position | None, mark: Mark) -> None:
         """Begin to write a batch that ends at `position`. With None, it is part of a larger one and not committed."""
         self.finish()
+        self.mark = mark
         self._writing = self._threads.submit(self._write, batch, position)
         if self._ahead:
             self.finish()
@@ -137,7 +140,7 @@ class Lanes:
             for step in steps:
                 _run(target, step)
             if position is not None:
-                target.save_position(self._source, lane, position, self._divisions)
+                target.save_position(self._source, lane, position, self.mark, self._divisions)
                 if target.in_transaction:
                     target.run("COMMIT")
         except BaseException:

@@ -1,32 +1,35 @@
-"""Repeats the schema changes of a source in the target.
+"""Repeats the schema changes of a source in the target, and has their effects verified.
 
 A schema change cannot be part of a transaction. So the state first gets a fingerprint of the tables, then the
 statement runs, then the state records that. After a crash in between, the fingerprint shows whether it has run.
+
+The same statement may have another effect in the target, for more reasons than can be listed. So afterwards the
+definitions are compared, and the rows are checked unless the statement is known to leave them alone.
 """
 
-import re
+from collections.abc import Sequence
+from contextlib import suppress
 from hashlib import sha256
 
 from msgspec import Struct, json
 from msgspec.structs import replace
 
 from tiflow_replicate.binlog.events import Name, Statement
+from tiflow_replicate.binlog.statements import encode
 from tiflow_replicate.columns import quote_name
-from tiflow_replicate.database import NO_SUCH_TABLE, Blocked, SqlError, quote_table, show_table
+from tiflow_replicate.database import Blocked, SqlError, quote_table, show_table
+from tiflow_replicate.definitions import fingerprint
 from tiflow_replicate.follow import ddl
 from tiflow_replicate.follow.catalog import Catalog
-from tiflow_replicate.problems import Activity
+from tiflow_replicate.narrowing import is_narrower
+from tiflow_replicate.problems import Activity, printable
 from tiflow_replicate.sql import Token, render, tokenize
 from tiflow_replicate.state import Table, as_json
-from tiflow_replicate.tables import has_rows
+from tiflow_replicate.tables import read_target
 
 SHOWN_CHARS = 1_000  #: of a statement
-_SKIP = "then run `tiflow replicate skip <job>`."
-_REMEDIES = {
-    "rename table": f"Drop or rename the old table in the target, {_SKIP} A table with a new name is copied again.",
-    "unknown": "Run `tiflow replicate skip <job>`, and then `tiflow replicate check <job> --repair`.",
-}
-_BY_HAND = f"Make the change in the target yourself, if it is needed there, {_SKIP} Check the table afterwards."
+#: `Table.made` of a target that the job has created and a user has altered since
+ALTERED = "altered"
 
 
 class Progress(Struct, frozen=True):
@@ -36,15 +39,24 @@ class Progress(Struct, frozen=True):
     fingerprint: str = ""  #: of its tables before it; "": it is complete
 
 
+class Alteration(Struct, frozen=True):
+    """An ALTER TABLE of the temporary table of an online schema change."""
+
+    table: Name
+    statement: Statement
+
+
 class Plan(Struct):
     """What a statement of the source means for the target and for the state."""
 
     sql: str = ""
     targets: list[Name] = []  #: the tables that `sql` changes
-    added: list[Name] = []
+    added: dict[Name, dict[str, bool]] = {}  #: with the origins of their rows
     moved: list[Table] = []  #: with their new names
     removed: list[Table] = []
     keeping: list[Name] = []  #: targets that keep rows which the statement has removed in the source
+    left_alone: list[Table] = []  #: whose definitions differ from now on, because a filter or a user wants that
+    named: list[int] = []  #: the ids of all tables that the statement names
     #: for a merged table: the digest of the change, and the ids of the shards that have yet to make it
     awaited: tuple[str, set[int]] | None = None
 
@@ -55,89 +67,188 @@ class SchemaChanges:
         self._catalog, self._rules, self._state = catalog, catalog.rules, catalog.state
         self._folds_names = catalog.source.value("SELECT @@lower_case_table_names") == 1
         self._marker = self._state.schema, f"rename_{_digest(self._rules.source_id)[:16]}"
-        if not self._progress().fingerprint:  # otherwise the statement may have dropped them
-            catalog.forget_dropped()
 
-    def apply(self, statement: Statement, transaction: str, *, skip: bool) -> str:
-        """Follow a statement, after all earlier changes are committed. Return what has run in the target.
+    def parse(self, tokens: Sequence[Token], schema: str) -> ddl.Change:
+        """Return the meaning of a statement, with the names that the server uses in events of rows."""
+        change = ddl.parse(tokens, schema)
+        if not self._folds_names:
+            return change
+
+        def fold(names: Sequence[Name]) -> tuple[Name, ...]:
+            return tuple((schema.lower(), table.lower()) for schema, table in names)
+
+        like = change.like and fold([change.like])[0]
+        names = {key: fold(getattr(change, key)) for key in ("tables", "new_names", "partners")}
+        return replace(change, like=like, **names)
+
+    def apply(self, statement: Statement, change: ddl.Change, transaction: str, *, skip: bool) -> bool:
+        """Follow a statement, after all earlier changes are committed. Return whether it concerns the job.
 
         Args:
             statement: From the binary log.
+            change: Its meaning.
             transaction: The id of its transaction.
             skip: Whether a user has dealt with it.
 
         Raises:
-            Blocked: It cannot be followed.
+            Blocked: It cannot be followed, and its tables cannot be copied again.
         """
-        tokens = tokenize(
-            statement.sql, ansi_quotes=statement.ansi_quotes, backslash_escapes=statement.backslash_escapes
-        )
-        change = self._folded(ddl.parse(tokens, statement.schema))
-        tables = self._concerned(change, tokens, statement.schema)
-        if not tables:
-            return ""
         id_ = f"{transaction} {_digest(statement.sql)}"
         with self._state.exclusive(f"{self._state.schema} schema"):
-            progress = self._progress()
-            if progress == Progress(id_):
-                return ""
-            try:
-                followed = [t for t in tables if not skip and not self._rules.skips(t, change.event, statement.sql)]
-                plan = self._plan(change, tables, followed)
-                if change.removes_rows and not skip:
-                    plan.keeping = [self._rules.destination(one).table for one in tables if one not in followed]
-                if plan.sql:
-                    self._run(plan, statement, id_, progress.fingerprint if progress.id == id_ else "")
-            except (ddl.NotFollowed, SqlError) as error:
-                if isinstance(error, SqlError) and error.is_temporary:
-                    raise
-                self._save(Progress())  # a user may change the tables now
-                raise _blocked(statement, change, tables[0], error) from None
-            self._record(plan, id_, statement.sql)
-        self._catalog.reload()
-        self._catalog.note_change(change)
-        return plan.sql
+            if self._progress() == Progress(id_):
+                return True
+            rest, has_swapped = self._without_online_changes(statement, change, id_, skip=skip)
+            is_followed = self._follow(statement, rest, id_, skip=skip)
+            self._catalog.discover(change.remaining)
+            return is_followed or has_swapped
 
-    def _folded(self, change: ddl.Change) -> ddl.Change:
-        """Return the change with the names that the server uses in events of rows."""
+    def _follow(self, statement: Statement, change: ddl.Change, id_: str, *, skip: bool) -> bool:
+        catalog = self._catalog
+        if not (names := self._concerned(change)):
+            return False
+        tables = catalog.followed(dict.fromkeys(names))
+        if tables and change.flag == "IF NOT EXISTS":
+            return False  # applications repeat such a CREATE TABLE at each start
+        progress = self._progress()
+        try:
+            plan = self._plan(statement, change, names, tables, skip=skip)
+            if plan.sql:
+                self._run(plan, statement, id_, progress.fingerprint if progress.id == id_ else "")
+        except (ddl.NotFollowed, SqlError, Blocked) as error:
+            if isinstance(error, SqlError) and error.is_temporary:
+                raise
+            self._save(Progress())  # a user may change the tables now
+            self._give_up(statement, change, tables, error)
+            plan = Plan()
+        plan.named = [catalog.tables[name].id for name in names if name in catalog.tables]
+        self._record(plan, change, statement, id_, skip=skip)
+        if plan.sql:
+            catalog.log.info("schema_changed", transaction=id_.split()[0], statement=shortened(plan.sql))
+        return True
 
-        def fold(name: Name) -> Name:
-            return (name[0].lower(), name[1].lower()) if self._folds_names else name
-
-        tables, new_names = tuple(map(fold, change.tables)), tuple(map(fold, change.new_names))
-        return replace(change, tables=tables, new_names=new_names, like=change.like and fold(change.like))
-
-    def _concerned(self, change: ddl.Change, tokens: list[Token], schema: str) -> list[Name]:
+    def _concerned(self, change: ddl.Change) -> list[Name]:
         """Return the selected tables and schemas that a statement may change."""
-        known = self._catalog.tables
-        if change.event == "unknown":
-            named = {token.name.lower() for token in tokens}
-            # It may write through a view or a function, so it is enough that it is near a table.
-            schemas = {schema.lower(), *named}
-            near = [name for name in known if name[0].lower() in schemas]
-            return [name for name in near if name[1].lower() in named] or near
         if change.event.endswith("database"):
-            inside = [name for name in known if (name[0], "") in change.tables and change.event == "drop database"]
-            return [*inside, *(name for name in change.tables if self._rules.wants_schema(name[0]))]
-        return [name for name in change.tables + change.new_names if self._rules.wants(name)]
+            inside = [name for name in self._catalog.tables if (name[0], "") in change.tables and name[1]]
+            schemas = [name for name in change.tables if self._rules.wants_schema(name[0])]
+            return inside + schemas if change.event == "drop database" else schemas
+        return [name for name in change.tables + change.new_names + change.partners if self._catalog.wants(name)]
+
+    def _give_up(self, statement: Statement, change: ddl.Change, tables: list[Table], error: Exception) -> None:
+        """Set the tables of a statement aside. Raises Blocked if that would lose changes for good."""
+        catalog, shown = self._catalog, shortened(statement.sql)
+        if isinstance(error, SqlError):
+            reason = f"The target rejects it: {error.text} (error {error.code})."
+        else:
+            reason = f"It cannot be followed: {str(error).rstrip('.')}."
+        lasting = [one.name for one in tables if not catalog.is_repairable(one) or catalog.is_merged(one)]
+        if change.event in ("create database", "alter database") or (
+            change.event == "create table" and self._rules.skips_writes(change.tables[0])  # a copy is not filtered
+        ):
+            lasting += change.tables
+        if lasting:
+            remedy = "Make the change in the target yourself, if it is needed there, then run `tiflow replicate skip <job>`."
+            if isinstance(error, SqlError):
+                remedy = f"Remove the cause, and it runs again. Or: {remedy}"
+            raise Blocked(
+                f"stopped at this statement:\n{shown}\n{reason} {remedy}", table=lasting[0], statement=shown
+            )
+        catalog.set_aside(tables, f"{shown[:200]}: {reason}")
+
+    # ---- online schema changes
+
+    def _without_online_changes(
+        self, statement: Statement, change: ddl.Change, id_: str, *, skip: bool
+    ) -> tuple[ddl.Change, bool]:
+        """Handle what a statement does to temporary tables that are left out.
+
+        Return the rest of the statement, and whether such a table has taken the place of its real one.
+        """
+        real_table = self._catalog.real_table
+        if change.event != "rename table":
+            for name in change.tables:
+                if (real := real_table(name)) is not None:
+                    self._note_alteration(self._catalog.tables[real], name, statement, change, id_)
+            return change, False
+        pairs, has_swapped = [], False
+        for old, new in zip(change.tables, change.new_names, strict=True):
+            if real_table(old) == new:
+                self._swap(self._catalog.tables[new], old, id_, skip=skip)
+                has_swapped = True
+            elif real_table(new) == old:  # usually the next pair puts another table in its place
+                self._state.update([self._catalog.tables[old]], compare="same")
+            else:
+                pairs.append((old, new))
+        tables, new_names = tuple(old for old, _ in pairs), tuple(new for _, new in pairs)
+        return replace(change, tables=tables, new_names=new_names), has_swapped
+
+    def _alterations(self, table: Table) -> list[Alteration]:
+        text = self._state.value("SELECT alterations FROM `tables` WHERE id = %s", table.id)
+        return json.decode(text or "[]", type=list[Alteration])
+
+    def _note_alteration(self, table: Table, name: Name, statement: Statement, change: ddl.Change, id_: str) -> None:
+        alterations = self._alterations(table)
+        with self._state.transaction():
+            if change.event in ("create table", "drop table"):
+                alterations = [one for one in alterations if one.table != name]
+            elif change.event != "truncate table":
+                alterations.append(Alteration(name, statement))
+                self._save(Progress(id_))
+            self._state.update([table], alterations=as_json(alterations))
+
+    def _swap(self, table: Table, ghost: Name, id_: str, *, skip: bool) -> None:
+        """Alter a table as the temporary table was altered that takes its place."""
+        alterations = self._alterations(table)
+        while own := [one for one in alterations if one.table == ghost]:
+            statement, part = own[0].statement, f"{id_} {len(own)}"
+            if self._progress() != Progress(part):
+                tokens = tokenize(
+                    statement.sql, ansi_quotes=statement.ansi_quotes, backslash_escapes=statement.backslash_escapes
+                )
+                change = replace(self.parse(tokens, statement.schema), tables=(table.name,), new_names=())
+                self._follow(statement, change, part, skip=skip)
+            alterations.remove(own[0])
+            self._state.update([table], alterations=as_json(alterations))
+        self._state.doubt([table.target], "an online schema change has replaced it", has_missed=False)
+        self._state.update([table], compare="same", due_s=0)
+        self._state.invalidate_chunks([table.target])
+        self._catalog.reload()
 
     # ---- what to do
 
-    def _plan(self, change: ddl.Change, names: list[Name], followed: list[Name]) -> Plan:
-        """`followed`: those of `names` for which the statement is not skipped. Raises NotFollowed and Blocked."""
-        if change.event == "create table":
-            return self._create(change) if followed else Plan()
-        tables = [table for name in dict.fromkeys(names) if (table := self._catalog.table(name))]
+    def _plan(
+        self, statement: Statement, change: ddl.Change, names: list[Name], tables: list[Table], *, skip: bool
+    ) -> Plan:
+        """`tables`: those of `names` that are followed. Raises NotFollowed and Blocked."""
+        if statement.is_temporary and change.event in ("truncate table", "alter table", "create index", "drop index"):
+            return Plan()
+        effects = change.effects
+        if change.event == "create table" and not tables:
+            effects = {change.event}  # it replaces nothing
+        followed = []
+        for name in names:
+            events = effects if name[1] else {change.event}
+            if not skip and not any(self._rules.skips(name, event, statement.sql) for event in events):
+                followed.append(name)
         if change.event in ("drop table", "drop database"):
-            return self._drop(change, tables, followed)
-        if followed != names:  # under its new name, a table is found and copied again
-            return Plan(targets=[table.target for table in tables], removed=tables if change.new_names else [])
-        if change.event == "unknown":
-            raise ddl.NotFollowed("it was logged as a statement, not as rows; all sessions need binlog_format = ROW")
+            plan = self._drop(change, tables, followed)
+        elif followed == names:
+            plan = self._repeat(change, tables)
+        else:  # under a new name, a table is found and copied again
+            plan = Plan(removed=tables if change.new_names else [], left_alone=tables)
+        if change.removes_rows and not skip:
+            plan.keeping = [self._rules.destination(name).table for name in names if name not in followed]
+        return plan
+
+    def _repeat(self, change: ddl.Change, tables: list[Table]) -> Plan:
+        if change.event == "create table":
+            return self._create(change)
         if change.event.endswith("database"):
             return self._database(change)
         if change.event == "rename table":
             return self._rename(change)
+        if tables and change.partners:
+            raise ddl.NotFollowed("it moves rows that are not in the binary log")
         if not tables or tables[0].name != change.tables[0]:
             return Plan()
         if change.event == "truncate table":
@@ -148,36 +259,38 @@ class SchemaChanges:
     def _database(self, change: ddl.Change) -> Plan:
         if (schema := self._rules.target_schema(change.tables[0][0])) is None:
             return Plan()
-        options = render(self._catalog.translator(change.tables[0]).general(list(change.body)))
+        options = render(self._catalog.translator(change.tables[0]).general(ddl.database_options(change.body)))
         if change.event == "create database":
             return Plan(f"CREATE DATABASE IF NOT EXISTS {quote_name(schema)} {options}")
+        if not options:
+            return Plan()
         self._catalog.create_schema(change.tables[0][0], schema)
         return Plan(f"ALTER DATABASE {quote_name(schema)} {options}")
 
     def _create(self, change: ddl.Change) -> Plan:
+        """Whatever this leaves out, the next review creates from the definition in the source."""
         catalog, name = self._catalog, change.tables[0]
         target = self._rules.destination(name).table
-        if (known := catalog.tables.get(name)) is not None:
-            if change.flag != "OR REPLACE":
-                return Plan()
+        known = catalog.table(name)
+        origin = {"owned": True}
+        if known is not None and change.flag == "OR REPLACE":
             self._refuse_merged(known)
-        elif change.flag == "IF NOT EXISTS" and not catalog.is_complete and not catalog.follows(name):
-            return Plan()  # it may have existed, with rows; the search will find it
-        elif not catalog.needs_creating(name):
-            return Plan(added=[name])
+        elif name in catalog.tables and (catalog.tables[name].status != "new" or change.flag == "IF NOT EXISTS"):
+            return Plan()  # it may have existed, with rows
+        elif fingerprint(self._state, target) and not self._progress().fingerprint:
+            return Plan(added={name: catalog.origin_of_rows(name)})
         if change.like is None:
             catalog.create_schema(name[0], target[0])
             sql = catalog.translator(name).create(change, catalog.inherited_collation(name[0], target[0]))
         elif (model := catalog.table(change.like)) is not None and self._has_same_columns(model.name, name):
-            sql = (
-                f"CREATE {'OR REPLACE' if known else ''} TABLE {quote_table(target)} LIKE {quote_table(model.target)}"
-            )
-        elif known is None and not catalog.follows(name):
-            return Plan()  # the search will find it
+            catalog.create_schema(name[0], target[0])
+            verb = "CREATE OR REPLACE" if known else "CREATE"
+            sql = f"{verb} TABLE {quote_table(target)} LIKE {quote_table(model.target)}"
+        elif known is None:
+            return Plan()
         else:
             raise ddl.NotFollowed(f"{show_table(change.like)} is not replicated with the same columns")
-        catalog.create_schema(name[0], target[0])
-        return Plan(sql, [target], added=[] if known else [name])
+        return Plan(sql, [target], added={name: origin})
 
     def _drop(self, change: ddl.Change, tables: list[Table], followed: list[Name]) -> Plan:
         dropped = [table for table in tables if table.name in followed]
@@ -203,11 +316,13 @@ class SchemaChanges:
         plan, pairs = Plan(), []
         for old, new in zip(change.tables, change.new_names, strict=True):
             if (table := current.pop(old, None)) is None:
-                continue  # the search will find it
-            if not self._rules.wants(new):
+                continue  # the next review finds it
+            if not self._catalog.wants(new):
                 raise ddl.NotFollowed(f"the new name {show_table(new)} is not replicated")
             if not self._has_same_columns(old, new):
                 raise ddl.NotFollowed(f"the routes of {show_table(new)} give it other columns")
+            if self._rules.keeps_rows(old) and not self._rules.keeps_rows(new):
+                raise ddl.NotFollowed(f"no filter keeps the rows of {show_table(new)}")
             if (target := self._rules.destination(new).table) != table.target:
                 if any(one.id not in ids for one in self._state.shards(table.target) + self._state.shards(target)):
                     raise ddl.NotFollowed("it moves a shard into or out of a merged table")
@@ -221,27 +336,38 @@ class SchemaChanges:
     def _alter(self, change: ddl.Change, table: Table) -> Plan:
         plan = self._rename(change) if change.new_names else Plan()
         clauses = self._catalog.translator(table.name).alter(change)
-        if ddl.is_volatile(clauses) and (has_rows(self._state, table.target) or self._state.open_tables("copy")):
-            raise ddl.NotFollowed("the values of the new column would differ from those in the source")
-        parts = [*map(render, clauses), *(f"RENAME TO {quote_table(target)}" for target in plan.targets[1:])]
-        plan.sql = f"ALTER TABLE {quote_table(table.target)} {', '.join(parts)}" if parts else ""
-        plan.targets = plan.targets or [table.target]
         if clauses and (others := {one.id for one in self._state.shards(table.target)} - {table.id}):
             words = [token.name.upper() or token.text for one in clauses for token in one if token.word != "COLUMN"]
             digest = _digest((table.target, words))
             awaited = {row[0] for row in self._state.rows("SELECT table_id FROM awaited WHERE digest = %s", digest)}
             is_first = table.id not in awaited
             plan.awaited = digest, others if is_first else others & awaited
-            if not (is_first if ddl.turn_among_shards(clauses) == "first" else not plan.awaited[1]):
-                plan.sql = ""
+            is_due = {"first": is_first, "last": not plan.awaited[1]}
+            clauses = [clause for clause in clauses if is_due[self._turn(clause, table.target)]]
+        parts = [*map(render, clauses), *(f"RENAME TO {quote_table(target)}" for target in plan.targets[1:])]
+        plan.sql = f"ALTER TABLE {quote_table(table.target)} {', '.join(parts)}" if parts else ""
+        plan.targets = plan.targets or [table.target]
         return plan
+
+    def _turn(self, clause: list[Token], target: Name) -> str:
+        """A column may become narrower only with the last shard. An empty copy of the table shows whether it does."""
+        turn = ddl.turn_among_shards(clause)
+        if clause[0].word not in ("MODIFY", "CHANGE", "CONVERT"):
+            return turn
+        trial = self._state.schema, "trial"
+        self._state.run(f"DROP TABLE IF EXISTS {quote_table(trial)}")
+        self._state.run(f"CREATE TABLE {quote_table(trial)} LIKE {quote_table(target)}")
+        with suppress(SqlError):  # it may need an earlier clause
+            self._state.run(f"ALTER TABLE {quote_table(trial)} {render(clause)}")
+        before, after = read_target(self._state, target).columns, read_target(self._state, trial).columns
+        return "last" if any(is_narrower(before[name], after[name]) for name in before) else turn
 
     def _has_same_columns(self, first: Name, second: Name) -> bool:
         one, other = self._rules.destination(first), self._rules.destination(second)
         return one == replace(other, table=one.table)
 
     def _refuse_merged(self, table: Table) -> None:
-        if len(self._state.shards(table.target)) > 1:
+        if self._catalog.is_merged(table):
             raise ddl.NotFollowed(
                 f"{show_table(table.target)} has the rows of other shards, too (a filter can ignore such statements)"
             )
@@ -249,66 +375,82 @@ class SchemaChanges:
     # ---- doing it
 
     def _run(self, plan: Plan, statement: Statement, id_: str, saved_fingerprint: str) -> None:
-        sql = plan.sql
+        state, sql, watched = self._state, plan.sql, plan.targets
+        shards = [table for target in dict.fromkeys(plan.targets) for table in state.shards(target)]
+        self._refuse_other_zone(statement, shards)
         if sql.startswith("RENAME"):
             # Tables with the same definition may change places. So the statement also renames an empty table.
             marker, renamed = quote_table(self._marker), quote_table((self._marker[0], f"{self._marker[1]}_done"))
-            sql += f", {marker} TO {renamed}"
+            sql, watched = f"{sql}, {marker} TO {renamed}", [*watched, self._marker]
             if not saved_fingerprint:
-                self._state.run(f"DROP TABLE IF EXISTS {renamed}")
-                self._state.run(f"CREATE TABLE IF NOT EXISTS {marker} (id INT PRIMARY KEY) ENGINE = InnoDB")
-        fingerprint = self._fingerprint(plan)
-        if saved_fingerprint not in ("", fingerprint):
+                state.run(f"DROP TABLE IF EXISTS {renamed}")
+                state.run(f"CREATE TABLE IF NOT EXISTS {marker} (id INT PRIMARY KEY) ENGINE = InnoDB")
+        fingerprints = {target: fingerprint(state, target) for target in watched}
+        if saved_fingerprint not in ("", _digest(fingerprints)):
             return
-        with self._state.transaction():
-            self._state.invalidate_chunks(plan.targets)
-            self._save(Progress(id_, fingerprint))
-        running = f"this statement is running in the target, and later changes wait for it:\n{plan.sql[:SHOWN_CHARS]}"
-        with self._activity.during(running), self._state.session_like(statement.session):
-            if zone := statement.session.get("time_zone"):  # it is logged if it affects the result
-                self._state.run(f"SET SESSION time_zone = {self._zone_in_target(zone, statement)}")
-            self._state.run(sql)
-
-    def _zone_in_target(self, zone: str, statement: Statement) -> str:
-        """Return the offset that the zone of the source's machine had, if the target's machine has another zone."""
-        source, query = self._catalog.source, "SELECT @@system_time_zone"
-        if zone != "'SYSTEM'" or source.value(query) == self._state.value(query):
-            return zone
-        time = f"FROM_UNIXTIME({statement.session['timestamp']})"
-        minutes = source.value(f"SELECT TIMESTAMPDIFF(MINUTE, {time}, CONVERT_TZ({time}, '+00:00', 'SYSTEM'))")
-        return f"'{'-' if minutes < 0 else '+'}{abs(minutes) // 60}:{abs(minutes) % 60:02}'"
-
-    def _fingerprint(self, plan: Plan) -> str:
-        parts: list[object] = []
-        for target in map(quote_table, plan.targets + [self._marker] * plan.sql.startswith("RENAME")):
-            try:
-                parts.append(
-                    re.sub(r" AUTO_INCREMENT=\d+", "", self._state.rows(f"SHOW CREATE TABLE {target}")[0][1])
-                )
-            except SqlError as error:
-                if error.code not in NO_SUCH_TABLE:
-                    raise
-                parts.append(None)
-        return _digest(parts)
-
-    def _record(self, plan: Plan, id_: str, sql: str) -> None:
-        state, source = self._state, self._rules.source_id
+        charset, encoded = "utf8mb4", sql.encode()
+        with suppress(UnicodeEncodeError):  # a route has given it a name that the client could not have written
+            charset, encoded = statement.charset, encode(sql, statement.charset)
         with state.transaction():
-            for table in plan.removed:
-                state.remove_table(table)
-            for target in plan.keeping:
-                state.run("UPDATE `tables` SET keeps_rows = TRUE WHERE (target_schema, target_table) = %s", target)
-            for table in plan.moved:
-                state.move_table(table)
-            for name in plan.added:
-                state.add_table(source, name, self._rules.destination(name).table, copy_rows=None)
-            if plan.awaited is not None:
-                digest, ids = plan.awaited
-                state.run("DELETE FROM awaited WHERE digest = %s", digest)
-                for table_id in ids:
-                    state.run("INSERT INTO awaited VALUES (%s, %s, %s)", table_id, digest, sql[:SHOWN_CHARS])
+            state.update([one for one in shards if one.made not in ("", fingerprints[one.target])], made=ALTERED)
             state.invalidate_chunks(plan.targets)
+            self._save(Progress(id_, _digest(fingerprints)))
+        running = f"this statement is running in the target, and later changes wait for it:\n{shortened(plan.sql)}"
+        with (
+            self._activity.during(running),
+            state.session_like(statement.session | {"character_set_client": charset}),
+        ):
+            state.run_encoded(encoded)
+
+    def _refuse_other_zone(self, statement: Statement, tables: list[Table]) -> None:
+        """A zone is logged if it affects the result. A check repairs that, but not in rows that only the target has."""
+        zone = statement.session.get("time_zone")
+        if zone is None or all(map(self._catalog.is_repairable, tables)):
+            return
+        query = "SELECT @@system_time_zone"
+        if zone == "'SYSTEM'" and self._catalog.source.value(query) != self._state.value(query):
+            raise ddl.NotFollowed("it depends on the time zone of the source's machine, and the target has another")
+        if self._state.value(f"SELECT CONVERT_TZ(NOW(), '+00:00', {zone})") is None:
+            raise ddl.NotFollowed(f"it depends on the time zone {zone}, which the target does not know")
+
+    def _record(self, plan: Plan, change: ddl.Change, statement: Statement, id_: str, *, skip: bool) -> None:
+        """Save the effects of a statement on the state, and queue the verification of the tables that it names."""
+        state, shown = self._state, shortened(statement.sql)
+        with state.transaction():
+            self._record_tables(plan)
+            if not change.removes_rows:
+                state.update(plan.left_alone, made="")
+            if plan.awaited is not None:
+                digest, shard_ids = plan.awaited
+                state.run("DELETE FROM awaited WHERE digest = %s", digest)
+                for table_id in shard_ids:
+                    state.run("INSERT INTO awaited VALUES (%s, %s, %s)", table_id, digest, shown)
+            tables = state.tables("id IN %s", [0, *plan.named])
+            state.update(tables, compare="same", due_s=0, tries=0)
+            if not change.keeps_values:
+                followed = [table.target for table in tables if table.status == "followed"]
+                state.doubt(followed, f"the statement {shown[:200]}", has_missed=skip)
+            state.invalidate_chunks([*plan.targets, *(table.target for table in tables)])
+            self._catalog.reload()
+            self._catalog.discover(change.remaining)
             self._save(Progress(id_))
+
+    def _record_tables(self, plan: Plan) -> None:
+        state, catalog = self._state, self._catalog
+        for table in plan.removed:
+            state.remove_table(table)
+        for target in plan.keeping:
+            state.update(state.shards(target), keeps_rows=True)
+        for table in plan.moved:
+            if (other := catalog.tables.get(table.name)) is not None and other.status != "followed":
+                state.remove_table(other)
+            state.move_table(table)
+        for name, origin in plan.added.items():
+            made = fingerprint(state, plan.targets[0]) if plan.sql else ""
+            plan.named.append(catalog.add(name, status="followed", made=made, **origin))
+        for target in dict.fromkeys(plan.targets if plan.sql else ()):
+            untouched = [table for table in state.shards(target) if table.made not in ("", ALTERED)]
+            state.update(untouched, made=fingerprint(state, target))
 
     def _progress(self) -> Progress:
         saved = self._state.value("SELECT schema_change FROM sources WHERE source = %s", self._rules.source_id)
@@ -319,15 +461,9 @@ class SchemaChanges:
         self._state.run(query, as_json(progress), self._rules.source_id)
 
 
-def _blocked(statement: Statement, change: ddl.Change, table: Name, error: Exception) -> Blocked:
-    shown = " ".join(statement.sql.split())[:SHOWN_CHARS]
-    remedy = _REMEDIES.get(change.event, _BY_HAND)
-    if isinstance(error, SqlError):
-        reason = f"The target rejects it: {error.text} (error {error.code})."
-        remedy = f"Remove the cause, and it runs again. Or: {remedy}"
-    else:
-        reason = f"It cannot be followed: {error}."
-    return Blocked(f"stopped at this statement:\n{shown}\n{reason} {remedy}", table=table, statement=shown)
+def shortened(sql: str) -> str:
+    """Return the beginning of a statement, on one line."""
+    return printable(" ".join(sql[: 4 * SHOWN_CHARS].split()), SHOWN_CHARS)
 
 
 def _digest(value: object) -> str:
