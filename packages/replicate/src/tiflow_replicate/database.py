@@ -195,8 +195,8 @@ class Database:
     def reset_session(self) -> None:
         unlimited = "max_statement_time = 0" if self.is_mariadb else "max_execution_time = 0"
         self.run(
-            f"SET NAMES utf8mb4, SESSION sql_mode = '{SQL_MODE}', time_zone = '+00:00', timestamp = DEFAULT, {unlimited}, "
-            "foreign_key_checks = 0, sql_safe_updates = 0, sql_select_limit = 18446744073709551615, "
+            f"SET NAMES utf8mb4, SESSION sql_mode = '{SQL_MODE}', time_zone = '+00:00', timestamp = DEFAULT, "
+            f"{unlimited}, foreign_key_checks = 0, sql_safe_updates = 0, sql_select_limit = 18446744073709551615, "
             f"wait_timeout = 86400, group_concat_max_len = {self.packet_bytes}"
         )
 
@@ -241,7 +241,7 @@ class Database:
     def run_encoded(self, sql: bytes) -> None:
         """Run a statement that is in the character set of the client."""
         with self.errors():
-            self.connection.query(sql)  # type: ignore[no-untyped-call]
+            self.connection.query(sql)
 
     def write(self, sql: str, count_invalid_enums: Callable[[], int]) -> int:
         """Run a statement that writes rows, in a transaction. Return the number of rows that it has changed.

@@ -14,7 +14,14 @@ from tiflow_replicate.database import NO_SUCH_TABLE, Blocked, Database, SqlError
 from tiflow_replicate.narrowing import is_narrower
 from tiflow_replicate.rules import Destination
 from tiflow_replicate.sql import Reader, Token, closing, split, tokenize
-from tiflow_replicate.tables import Definition, Mapping, collation_substitutes, logs_cascades, read_definition
+from tiflow_replicate.tables import (
+    Definition,
+    Mapping,
+    collation_substitutes,
+    holding,
+    logs_cascades,
+    read_held_definition,
+)
 
 _CASCADES = tuple(f"ON {event} {action}" for event in ("DELETE", "UPDATE") for action in ("CASCADE", "SET NULL"))
 _ZONE_FUNCTIONS = frozenset({"FROM_UNIXTIME", "UNIX_TIMESTAMP"})
@@ -102,10 +109,9 @@ class Described(Struct, frozen=True):
 def describe_table(database: Database, name: Name) -> Described | None:
     """Return a table; None: it does not exist. Raises SqlError, also if the user may not read all of it."""
     try:
-        # The first and the last statement wait for a schema change that is being committed.
-        database.rows(f"SELECT * FROM {quote_table(name)} LIMIT 0")
-        definition = read_definition(database, name)
-        return definition and Described(definition, Declaration(database, name))
+        with holding(database, name):
+            definition = read_held_definition(database, name)
+            return None if definition is None else Described(definition, Declaration(database, name))
     except SqlError as error:
         if error.code not in NO_SUCH_TABLE:
             raise
@@ -129,7 +135,7 @@ def time_zone_flaws(table: Definition, shown: str) -> Iterator[Flaw]:
         if depends_on_time_zone(table, column):
             yield Flaw(
                 "time_zone",
-                f"the generated column {name} of {shown} depends on the time zone of the session, which is not logged",
+                f"the generated column {name} of {shown} depends on the time zone, which is not logged",
                 "Make it an ordinary column in the target. If all sessions use UTC, ignore the item time_zone.",
             )
 

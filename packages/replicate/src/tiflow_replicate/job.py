@@ -297,6 +297,4 @@ def _create_state(config: Config, job_id: str, claim: bool) -> None:
         overview = read_overview(state)
         is_copied = config.task_mode == "full" and overview.phase == "following" and not overview.problems
         if claim and (is_copied or overview.is_cut_over):
-            raise Final(
-                f'the replication with name = "{config.name}" was completed earlier. To copy again, {start_over(config)}'
-            )
+            raise Final(f'the replication "{config.name}" was completed earlier. To copy again, {start_over(config)}')

@@ -31,6 +31,14 @@ import {
 } from "../plugin.js";
 
 const ROWS_SHOWN = 10;
+/** The state of a job whose color each state of a table takes. */
+const TONES = new Map([
+  ["verified", "succeeded"],
+  ["following", "running"],
+  ["checking", "running"],
+  ["different", "failed"],
+  ["stopped", "failed"],
+]);
 
 const count = (value) => number(amountOf(value));
 const lag = (seconds) => duration(amountOf(seconds) === null ? null : 1000 * seconds);
@@ -68,8 +76,9 @@ function ShortTable({ label, columns, rows }) {
     ${rows.length > ROWS_SHOWN && toggle}`;
 }
 
-function Copied({ table }) {
-  if (table.state !== "copying") return html`<${State} of="succeeded">Following<//>`;
+function TableState({ table }) {
+  const state = textOf(table.state);
+  if (state !== "copying") return html`<${State} of=${TONES.get(state) ?? "waiting"}>${capital(state)}<//>`;
   const done = amountOf(table.rows_copied) ?? 0;
   const total = Math.max(done, amountOf(table.rows_estimated) ?? 0);
   return html`<${Meter} parts=${{ run: done }} total=${total} title="Copied">${percent(done, total)}<//>`;
@@ -77,13 +86,14 @@ function Copied({ table }) {
 
 function Tables({ job }) {
   const { data } = useData(pathOf("jobs", job.id, "master/tables"), { everyMs: 3000 });
-  const rows = objectsOf(data?.tables).toSorted((a, b) => +(b.state === "copying") - +(a.state === "copying"));
+  const isCalm = (one) => +["verified", "following"].includes(one.state);
+  const rows = objectsOf(data?.tables).toSorted((a, b) => isCalm(a) - isCalm(b));
   const columns = [
     ["Table", "wrap", (one) => textOf(one.table)],
     ["Source", "w3 wide", (one) => textOf(one.source)],
     ["Target", "wrap wide", (one) => textOf(one.target)],
     ["Rows copied", "w3 number wide", (one) => count(one.rows_copied)],
-    ["State", "w5", (one) => html`<${Copied} table=${one} />`],
+    ["State", "w5", (one) => html`<${TableState} table=${one} />`],
   ];
   if (!rows.length) return null;
   return html`<${Section} title="Tables"><${ShortTable} label="Tables" columns=${columns} rows=${rows} /><//>`;
@@ -112,14 +122,16 @@ function CheckedTables({ job }) {
     ["Repaired", "w2 number wide", (one) => (one.skipped ? "–" : count(one.repaired))],
     ["Rows", "wrap", (one) => html`<p class="lines">${details(one)}</p>`],
   ];
-  return rows.length > 0 && html`<${ShortTable} label="Differences" columns=${columns} rows=${rows} />`;
+  return html`${textsOf(data?.problems).map((text) => html`<${Note}>${capital(text)}<//>`)}
+  ${rows.length > 0 && html`<${ShortTable} label="Differences" columns=${columns} rows=${rows} />`}`;
 }
 
 function LastCheck({ job, check }) {
-  const state = check.state !== "done" ? "running" : check.different > check.repaired ? "failed" : "succeeded";
-  const repaired = check.repair ? `, ${count(check.repaired)} repaired` : "";
+  const state = check.state !== "done" ? "running" : check.passed ? "succeeded" : "failed";
+  const repaired = check.repaired ? `, ${count(check.repaired)} repaired` : "";
   const counts = `${plural(amountOf(check.rows), "row")}, ${count(check.different)} different${repaired}`;
-  const text = `Check ${count(check.number)} is ${textOf(check.state)}: ${counts}`;
+  const outcome = state === "running" ? "is running" : `has ${check.passed ? "passed" : "failed"}: ${counts}`;
+  const text = `Check ${count(check.number)} ${outcome}`;
   return html`<${Section} title="Last check">
     <p><${State} of=${state}>${text}<//></p>
     <${CheckedTables} job=${job} />
@@ -167,10 +179,10 @@ export default function Replication({ job }) {
   last.current = status;
   if (!status.phase || job.ended_at_ms) return null;
   const sources = sourcesOf(status);
-  const canCheck = status === current && status.phase === "following";
+  const canCheck = status === current && status.phase !== "copying" && status.check?.state !== "running";
   const action = (text, onClick) => html`<${Action} needs="submitter" text=${text} onClick=${onClick} />`;
   const actions = html`<div class="actions">
-    ${textsOf(status.waiting).length > 0 && action("Skip", () => skip(job, status))}
+    ${textsOf(status.waiting).length > 0 && status.can_skip && action("Skip", () => skip(job, status))}
     ${canCheck && [action("Check", () => startCheck(job, false)), action("Repair", () => startCheck(job, true))]}
   </div>`;
   return html`<${Section} title="Replication" aside=${actions}>

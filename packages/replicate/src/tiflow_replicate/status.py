@@ -55,12 +55,14 @@ def _read_overview(state: State) -> Overview:
     request, copying = read_request(state), state.copying()
     sources = state.rows(
         "SELECT source, COUNT(*), SUM(verified), SUM(rows_repaired), SUM(rows_copied), "
-        "SUM(GREATEST(rows_copied, IF(id IN %s, rows_estimated, 0))) FROM `tables` WHERE source IN %s GROUP BY source",
+        "SUM(GREATEST(rows_copied, IF(id IN %s, rows_estimated, 0))) "
+        "FROM `tables` WHERE source IN %s GROUP BY source",
         *([0, *copying], state.source_ids),
     )
     verified, repaired, copied, to_copy = (sum(int(row[at]) for row in sources) for at in range(2, 6))
     sums = state.rows(
-        "SELECT SUM(rows_checked * is_counted), SUM(rows_estimated * is_counted), SUM((different - repaired) * is_done) "
+        "SELECT SUM(rows_checked * is_counted), SUM(rows_estimated * is_counted), "
+        "SUM((different - repaired) * is_done) "
         "FROM (SELECT *, is_open OR %s AS is_counted, NOT is_open AS is_done FROM checks) AS c "
         "WHERE id IN (SELECT check_id FROM `tables`)",
         request is not None and request.stage == "checking",
@@ -173,6 +175,7 @@ class Summary:
             "rows_per_s": round(sum(one["rows_per_s"] for one in sources.values()), 1),
             "copy_rows_per_s": 0.0,
             "sources": sources,
+            "can_skip": any("stopped_at" in worker.status for worker in workers.values()),
             "verified_tables": overview.verified,
             "repaired_rows": overview.repaired,
             "warnings": [*overview.warnings, *self.warnings],

@@ -37,7 +37,7 @@ class TableChecks:
 
     def of_source(self, rules: Rules, source: Database) -> Iterator[Flaw]:
         listed, follows = list_tables(source, rules), self._config.task_mode != "full"
-        comparer = self._target and Comparer(source, self._target, follows=follows)
+        comparer = None if self._target is None else Comparer(source, self._target, follows=follows)
         yield from self._rules(rules, source, list(listed))
         for schema in hidden_schemas(source, rules):
             remedy = f"Grant SELECT on {quote_name(schema)}.*, or name each table in do-tables."

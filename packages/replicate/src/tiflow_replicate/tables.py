@@ -1,13 +1,14 @@
 """Definitions of tables, and how the columns of a source table correspond to those of its target."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from itertools import groupby
 
 from msgspec import Struct
 
 from tiflow_replicate.binlog.events import Name, Row
 from tiflow_replicate.columns import COLUMNS_SQL, Column, blank, quote_name, quote_text
-from tiflow_replicate.database import DENIED, Blocked, Database, SqlError, quote_table, show_table
+from tiflow_replicate.database import DENIED, NO_SUCH_TABLE, Blocked, Database, SqlError, quote_table, show_table
 from tiflow_replicate.rules import Destination, Rules
 
 KEYS_PER_STATEMENT = 500  #: with many more, servers stop using the index
@@ -49,6 +50,25 @@ class ForeignKey(Struct, frozen=True):
 
 def read_definition(database: Database, name: Name) -> Definition | None:
     """Return the definition of a table; None: it does not exist, or the user has no privilege for it."""
+    try:
+        with holding(database, name):
+            return read_held_definition(database, name)
+    except SqlError as error:
+        if error.code not in (*NO_SUCH_TABLE, *DENIED):
+            raise
+        return None
+
+
+@contextmanager
+def holding(database: Database, name: Name) -> Iterator[None]:
+    """Keep schema changes away from a table. While one runs, the information_schema of MariaDB may omit the table."""
+    with nullcontext() if database.in_transaction else database.transaction():
+        database.rows(f"SELECT * FROM {quote_table(name)} LIMIT 0")
+        yield
+
+
+def read_held_definition(database: Database, name: Name) -> Definition | None:
+    """Like `read_definition`, but this never waits, and is reliable only while `holding` the table."""
     columns = [Column.of(row) for row in database.rows(COLUMNS_SQL, *name)]
     if not columns:
         return None

@@ -166,6 +166,8 @@ class Requests:
             request.rounds += 1
             self._save(request)
             return
+        if request.switches:
+            self._require_no_change(request)
         failed = self._save_report(request)
         if request.cutover is None:
             request.passed = not failed
@@ -256,7 +258,7 @@ class Requests:
             if transaction != request.changed_by.get(source_id):
                 raise Blocked(
                     f"the source {source_id} was written to during the cut-over, by the transaction {transaction}. "
-                    "Administrators and replication can write in spite of read_only. Stop them, and repeat the cut-over."
+                    "Administrators and replicas can write in spite of read_only. Stop them, and try again."
                 )
 
     def _changed_by(self) -> dict[str, str]:

@@ -99,7 +99,7 @@ class Verifier:
             chosen: Mode = "counter" if self._is_filtered(group) else mode(group)
             earlier = []
             if adds_up:
-                query = "SELECT repaired_before + repaired, examples FROM checks WHERE id = %s AND repaired_before + repaired"
+                query = "SELECT repaired_before + repaired AS n, examples FROM checks WHERE id = %s HAVING n > 0"
                 earlier = state.rows(query, first.check_id)
             values = first.id, chosen, 0 if chosen == "counter" else rows or 0, *next(iter(earlier), (0, "[]"))
             state.run(
@@ -158,7 +158,8 @@ class Verifier:
     def report(self) -> list[dict[str, Any]]:
         """Return the last check of each table, those that have failed first."""
         state = self._state
-        columns = "id, mode, is_open, rows_checked, different + repaired_before, repaired + repaired_before, examples, next_id"
+        counts = "rows_checked, different + repaired_before, repaired + repaired_before"
+        columns = f"id, mode, is_open, {counts}, examples, next_id"
         checks = {row[0]: row[1:] for row in state.rows(f"SELECT {columns} FROM checks")}
         open_tables = state.open_tables()
         tables = state.tables()

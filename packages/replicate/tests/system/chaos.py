@@ -1,4 +1,4 @@
-"""Replicate under a write load and random faults, then compare the databases (docs/testing.md).
+"""Replicate under a write load and random faults, then cut over and compare the databases (docs/testing.md).
 
 The cluster has its default timings. The exit code is 1 if anything differs, or if a recovery takes more than 10 s.
 """
@@ -70,7 +70,7 @@ def schedule(
             time.sleep(random.uniform(0, 2 * pause_s if end_s is None else 1))
             status = job.wait("a status", job.status, GIVE_UP_S)
             now = time.monotonic()
-            if end_s is None and status.get("phase") == "following":
+            if end_s is None and status.get("phase") in ("checking", "following"):
                 say("the copy is complete")
                 end_s = now + seconds
             if (done := status.get("progress", {}).get("done", 0)) > copied:
@@ -109,14 +109,19 @@ def disturb(job: Job, load: Load, kinds: Sequence[str], seconds: float, pause_s:
 
 
 def verify(job: Job, rows: int) -> list[str]:
-    """Compare the databases, then let the job do so. Return the problems."""
+    """Let the job check the databases and cut over, then compare them independently. Return the problems."""
     job.wait_caught_up(GIVE_UP_S)
-    job.wait("an idle job", lambda: job.status().get("rows_per_s") == 0, GIVE_UP_S)
-    problems = differences(job.servers)
-    say(f"compared: {len(problems)} tables differ")
     check = job.check(GIVE_UP_S + rows / 10_000)
     say(f"the job's check: {check['different']} of {check['rows']:,} rows differ")
-    return problems + check_problems(check)
+    problems = check_problems(check)
+    for source in job.servers.sources:  # the cut-over must wait for these changes
+        source.server.execute(f"UPDATE {tables.BIG} SET k = k + 1 LIMIT 10000")
+    say(f"the cut-over has taken {job.cut_over():.1f} s")
+    if repaired := job.handle.result()["repaired"]:
+        problems.append(f"checks have repaired {repaired:,} rows, which hides an error")
+    found = differences(job.servers)
+    say(f"compared: {len(found)} tables differ")
+    return problems + found
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
@@ -171,7 +176,7 @@ def main(
             problems += verify(job, rows)
         except (AssertionError, RuntimeError) as error:
             problems = [f"{error}\n{job.describe()}"]
-        job.cancel()
+            job.cancel()
     console.print("\n".join(f"FAILED: {problem}" for problem in problems) or "passed")
     sys.exit(bool(problems))
 

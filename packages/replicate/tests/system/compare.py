@@ -1,15 +1,20 @@
 """Compares the target with the sources. It shares no code with the job's own check."""
 
 import re
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Generator
+from contextlib import ExitStack, closing
 from difflib import ndiff
+from heapq import merge
+from itertools import islice, zip_longest
+from operator import itemgetter
+
+import pymysql
+from pymysql.cursors import SSCursor
 
 from packages.replicate.tests.system.servers import Servers
 from tests.support.mysql import Server
 
-BUCKETS = 4_096
-EXAMPLES = 6
+EXAMPLES = 3
 
 
 def differences(servers: Servers) -> list[str]:
@@ -46,24 +51,22 @@ def _definition_differences(table: str, source: Server, target: Server) -> list[
 
 
 def _row_differences(table: str, sources: list[Server], target: Server) -> list[str]:
-    """Compare sums of checksums, because the sums of shards add up to that of the merged table."""
-    columns = [row[0] for row in target.execute(f"SHOW COLUMNS FROM {table}")]
-    # as bytes, so that case and trailing spaces count
-    values = [f"IFNULL(CAST(`{column}` AS BINARY), '<null>')" for column in columns]
-    row, bucket = f"CONCAT_WS(', ', {', '.join(values)})", f"CRC32({values[0]}) % {BUCKETS}"
-    query = f"SELECT {bucket}, COUNT(*), SUM(CRC32({row})) FROM {table} GROUP BY 1"
-    with ThreadPoolExecutor() as pool:
-        actual, *expected = pool.map(lambda server: server.execute(query), [target, *sources])
-    sums: Counter[tuple[int, str]] = Counter()
-    for sign, result in (-1, actual), *((1, result) for result in expected):
-        for number, rows, checksum in result:
-            sums[number, "rows"] += sign * rows
-            sums[number, "checksum"] += sign * int(checksum)
-    wrong = sorted({number for (number, _), difference in sums.items() if difference})
-    if not wrong:
-        return []
-    query = f"SELECT {row} FROM {table} WHERE {bucket} IN ({', '.join(map(str, wrong[:EXAMPLES]))})"
-    has, *shards = ({text for (text,) in server.execute(query)} for server in (target, *sources))
-    wanted = set().union(*shards)
-    lines = [f"{'+' if text in has else '-'} {text!r}" for text in sorted(has ^ wanted)]
-    return [*lines[: 2 * EXAMPLES], f"{len(wrong)} of {BUCKETS} groups of keys differ"]
+    """Compare the bytes of all values. The rows of shards are merged by their order."""
+    columns = [f"`{row[0]}`" for row in target.execute(f"SHOW COLUMNS FROM {table}")]
+    key = [f"`{row[4]}`" for row in target.execute(f"SHOW INDEX FROM {table} WHERE Key_name = 'PRIMARY'")]
+    values = ", ".join(f"IFNULL(HEX(CAST({column} AS BINARY)), 'null')" for column in columns)
+    # Only the large table has shards, and its key is a number.
+    rank = key[0] if len(sources) > 1 else "0"
+    query = f"SELECT {rank}, CONCAT_WS(' ', {values}) FROM {table} ORDER BY {', '.join(key or columns)}"
+    with ExitStack() as stack:
+        has, *shards = (stack.enter_context(closing(_rows(server, query))) for server in (target, *sources))
+        pairs = zip_longest(merge(*shards, key=itemgetter(0)), has)
+        wrong = islice(((wanted, found) for wanted, found in pairs if wanted != found), EXAMPLES)
+        return [line for wanted, found in wrong for line in (f"- {wanted}", f"+ {found}")]
+
+
+def _rows(server: Server, query: str) -> Generator[tuple[int, str], None, None]:
+    connection = pymysql.connect(user="root", unix_socket=str(server.socket_path), ssl_disabled=True)
+    with connection, connection.cursor(SSCursor) as cursor:
+        cursor.execute(query)
+        yield from cursor

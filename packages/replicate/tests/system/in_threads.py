@@ -63,7 +63,8 @@ class Replication:
         config = self.config
         with State(config, use=False) as state:
             if not state.known_sources():
-                assert [str(one) for one in run_prechecks(config) if one.fatal] == []
+                fatal = [str(one) for one in run_prechecks(config) if one.fatal]
+                assert not fatal, fatal
             state.create("job", claim=True)
         self.followers = [self._run(Follower, source.source_id) for source in config.mysql_instances]
         if chunks:
@@ -155,13 +156,15 @@ class Replication:
         return sorted(self.target.query(f"SELECT {columns} FROM {table}"))
 
     def assert_equal(self, *, may_repair: bool = False, is_followed: bool = True) -> None:
-        """Wait, and compare definitions and rows of all tables. Repairs would hide errors, so they must be allowed."""
+        """Wait, and compare definitions and rows of all tables. By default, no repair may hide an error."""
         if is_followed:
+            eventually(lambda: not self.overview().problems)
             self.wait()
-        assert _contents(self.target) == _contents(self.source)
+        target, source = _contents(self.target), _contents(self.source)
+        assert target == source, f"{target}\n{source}"
         overview = self.overview()
-        assert overview.problems == []
-        assert may_repair or (overview.repaired, self.log.repairs) == (0, [])
+        assert not overview.problems, overview.problems
+        assert may_repair or (overview.repaired, self.log.repairs) == (0, []), (overview.repaired, self.log.repairs)
 
 
 def _contents(session: Session) -> dict[str, Any]:

@@ -70,6 +70,15 @@ class Job:
         self.wait("the check", is_done, within_s)
         return self._request("check")
 
+    def cut_over(self) -> float:
+        """Make the sources read-only, and run the cut-over. Return its seconds, in which nothing could write."""
+        started_s = time.monotonic()
+        for source in self.servers.sources:
+            source.server.execute("SET GLOBAL read_only = ON")
+        done = self.cluster.cli("replicate", "cutover", self.handle.id)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return time.monotonic() - started_s
+
     def cancel(self) -> None:
         self.handle.cancel()
         self.handle.wait(timeout=60)
@@ -95,6 +104,6 @@ class Job:
 def check_problems(check: dict[str, Any]) -> list[str]:
     """Return what is wrong with the result of `Job.check` on equal databases."""
     problems = [f"the job's check: {table}" for table in check["tables"] if table["different"] or table["skipped"]]
-    if check["different"] or not check["rows"]:
-        problems.append(f"the job's check: {check['different']} of {check['rows']} rows differ")
+    if check["different"] or not check["rows"] or not check["passed"]:
+        problems.append(f"the job's check: {check['different']} of {check['rows']} rows differ; {check['problems']}")
     return problems

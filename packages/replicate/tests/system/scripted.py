@@ -21,6 +21,7 @@ STATE = {
         "summary": "copying 1 table",
         "progress": {"done": 250, "total": 1_000, "unit": "rows", "label": "copying", "left_s": 12},
         "waiting": [STOPPED],
+        "can_skip": True,
         "phase": "following",
         "lag_s": 2.5,
         "rows_per_s": 5_200.0,
@@ -28,7 +29,7 @@ STATE = {
         "sources": {"a": {"position": "0-1-77", "lag_s": 2.5, "rows_per_s": 5_200.0, "tables": 1}},
         "last_error": {"time": 1e9, "source": "a", "table": "shop.orders", "key": "id = 7", "message": "duplicate"},
     },
-    "tables": [TABLE | {"rows_copied": 250, "rows_estimated": 1_000}],
+    "tables": [TABLE | {"rows_copied": 250, "rows_estimated": 1_000, "rows_repaired": 0}],
 }
 COUNTS = {"rows": 1_000, "different": 3, "repaired": 0}
 CHECKED = {"number": 1, "state": "done", "repair": False, **COUNTS} | {

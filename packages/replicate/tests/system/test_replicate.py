@@ -60,9 +60,12 @@ def test_the_target_equals_the_source_whichever_process_is_killed(new_cluster: C
         assert "shop.big" in cluster.cli("replicate", "status", job.handle.id).stdout
         assert "0 different" in cluster.cli("replicate", "check", job.handle.id).stdout
 
+        job.cut_over()
+        assert job.handle.result()["repaired"] == 0, "a repair has hidden an error"
+        assert_equal(job)
+
         target.execute("UPDATE shop.big SET pad = UPPER(pad) LIMIT 1")
         assert [text.partition(":")[0] for text in differences(servers)] == ["shop.big"], "the comparison can fail"
-        job.cancel()
 
 
 def kill(job: Job, kind: str) -> None:

@@ -116,6 +116,6 @@ def test_a_check_is_joined_and_survives_restarts(cluster: Cluster):
     assert "shop.orders:\n  id = 7: missing\n  … and 2 more\nshop.log was not checked: it has no primary key" in out
     with running(cluster, "replicate", "check", "checks", "--repair", "--json") as repair:
         assert repair.stderr.readline() == "started check 2\n"
-        put(client, "checks", check=CHECKED | {"number": 2, "repair": True, "repaired": 3})
+        put(client, "checks", check=CHECKED | {"number": 2, "repair": True, "repaired": 3, "passed": True})
         assert repair.wait(30 * SLOWDOWN) == 0
     assert posts(client, "checks") == [{"repair": False}, {"repair": True}]

@@ -205,7 +205,7 @@ def test_a_check_finds_and_repairs_each_kind_of_difference(job: Replication):
     found = job.check()
     assert (found["rows"], found["different"], found["repaired"], found["tables"][0]["keys"]) == (100, 4, 0, keys)
     assert job.check(repair=True)["repaired"] >= 2
-    job.assert_equal()
+    job.assert_equal(may_repair=True)
 
 
 def test_a_check_does_not_take_changes_on_their_way_for_differences(job: Replication, monkeypatch):
@@ -223,7 +223,7 @@ def test_a_check_does_not_take_changes_on_their_way_for_differences(job: Replica
     monkeypatch.setattr(Side, "listing", change_first)
     job.target.run("UPDATE d.t SET v = 9 WHERE id = 2")
     assert job.check(repair=True)["tables"][0]["keys"] == ["id = 2: different"]
-    job.assert_equal()
+    job.assert_equal(may_repair=True)
 
 
 def two_sources(job: Replication, **route: Any) -> None:
@@ -285,7 +285,8 @@ def test_a_repair_that_displaces_the_row_of_another_shard_does_not_count(job: Re
     job.wait()
     job.source.run("INSERT INTO d1.t_1 VALUES (1, 7); INSERT INTO d2.t_1 VALUES (2, 7)")
     found = job.check(repair=True)
-    assert (found["different"], found["repaired"]) == (1, 0)
+    assert (found["passed"], found["repaired"]) == (False, 0)
+    assert "A repair does not help" in str(job.blocked())
 
 
 def test_shards_with_the_same_key_stop_the_copy(job: Replication):

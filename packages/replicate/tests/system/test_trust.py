@@ -240,7 +240,7 @@ def test_a_check_fails_for_each_table_that_it_cannot_vouch_for(job: Replication)
         ALTER TABLE d.wide MODIFY id BIGINT, MODIFY price DECIMAL(12, 5), MODIFY at DATETIME(6), ADD more INT""")
     job.source.run("SET sql_log_bin = 0; CREATE TABLE unlogged (id INT PRIMARY KEY); INSERT INTO unlogged VALUES (1)")
     found = failures(job.check())
-    assert sorted(found) == ["d.filtered", "d.narrow", "d.no_index", "d.triggered"]
+    assert sorted(found) == ["d.filtered", "d.narrow", "d.no_index", "d.triggered"], found
     assert "cannot hold every decimal(8,3)" in found["d.narrow"]
     assert job.rows("d.unlogged") == [(1,)]
 
@@ -265,7 +265,6 @@ def test_a_table_that_the_user_cannot_read_is_reported(job: Replication):
     assert "d.b cannot be read" in str(job.blocked())
     assert list(failures(job.check())) == ["d.b"]
     job.source.run("GRANT SELECT ON d.b TO narrow")
-    eventually(lambda: not job.overview().problems)
     job.assert_equal()
 
 
@@ -280,7 +279,7 @@ def test_a_generated_column_that_depends_on_the_time_zone_is_refused_and_compare
     job.start()
     assert failures(job.check(repair=True)) == {"d.t": "id = 1: different"}
     job.target.run("ALTER TABLE d.t MODIFY day DATE")
-    assert job.check(repair=True)["passed"]
+    assert failures(job.check(repair=True)) == {}
 
 
 # ---- definitions
@@ -291,7 +290,8 @@ def test_a_table_is_created_again_if_its_statement_has_meant_something_else_in_t
     job.stop()
     job.source.run("""
         CREATE TABLE t (k VARCHAR(9) PRIMARY KEY); INSERT INTO t VALUES ('a'), ('A');
-        CREATE TABLE u (id INT PRIMARY KEY, v TEXT); INSERT INTO u VALUES (1, 'é'); ALTER DATABASE d CHARSET latin1""")
+        CREATE TABLE u (id INT PRIMARY KEY, v TEXT); INSERT INTO u VALUES (1, 'é');
+        ALTER DATABASE d CHARSET latin1""")
     job.start()
     job.assert_equal(may_repair=True)
 

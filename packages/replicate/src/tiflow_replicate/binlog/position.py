@@ -100,7 +100,7 @@ class Position(Struct, frozen=True):
             ValueError: only one of the two has GTIDs.
         """
         if self.gtids is None and other.gtids is None:
-            return (file_number(self.file), self.offset) >= (_file_number(other.file), other.offset)
+            return (file_number(self.file), self.offset) >= (file_number(other.file), other.offset)
         if self.gtids is None or other.gtids is None:
             raise ValueError(f"cannot compare the positions {self} and {other}: only one of them has GTIDs")
         return parse_gtids(self.gtids).covers(parse_gtids(other.gtids))

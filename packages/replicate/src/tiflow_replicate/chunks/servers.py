@@ -44,10 +44,12 @@ class Servers:
 
     def shard(self, table: Table) -> Shard:
         known = self._shards.get(table.id)
-        if known is None or known.table.version != table.version:
+        # A user may have altered the target between two checks.
+        if known is None or (known.table.version, known.table.check_id) != (table.version, table.check_id):
             destination = self.rules[table.source].destination(table.name)
             known = Shard(self.source(table.source), table, destination, read_target(self.target, table.target))
             self._shards[table.id] = known
+        known.table = table
         return known
 
     def forget_definitions(self) -> None:

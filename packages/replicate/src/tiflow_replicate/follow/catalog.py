@@ -13,7 +13,15 @@ from tiflow_replicate.follow.changes import Shape
 from tiflow_replicate.problems import printable
 from tiflow_replicate.rules import Rules, originals
 from tiflow_replicate.state import State, Table
-from tiflow_replicate.tables import ForeignKey, Mapping, has_rows, read_definition, read_foreign_keys, read_target
+from tiflow_replicate.tables import (
+    ForeignKey,
+    Mapping,
+    has_rows,
+    read_definition,
+    read_foreign_keys,
+    read_held_definition,
+    read_target,
+)
 
 _COLLATION = "SELECT DEFAULT_COLLATION_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = %s"
 _KEYLESS = "its rows have changed"
@@ -138,7 +146,7 @@ class Catalog:
         if not mapping.key:
             self._keyless.add(name)
             return None
-        definition = read_definition(self.source, name)
+        definition = read_held_definition(self.source, name)  # changes must not wait for a lock in the source
         types = {key: column.type for key, column in definition.columns.items()} if definition else {}
         return Shape(
             table.id,
@@ -210,7 +218,7 @@ class Catalog:
     # ---- new tables
 
     def origin_of_rows(self, name: Name) -> dict[str, bool]:
-        """Return `owned` and `keeps_rows` for a new table whose target exists. Raises Blocked if it has others' rows."""
+        """Return `owned` and `keeps_rows` for a new table. Raises Blocked if its target has unknown rows."""
         target = self.rules.destination(name).table
         if shards := [
             one for one in self.state.shards(target) if (one.source, one.name) != (self.rules.source_id, name)

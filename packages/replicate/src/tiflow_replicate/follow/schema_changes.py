@@ -147,7 +147,7 @@ class SchemaChanges:
         ):
             lasting += change.tables
         if lasting:
-            remedy = "Make the change in the target yourself, if it is needed there, then run `tiflow replicate skip <job>`."
+            remedy = "If the target needs the change, make it yourself. Then run `tiflow replicate skip <job>`."
             if isinstance(error, SqlError):
                 remedy = f"Remove the cause, and it runs again. Or: {remedy}"
             raise Blocked(
@@ -403,7 +403,7 @@ class SchemaChanges:
             state.run_encoded(encoded)
 
     def _refuse_other_zone(self, statement: Statement, tables: list[Table]) -> None:
-        """A zone is logged if it affects the result. A check repairs that, but not in rows that only the target has."""
+        """A zone is logged if it affects the result. A check cannot repair rows that only the target has."""
         zone = statement.session.get("time_zone")
         if zone is None or all(map(self._catalog.is_repairable, tables)):
             return
