@@ -619,7 +619,8 @@ class Cluster:
 
     def _ask(self, name: str, request: api.Request[Any]) -> Any:
         """Send a request to a master. Return the future of the encoded answer."""
-        key = f"{name} {self.tls and self.tls.stamp()}"  # a channel keeps the certificates with which it was opened
+        # A channel keeps the address and the certificates with which it was opened.
+        key = f"{self.addresses[name]} {self.tls and self.tls.stamp()}"
         if key not in self._channels:
             options = [
                 ("grpc.enable_http_proxy", 0),

@@ -61,8 +61,6 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
 
         cluster.cli("cluster", "hold", "5m", check=True)
         cluster.addresses["m3"] = new_address = f"127.0.0.1:{free_port()}"
-        if (channel := cluster._channels.pop("m3", None)) is not None:
-            channel.close()
         restart(cluster, "m3", addr=new_address, advertise_addr=new_address, peers=peers())
         for name in ("m1", "m2"):
             eventually(lambda name=name: f"{cluster.addresses[name]}" in cluster.log("m3").partition("differ")[2])

@@ -211,7 +211,7 @@ def _column_flaws(old: Column, new: Column, mapping: Mapping) -> Iterator[Flaw]:
         yield Flaw("character_set", problem, f"Change it to {old.charset} or utf8mb4.")
     elif is_narrower(old, new):
         problem = f"{column} is {_type(new)} in the target, which cannot hold every {_type(old)} of the source"
-        yield Flaw("narrower_column", problem, "Give it the type of the source, or a wider one.")
+        yield Flaw("narrower_column", problem, "Widen it in the target.")
     elif new.generated and not old.generated:
         yield Flaw("table_schema", f"{column} is generated only in the target", "Make it an ordinary column.")
     elif new.name.lower() in mapping.key and old.collation != new.collation:

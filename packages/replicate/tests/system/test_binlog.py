@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from packages.replicate.tests.system.sources import Source, running_source
 from tests.support.mysql import MYSQL_ROOT
 from tiflow_replicate.binlog.decoder import Decoder
-from tiflow_replicate.binlog.events import Begin, End, Event, Rows, Statement, Unsupported
+from tiflow_replicate.binlog.events import Begin, Control, End, Event, Rows, Statement, Unsupported
 from tiflow_replicate.binlog.position import Position, has_gtids, parse_gtids
 from tiflow_replicate.binlog.source import open_log
 
@@ -41,7 +41,7 @@ def insert(key: int, table: str = "t") -> str:
 
 
 def outline(events: list[Event]) -> str:
-    """Return | for each Begin, the ids of rows, the first word of statements, and ! for Unsupported."""
+    """Return | for each Begin, the ids of rows, the first word of statements, controls, and ! for Unsupported."""
     words = []
     for event in events:
         match event:
@@ -51,6 +51,8 @@ def outline(events: list[Event]) -> str:
                 words += [(after or before or "?")[0] for before, after in changes]
             case Statement(sql=sql):
                 words.append(sql.split()[0])
+            case Control(verb=verb):
+                words.append(verb.lower())
             case Unsupported():
                 words.append("!")
     return " ".join(words)
@@ -159,7 +161,7 @@ CASES = {
         ["SET GLOBAL binlog_row_metadata = MINIMAL", UPDATE, "SET GLOBAL binlog_row_metadata = FULL"],
         *("| !", "|", "binlog_row_metadata"),
     ),
-    "xa": (XA, "| 2 ! |", "| |", "XA"),
+    "xa": (XA, "| xa start 2 xa prepare | xa commit", "| xa start xa prepare | xa commit", ""),
     "load data": (
         ["SET binlog_format = STATEMENT", "LOAD DATA LOCAL INFILE '{}' INTO TABLE t (id)"],
         "| !",
@@ -191,7 +193,7 @@ else:
                 "ROLLBACK TO s",
                 "COMMIT",
             ],
-            *("| 2 3 !", "|", "rolled back"),
+            *("| 2 savepoint 3 rollback to", "| savepoint rollback to", ""),
         ),
         "two phases": (["SET binlog_alter_two_phase = 1", "ALTER TABLE t ADD k INT"], "| | ALTER", "| | ALTER", ""),
         "old times": (
