@@ -1,5 +1,6 @@
 """A replication whose workers are threads of the test. It needs no cluster, and a test can stop each part."""
 
+import re
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -173,7 +174,8 @@ def _contents(session: Session) -> dict[str, Any]:
         "SELECT CONCAT('`', TABLE_SCHEMA, '`.`', REPLACE(TABLE_NAME, '`', '``'), '`') FROM information_schema.TABLES"
     )
     for (table,) in session.query(query + " WHERE TABLE_SCHEMA LIKE 'd%' AND TABLE_TYPE = 'BASE TABLE'"):
-        lines = session.query(f"SHOW CREATE TABLE {table}")[0][1].splitlines()
+        text = session.query(f"SHOW CREATE TABLE {table}")[0][1]
+        lines = re.sub(r" CHARACTER SET \w+(?= COLLATE)", "", text).splitlines()  # MySQL repeats it in a copy
         definition = lines[:-1], lines[-1].partition("DEFAULT CHARSET")[2]
         found[table] = definition, sorted(session.query(f"SELECT * FROM {table}"), key=repr)
     return found
