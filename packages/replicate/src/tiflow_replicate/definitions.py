@@ -1,7 +1,7 @@
 """Compares the definition of a table in a source with the definition of its target."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property
 from hashlib import sha256
 
@@ -12,7 +12,7 @@ from tiflow_replicate.chunks.ranges import source_key
 from tiflow_replicate.columns import Column
 from tiflow_replicate.database import NO_SUCH_TABLE, Blocked, Database, SqlError, quote_table, show_table
 from tiflow_replicate.narrowing import is_narrower
-from tiflow_replicate.rules import Destination
+from tiflow_replicate.rules import Destination, Rules
 from tiflow_replicate.sql import Reader, Token, closing, split, tokenize
 from tiflow_replicate.tables import (
     Definition,
@@ -60,6 +60,12 @@ class Declaration:
         self.engine = options[1] if options else ""
         self.next_id = int(options[2] or 0) if options else 0
 
+    @property
+    def fingerprint(self) -> str:
+        # Both change although no statement names the table.
+        sql = re.sub(r" AUTO_INCREMENT=\d+| REFERENCES `.*?` (?=\()", "", self.sql)
+        return sha256(sql.encode(errors="surrogateescape")).hexdigest()
+
     @cached_property
     def indexes(self) -> dict[Index, Name | None]:
         """The indexes, and the foreign keys with their parents."""
@@ -89,14 +95,11 @@ def _listed_columns(reader: Reader) -> tuple[str, ...]:
 def fingerprint(database: Database, name: Name) -> str:
     """Return a text that changes with the definition of a table; "": the table does not exist."""
     try:
-        sql = Declaration(database, name).sql
+        return Declaration(database, name).fingerprint
     except SqlError as error:
         if error.code not in NO_SUCH_TABLE:
             raise
         return ""
-    # Both change although no statement names the table.
-    sql = re.sub(r" AUTO_INCREMENT=\d+| REFERENCES `.*?` (?=\()", "", sql)
-    return sha256(sql.encode(errors="surrogateescape")).hexdigest()
 
 
 class Described(Struct, frozen=True):
@@ -138,6 +141,22 @@ def time_zone_flaws(table: Definition, shown: str) -> Iterator[Flaw]:
                 f"the generated column {name} of {shown} depends on the time zone, which is not logged",
                 "Make it an ordinary column in the target. If all sessions use UTC, ignore the item time_zone.",
             )
+
+
+def cascade_flaws(rules: Rules, table: Described, real_name: Callable[[Name], Name]) -> Iterator[Flaw]:
+    """Yield the cascades to a table that the target cannot repeat. `real_name` resolves online schema changes."""
+    child = table.definition.name
+    for index, named in table.declaration.indexes.items():
+        if named is None or not index.cascades:
+            continue
+        parent = real_name(named)
+        if rules.skips_rows(child) or rules.skips_rows(parent):
+            problem = f"filters skip changes, but {show_table(parent)} cascades to {show_table(child)}"
+            remedy = "Create the child in the target without the foreign key, and ignore the item foreign_key."
+            yield Flaw("foreign_key", problem, remedy)
+        if not rules.wants(parent):
+            problem = f"changes of {show_table(parent)} cascade to {show_table(child)} unlogged"
+            yield Flaw("foreign_key", problem, "Replicate both tables, or neither.")
 
 
 class Comparer:

@@ -4,8 +4,9 @@ They are not replicated earlier, because a trigger in the target would repeat ef
 """
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -116,54 +117,65 @@ def describe_objects(source: Database, rules: Rules) -> list[tuple[str, str]]:
     return warnings
 
 
-def create_objects(config: Config, objects: Sequence[StoredObject]) -> list[str]:
-    """Create the objects in the target, and return notes for the user.
-
-    Objects that exist are kept, so the call can be repeated. Raises Blocked and SqlError; some triggers may exist
-    by then, so call `drop_triggers` before the replication continues.
-    """
-    notes = []
-    if events := [one for one in objects if one.kind == "event"]:
-        notes.append(
-            f"Events are not copied, because they would run in both servers: {_show(events)}. "
-            "Disable them in the source, and create them in the target."
-        )
+def missing_objects(config: Config, objects: Sequence[StoredObject]) -> list[StoredObject]:
+    """Return the objects that the target lacks, except events. Raises Blocked if it has another version of one."""
     copied = [one for one in objects if one.kind != "event"]
-    if not copied:
-        return notes
+    missing: dict[tuple[str, str, str], StoredObject] = {}
+    problems = []
     with _connect(config) as target:
         existing = {_identity(one) for one in _list(target, {one.name[0]: "" for one in copied})}
-        missing: dict[tuple[str, str, str], StoredObject] = {}
         for one in copied:
-            if _identity(one) not in existing:
-                missing.setdefault(_identity(one), one)
-        _create_all(target, list(missing.values()))
-        target.run("USE information_schema")  # the text of a view omits the name of the current schema
-        for one in copied:
-            kept = missing.get(_identity(one)) or _with_statement(target, one)
-            if not kept.statement:
-                notes.append(f"The {one} already exists in the target, and was kept. The user cannot see its text.")
-            elif kept.statement.rstrip(";") != one.statement.rstrip(";"):  # MySQL sometimes stores the delimiter
-                notes.append(f"The {one} already exists in the target with a different text, and was kept.")
-            elif _parameter_collations(target, one) != tuple(_collation(target, c) for c in one.parameter_collations):
+            if _identity(one) in existing:
+                other, where = _with_statement(target, one), "the target"
+            else:
+                other, where = missing.setdefault(_identity(one), one), "another source"
+            if other.statement.rstrip(";") != one.statement.rstrip(";"):  # MySQL sometimes stores the delimiter
+                text = "a different text" if other.statement else "a text that the user cannot see"
+                remedy = f"Drop it there, or leave it as it is with --accept {show_table(one.name)}."
+                problems.append(f"The {one} exists in {where} with {text}. {remedy}")
+    _raise_all(problems)
+    return list(missing.values())
+
+
+def create_objects(config: Config, objects: Sequence[StoredObject], *, is_trial: bool = False) -> list[str]:
+    """Create objects in the target, unless an earlier call has, and return notes for the user.
+
+    With `is_trial`, triggers are only tried on an empty table. Raises Blocked and SqlError. Call `drop_objects`
+    before the replication continues, since a trigger would repeat effects, and other objects may become outdated.
+    """
+    notes = []
+    with _connect(config) as target:
+        existing = {_identity(one) for one in _list(target, {one.name[0]: "" for one in objects})}
+        missing = [one for one in objects if _identity(one) not in existing]
+        _create_all(target, missing, trial_schema=config.state_schema if is_trial else "")
+        for one in objects:
+            if _parameter_collations(target, one) != tuple(_collation(target, c) for c in one.parameter_collations):
                 # MySQL takes the default from the author's current schema, but does not record which one that was.
-                notes.append(
+                notes.append(  # noqa: PERF401
                     f"The parameters of the {one} have other collations in the target. Create it again there with "
                     f"COLLATE clauses for those of the source: {', '.join(one.parameter_collations)}."
                 )
-    return list(dict.fromkeys(notes))
+    return notes
 
 
-def drop_triggers(config: Config, objects: Sequence[StoredObject]) -> None:
-    """Drop the triggers among these objects from the target, if they exist. Raises Blocked and SqlError."""
-    triggers = [one for one in objects if one.kind == "trigger"]
-    if not triggers:
-        return
+def drop_objects(config: Config, objects: Sequence[StoredObject]) -> None:
+    """Drop these objects from the target, if they exist. Raises Blocked and SqlError."""
     with _connect(config) as target:
-        wanted = {(_identity(one), one.table) for one in triggers}
-        for one in _list(target, {one.name[0]: "" for one in triggers}):
+        wanted = {(_identity(one), one.table) for one in objects}
+        existing = _list(target, {one.name[0]: "" for one in objects})
+        for one in sorted(existing, key=lambda one: one.kind != "trigger"):  # they use the others
             if (_identity(one), one.table) in wanted:
-                target.run(f"DROP TRIGGER IF EXISTS {quote_table(one.name)}")
+                target.run(f"DROP {one.kind} IF EXISTS {quote_table(one.name)}")
+
+
+def note_events(objects: Sequence[StoredObject]) -> list[str]:
+    """Return a note if there are events among the objects."""
+    if not (events := [one for one in objects if one.kind == "event"]):
+        return []
+    return [
+        f"Events are not copied, because they would run in both servers: {_show(events)}. "
+        "Disable them in the source, and create them in the target."
+    ]
 
 
 def writable_schemas(source: Database, schemas: Iterable[str]) -> list[str]:
@@ -272,23 +284,52 @@ def _connect(config: Config) -> Iterator[Database]:
         yield target
 
 
-def _create_all(target: Database, objects: Sequence[StoredObject]) -> None:
+def _create_all(target: Database, objects: Sequence[StoredObject], trial_schema: str) -> None:
     """Create schemas, routines, views and then triggers. Raises Blocked and SqlError."""
     for one in {one.name[0]: one for one in objects}.values():
         with _explained(target, one):
             if _schema_collation(target, one.name[0]) is None:
                 collation = _collation(target, one.schema_collation)
                 target.run(f"CREATE DATABASE {quote_name(one.name[0])} COLLATE {collation}")
-    for one in {one.definer: one for one in objects}.values():
-        with _explained(target, one):
-            _check_definer(target, one)
+    _raise_all(_try_each(target, {one.definer: one for one in objects}.values(), _check_definer))
+    problems = _try_each(target, [one for one in objects if one.kind not in ("view", "trigger")], _create)
+    try:
+        _create_views(target, [one for one in objects if one.kind == "view"])
+    except Blocked as error:
+        problems.append(str(error))
+    triggers = [one for one in objects if one.kind == "trigger"]
+    if trial_schema:
+        problems += _try_each(target, triggers[:1], partial(_try_trigger, trial_schema))
+    elif not problems:
+        problems += _try_each(target, triggers, _create)
+    _raise_all(problems)
+
+
+def _try_each(
+    target: Database, objects: Iterable[StoredObject], step: Callable[[Database, StoredObject], None]
+) -> list[str]:
+    """Return all problems, so that a user can solve them at once."""
+    problems = []
     for one in objects:
-        if one.kind not in ("view", "trigger"):
-            _create(target, one)
-    _create_views(target, [one for one in objects if one.kind == "view"])
-    for one in objects:
-        if one.kind == "trigger":
-            _create(target, one)
+        try:
+            with _explained(target, one):
+                step(target, one)
+        except Blocked as error:
+            problems.append(str(error))
+    return problems
+
+
+def _raise_all(problems: list[str]) -> None:
+    if problems:
+        raise Blocked("\n".join(problems[:NAMES_SHOWN]))
+
+
+def _try_trigger(schema: str, target: Database, one: StoredObject) -> None:
+    trial = quote_table((schema, "trial_of_triggers"))
+    target.run(f"DROP TABLE IF EXISTS {trial}")
+    target.run(f"CREATE TABLE {trial} (id INT PRIMARY KEY)")
+    target.run(f"CREATE DEFINER = {one.definer} TRIGGER {trial} BEFORE INSERT ON {trial} FOR EACH ROW DO 1")
+    target.run(f"DROP TABLE {trial}")
 
 
 def _create_views(target: Database, views: list[StoredObject]) -> None:
@@ -397,7 +438,10 @@ def _remedy(target: Database, one: StoredObject, error: SqlError) -> str:
     if error.code in (*DENIED, _ROUTINE_DENIED):
         grant = f"GRANT ALL ON {quote_name(one.name[0])}.* TO {user}"
         return f"Run {grant} in the target, and grant access to what it uses in other schemas."
-    return "Create what it needs in the target, create an adapted version there yourself, or drop it in the source."
+    return (
+        f"Create what it uses in the target, and grant its definer {one.definer} access to that. "
+        f"Or leave it out with --accept {show_table(one.name)}."
+    )
 
 
 def _show(objects: Sequence[StoredObject]) -> str:

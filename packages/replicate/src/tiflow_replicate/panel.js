@@ -115,14 +115,14 @@ function LastError({ error }) {
 function CheckedTables({ job }) {
   const { data } = useData(pathOf("jobs", job.id, "master/check"), { everyMs: 3000 });
   const rows = objectsOf(data?.tables).filter((one) => one.different || one.skipped);
-  const details = (one) => (textOf(one.skipped) ? `Not checked: ${one.skipped}` : textsOf(one.keys).join("; "));
+  const details = (one) => (textOf(one.skipped) ? `Not checked: ${one.skipped}` : textsOf(one.keys).join("\n"));
   const columns = [
     ["Table", "wrap", (one) => textOf(one.table)],
     ["Different", "w2 number", (one) => (one.skipped ? "–" : count(one.different))],
     ["Repaired", "w2 number wide", (one) => (one.skipped ? "–" : count(one.repaired))],
     ["Rows", "wrap", (one) => html`<p class="lines">${details(one)}</p>`],
   ];
-  return html`${textsOf(data?.problems).map((text) => html`<${Note}>${capital(text)}<//>`)}
+  return html`${textsOf(data?.problems).map((text) => html`<${Note}>${text}<//>`)}
   ${rows.length > 0 && html`<${ShortTable} label="Differences" columns=${columns} rows=${rows} />`}`;
 }
 
@@ -187,7 +187,7 @@ export default function Replication({ job }) {
   </div>`;
   return html`<${Section} title="Replication" aside=${actions}>
       <${Figures} status=${status} />
-      ${textsOf(status.warnings).map((text) => html`<${Note}>${capital(text)}<//>`)}
+      ${textsOf(status.warnings).map((text) => html`<${Note}>${text}<//>`)}
       ${sources.length > 0 && html`<${Sources} sources=${sources} />`}
     <//>
     ${objectOf(status.last_error) && html`<${LastError} error=${status.last_error} />`}

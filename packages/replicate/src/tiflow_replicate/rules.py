@@ -4,6 +4,7 @@ import fnmatch
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
+from hashlib import sha256
 from typing import TypeVar
 
 from msgspec import Struct
@@ -24,6 +25,9 @@ SYSTEM_SCHEMAS = frozenset({"mysql", "sys", "information_schema", "performance_s
 
 #: the temporary tables of gh-ost and pt-online-schema-change
 _SCRATCH = re.compile(r"(_+)(.+?)(?:_\d{14})?_(?:gho|ghc|ghk|del|new|old)", re.DOTALL)
+#: pt-online-schema-change cuts a name that is too long
+_CUT_SCRATCH = re.compile(r"(_+)(.+?)(?:_|_ne?|_ol?)?", re.DOTALL)
+NAME_CHARS = 64
 
 T = TypeVar("T")
 
@@ -162,6 +166,13 @@ class Rules:
         events = ("truncate table", "drop table", "drop database")
         return self.skips_deletes(table) or any(self.skips(table, event) for event in events)
 
+    def signature(self, table: Name) -> str:
+        """Return a text that changes with the rules for the rows of a table."""
+        destination = self.destination(table)
+        columns = sorted(destination.renamed.items()), sorted(destination.ignored), destination.constants
+        filters = [self.skips(table, event) for event in ROW_EVENTS], self.expressions(table)
+        return sha256(repr((columns, filters)).encode()).hexdigest()
+
     def covers(self, rule: Route | Filter, table: Name) -> bool:
         return self.matches(rule.schema_pattern, table[0]) and self.matches(rule.table_pattern or "*", table[1])
 
@@ -169,6 +180,8 @@ class Rules:
 def originals(table: Name) -> list[Name]:
     """Return the tables for which an online schema change would give this name to a temporary table."""
     found = _SCRATCH.fullmatch(table[1])
+    if found is None and len(table[1]) == NAME_CHARS:
+        found = _CUT_SCRATCH.fullmatch(table[1])
     if found is None:
         return []
     underscores, name = found.groups()  # pt-online-schema-change adds underscores until the name is free

@@ -42,6 +42,7 @@ _TABLES = {
         status VARCHAR(8) NOT NULL, version BIGINT NOT NULL DEFAULT 0, overwrite BIGINT NOT NULL DEFAULT 0,
         keeps_rows BOOL NOT NULL DEFAULT FALSE, owned BOOL NOT NULL DEFAULT FALSE,
         keyless BOOL NOT NULL DEFAULT FALSE, made VARCHAR(64) NOT NULL DEFAULT '',
+        seen VARCHAR(64) NOT NULL DEFAULT '', rules VARCHAR(64) NOT NULL DEFAULT '',
         compare VARCHAR(4) NOT NULL DEFAULT '', problem VARCHAR(2000) NOT NULL DEFAULT '',
         warning VARCHAR(1000) NOT NULL DEFAULT '', doubt VARCHAR(1000) NOT NULL DEFAULT '',
         verified BOOL NOT NULL DEFAULT FALSE, verdict VARCHAR(2000) NOT NULL DEFAULT '',
@@ -62,6 +63,7 @@ _TABLES = {
         mode VARCHAR(8) NOT NULL, is_open BOOL NOT NULL DEFAULT TRUE,
         rows_estimated BIGINT NOT NULL, rows_checked BIGINT NOT NULL DEFAULT 0,
         different BIGINT NOT NULL DEFAULT 0, repaired BIGINT NOT NULL DEFAULT 0, examples MEDIUMTEXT NOT NULL,
+        is_requested BOOL NOT NULL COMMENT 'whether a user has asked for it',
         repaired_before BIGINT NOT NULL COMMENT 'by earlier checks for the same request',
         next_id DECIMAL(20) NOT NULL DEFAULT 0 COMMENT 'to which AUTO_INCREMENT was raised', KEY (is_open)""",
     "awaited": """
@@ -71,6 +73,7 @@ _TABLES = {
         format INT PRIMARY KEY, owner VARCHAR(300) NOT NULL COMMENT 'the job that runs this replication',
         request MEDIUMTEXT COMMENT 'the last check or cut-over that a user has asked for',
         report MEDIUMTEXT COMMENT 'its results by table',
+        is_urgent BOOL NOT NULL DEFAULT FALSE COMMENT 'whether the writes to the sources are stopped for it',
         cut_over BOOL NOT NULL DEFAULT FALSE COMMENT 'whether the followers must stop'""",
 }
 DOUBT_CHARS = 1_000
@@ -100,6 +103,8 @@ class Table(Struct, frozen=True):
     owned: bool  #: whether all rows of the target are from this replication, so that it may repair them unasked
     keyless: bool  #: if so, its rows are not followed; it is copied again as a whole
     made: str  #: the fingerprint of the target as the job has left it; "": a user has defined the target
+    seen: str  #: the last fingerprint of the target that the job knows of
+    rules: str  #: the signature of the rules under which it was followed
     #: the comparison of definitions that is due: whether the target can hold the rows, or is also the same
     compare: Literal["", "fit", "same"]
     problem: str  #: what a user must change in the definitions or the privileges
@@ -122,6 +127,7 @@ class Mark(Struct, frozen=True):
     place: Place = Place()  #: in the binary log of this server
     changed_by: str = ""  #: the last transaction that has concerned a selected table
     finished_xid: str = ""  #: the XA transaction that has ended exactly at the position
+    has_trusted: bool = False  #: whether a statement was found not to use a view, a trigger or a function
 
 
 class Bounds(Struct, frozen=True):
@@ -185,6 +191,10 @@ class State(Database):
                 self.run("UPDATE job SET owner = %s", job_id)
             for source in self.source_ids:
                 self.run("INSERT IGNORE INTO sources (source) VALUES (%s)", source)
+            # The rows of a source that was removed from the job must not be deleted as extra.
+            query = "SELECT DISTINCT target_schema, target_table FROM `tables` WHERE source NOT IN %s"
+            for target in self.rows(f"{query} AND status <> 'new'", self.source_ids):
+                self.update(self.shards(target), keeps_rows=True)
 
     # ---- positions
 
@@ -233,6 +243,10 @@ class State(Database):
         """Whether a follower has yet to list its tables and to catch up."""
         return bool(self.rows("SELECT 1 FROM sources WHERE answered < asked AND source IN %s", self.source_ids))
 
+    def ask_for_review(self, source: str) -> None:
+        """Make a follower list and compare all its tables."""
+        self.run("UPDATE sources SET asked = asked + 1 WHERE source = %s", source)
+
     def shards(self, target: Name) -> list[Table]:
         """Return all tables that have written to this target."""
         return self.tables("target_schema = %s AND target_table = %s AND status <> 'new'", *target)
@@ -252,11 +266,13 @@ class State(Database):
     def doubt(self, targets: Collection[Name], reason: str, *, has_missed: bool) -> None:
         """Stop trusting the rows of these targets, and queue their checks.
 
-        With `has_missed`, changes were not applied. Later changes then overwrite the rows that they find.
+        With `has_missed`, changes were not applied. Later changes then overwrite the rows that they find, unless
+        a filter may have kept those.
         """
         if targets:
             self.run(
-                "UPDATE `tables` SET doubt = %s, doubts = doubts + 1, verified = FALSE, overwrite = overwrite + %s "
+                "UPDATE `tables` SET doubt = %s, doubts = doubts + 1, verified = FALSE, "
+                "overwrite = overwrite + (%s AND NOT keeps_rows) "
                 "WHERE (target_schema, target_table) IN %s AND status <> 'new'",
                 *(printable(reason, DOUBT_CHARS), has_missed, list(targets)),
             )

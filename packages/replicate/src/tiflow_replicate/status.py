@@ -76,7 +76,7 @@ def _read_overview(state: State) -> Overview:
     elif is_requested or state.has_tables(f"compare <> '' OR {IS_RUNNING} OR {IS_AWAITED}"):
         phase = "checking"
     problems = _texts(state, "problem", "problem <> ''")
-    problems += _texts(state, "verdict", "verdict <> '' AND NOT keyless")
+    problems += _texts(state, "verdict", "verdict <> '' AND NOT (keyless AND keeps_rows)")
     return Overview(
         phase=phase,
         tables={row[0]: row[1] for row in sources},
@@ -200,7 +200,7 @@ class Summary:
         if "waiting" in status and "progress" in status:
             status["progress"]["left_s"] = None
         count = sum(overview.tables.values())
-        verb = "" if "progress" in status else "waiting with " if "waiting" in status else "following "
+        verb = "" if "progress" in status or "waiting" in status else "following "
         parts = [f"{verb}{count:,} table{'s' * (count != 1)}", speed]
         if status["lag_s"] is not None:
             parts.append(f"lag {status['lag_s']:.1f} s")

@@ -8,7 +8,7 @@ from tiflow_replicate.binlog.events import Name
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.config import Config
 from tiflow_replicate.database import DENIED, Blocked, Database, SqlError, quote_table, show_table
-from tiflow_replicate.definitions import Comparer, Described, Flaw, describe_table, time_zone_flaws
+from tiflow_replicate.definitions import Comparer, Described, Flaw, cascade_flaws, describe_table, time_zone_flaws
 from tiflow_replicate.follow import ddl
 from tiflow_replicate.objects import describe_objects
 from tiflow_replicate.rules import Destination, Rules, originals
@@ -62,7 +62,7 @@ class TableChecks:
                 self.targets.setdefault(destination.table, []).append((table, destination, comparer))
                 yield from self._table(rules, source, table)
                 if follows and not logs_cascades(source):
-                    yield from _cascade_flaws(rules, table)
+                    yield from cascade_flaws(rules, table, lambda name: name)
         for problem, remedy in describe_objects(source, rules):
             yield Flaw("other_objects", problem, remedy, fatal=False)
 
@@ -183,20 +183,6 @@ class TableChecks:
             if error.is_temporary:
                 raise
             return False
-
-
-def _cascade_flaws(rules: Rules, table: Described) -> Iterator[Flaw]:
-    child = table.definition.name
-    for index, parent in table.declaration.indexes.items():
-        if parent is None or not index.cascades:
-            continue
-        if rules.skips_rows(child) or rules.skips_rows(parent):
-            problem = f"filters skip changes, but {show_table(parent)} cascades to {show_table(child)}"
-            remedy = "Create the child in the target without the foreign key, and ignore this item."
-            yield Flaw("foreign_key", problem, remedy)
-        if not rules.wants(parent):
-            problem = f"changes of {show_table(parent)} cascade to {show_table(child)} unlogged"
-            yield Flaw("foreign_key", problem, "Replicate both tables, or neither.")
 
 
 def _outline(table: Definition, destination: Destination) -> dict[str, tuple[str, str]]:

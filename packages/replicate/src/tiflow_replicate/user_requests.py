@@ -2,28 +2,39 @@
 
 1. "listing": the followers list and compare all tables, and catch up with their sources.
 2. "checking": all tables are checked. A cut-over checks only those that are not verified.
-3. "creating": a cut-over creates views, routines and triggers.
+3. "creating": a cut-over creates views, routines and triggers. A dry run and a failure drop them again.
 4. "confirming": a cut-over makes sure that nothing was written to the sources since the first stage.
 """
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Literal
 
 from msgspec import Struct, json
+from msgspec.structs import replace
 
-from tiflow_replicate.binlog.position import Position
 from tiflow_replicate.config import Config
-from tiflow_replicate.database import Blocked, Database, SqlError
+from tiflow_replicate.database import Blocked, Database, SqlError, show_table
 from tiflow_replicate.follow.lanes import earliest
-from tiflow_replicate.objects import StoredObject, create_objects, drop_triggers, read_objects, writable_schemas
-from tiflow_replicate.problems import describe
+from tiflow_replicate.objects import (
+    StoredObject,
+    create_objects,
+    drop_objects,
+    missing_objects,
+    note_events,
+    read_objects,
+    writable_schemas,
+)
+from tiflow_replicate.problems import printable
 from tiflow_replicate.rules import Rules
 from tiflow_replicate.state import State, as_json
 from tiflow_replicate.verification import TABLES_MAX, Verifier, has_failed
 from tiflow_replicate.visibility import wait_until_visible
 
 SOURCE_TIMEOUT_S = 10.0
+FOLLOWER_WAIT_S = 10.0
+POLL_S = 0.02
 ROUNDS = 3  #: of checks for the tables that get a doubt meanwhile
 
 
@@ -32,7 +43,7 @@ class Cutover(Struct, frozen=True, forbid_unknown_fields=True):
 
     dry_run: bool = False
     without_objects: bool = False
-    accept: tuple[str, ...] = ()  #: tables that need not be equal
+    accept: tuple[str, ...] = ()  #: tables that need not be equal, and objects that are not copied
 
 
 class Request(Struct):
@@ -42,8 +53,7 @@ class Request(Struct):
     stage: Literal["listing", "checking", "creating", "confirming", "done"] = "listing"
     changed_by: dict[str, str] = {}  #: by source: its last transaction when the checks began
     rounds: int = 0
-    objects: list[StoredObject] = []  #: without their statements
-    ends: dict[str, Position] = {}  #: by source: the end of its binary log after the objects were created
+    objects: list[StoredObject] = []  #: that the target has lacked, without their statements
     totals: dict[str, int] = {}  #: of the report
     problems: list[str] = []  #: why it has failed; the report has those of single tables
     notes: list[str] = []
@@ -56,7 +66,7 @@ class Request(Struct):
     def summary(self) -> dict[str, Any]:
         state = "done" if self.stage == "done" else "running"
         found = {"number": self.number, "state": state, "repair": self.repair, "passed": self.passed}
-        return found | {"cutover": self.cutover is not None} | self.totals
+        return found | {"cutover": self.cutover is not None, "problems": self.problems} | self.totals
 
 
 def read_request(state: State) -> Request | None:
@@ -70,11 +80,7 @@ def read_report(state: State) -> dict[str, Any] | None:
     if text is None:
         return None
     request = json.decode(text, type=Request)
-    details = {
-        "problems": request.problems,
-        "notes": request.notes,
-        "objects": [str(one) for one in request.objects if one.kind != "event"],
-    }
+    details = {"notes": request.notes, "objects": list(map(str, request.objects))}
     return request.summary() | details | {"tables": json.decode(report or "[]")}
 
 
@@ -100,15 +106,15 @@ class Requests:
     def begin_cutover(self, options: Cutover) -> int:
         if self._config.task_mode == "full":
             raise ValueError('a job with task-mode = "full" ends by itself, and has no cut-over')
-        known = {".".join(name) for table in self._state.tables() for name in (table.name, table.target)}
-        for name in set(options.accept) - known:
-            raise ValueError(f"--accept {name!r:.150}: no such table is selected; write SCHEMA.TABLE")
-        if not options.dry_run:
-            try:
+        try:
+            if not options.dry_run:
                 self._require_stillness()
-                self._read_objects(options)
-            except Blocked as error:
-                raise ValueError(str(error)) from None
+            objects = self._read_objects(replace(options, accept=()))
+        except Blocked as error:
+            raise ValueError(str(error)) from None
+        names = [name for table in self._state.tables() for name in (table.name, table.target)]
+        for name in set(options.accept) - set(map(show_table, [*names, *(one.name for one in objects)])):
+            raise ValueError(f"--accept {name!r:.150}: no such table or object is selected; write SCHEMA.NAME")
         with self._state.transaction():
             return self._begin(cutover=options)
 
@@ -121,7 +127,8 @@ class Requests:
                 f"{'a cut-over' if last.cutover else f'check {last.number}'} is running; wait for its end"
             )
         state.run("UPDATE sources SET asked = asked + 1")
-        state.run("UPDATE job SET request = %s, report = NULL", as_json(Request(last.number + 1, repair, cutover)))
+        state.run("UPDATE job SET report = NULL")
+        self._save(Request(last.number + 1, repair, cutover))
         return last.number + 1
 
     def advance(self, stopped: Sequence[str] = ()) -> None:
@@ -145,7 +152,7 @@ class Requests:
         except (Blocked, SqlError) as error:
             if isinstance(error, SqlError) and error.is_temporary:
                 raise
-            self._fail(request, [describe(error)])
+            self._fail(request, [printable(line) for line in str(error).splitlines()])
 
     def _begin_checks(self, request: Request) -> None:
         state = self._state
@@ -169,13 +176,13 @@ class Requests:
         if request.switches:
             self._require_no_change(request)
         failed = self._save_report(request)
-        if request.cutover is None:
-            request.passed = not failed
-        elif not failed:
+        if request.cutover is None or failed:
+            request.stage, request.passed = "done", not failed
+        else:
             objects = self._read_objects(request.cutover)
-            request.objects = [StoredObject(one.kind, one.name, table=one.table) for one in objects]
-            request.passed = request.cutover.dry_run
-        request.stage = "creating" if request.switches and not failed else "done"
+            missing = missing_objects(self._config, objects)
+            request.stage, request.objects = "creating", list(map(_without_statement, missing))
+            request.notes += note_events(objects)
         self._save(request)
 
     def _save_report(self, request: Request) -> int:
@@ -188,7 +195,10 @@ class Requests:
             failed += has_failed(entry) and not entry["accepted"]
         request.totals = {key: sum(entry[key] for entry in report) for key in ("rows", "different", "repaired")}
         request.totals["not_checked"] = sum(bool(entry["skipped"]) for entry in report)
-        request.notes = left_out_notes(self._state)
+        request.notes = left_out_notes(self._state) + [
+            f"{show_table(table.name)} has no key, and has changed since its check. The cut-over copies it again."
+            for table in self._state.tables("keyless AND doubt <> ''")[:100]
+        ]
         self._state.run("UPDATE job SET report = %s", as_json(report[:TABLES_MAX]))
         return failed
 
@@ -197,35 +207,40 @@ class Requests:
         if request.stage == "checking":
             self._save_report(request)
         if request.stage in ("creating", "confirming"):
-            drop_triggers(self._config, request.objects)
+            drop_objects(self._config, request.objects)
             state.run("UPDATE job SET cut_over = FALSE")
-            if self._changed_by() != request.changed_by:
+            if request.switches and self._changed_by() != request.changed_by:
                 targets = [table.target for table in state.tables()]
                 state.doubt(targets, "it was written to while the target had triggers", has_missed=True)
         request.stage, request.problems, request.objects = "done", problems, []
         self._save(request)
 
     def _save(self, request: Request) -> None:
-        self._state.run("UPDATE job SET request = %s", as_json(request))
+        is_urgent = request.switches and request.stage != "done"
+        self._state.run("UPDATE job SET request = %s, is_urgent = %s", as_json(request), is_urgent)
 
     # ---- the cut-over
 
     def _create_objects(self, request: Request) -> None:
-        self._require_no_change(request)
         assert request.cutover is not None
-        request.notes += create_objects(self._config, self._read_objects(request.cutover))
-        for source_id in self._state.source_ids:
-            with self._source(source_id) as source:
-                wait_until_visible(source)
-                request.ends[source_id] = source.position(self._state.positions(source_id)[0].gtids is not None)
+        if request.switches:
+            self._require_no_change(request)
+        current = {_without_statement(one): one for one in self._read_objects(request.cutover)}
+        objects = [current[one] for one in request.objects if one in current]
+        request.notes += create_objects(self._config, objects, is_trial=not request.switches)
+        if not request.switches:
+            drop_objects(self._config, objects)
+            request.stage, request.passed = "done", True
+            self._save(request)
+            return
         request.stage = "confirming"
         self._save(request)
 
     def _confirm(self, request: Request) -> None:
         state = self._state
-        if not all(earliest(state.positions(source_id)).covers(end) for source_id, end in request.ends.items()):
-            return
-        self._require_stillness()
+        request.notes += self._require_stillness()
+        for source_id in state.source_ids:
+            self._wait_for_follower(source_id)
         state.run("UPDATE job SET cut_over = TRUE")
         with State(self._config) as fence:  # a change that arrived later would fire the triggers
             for source_id in state.source_ids:
@@ -236,8 +251,23 @@ class Requests:
             request.stage, request.passed = "done", True
             self._save(request)
 
-    def _require_stillness(self) -> None:
-        """Raise Blocked unless all sources refuse writes, and have no transaction that may still commit."""
+    def _wait_for_follower(self, source_id: str) -> None:
+        """Raise Blocked unless a follower soon has all that its source has logged until now."""
+        with self._source(source_id) as source:
+            wait_until_visible(source)
+            end = source.position(self._state.positions(source_id)[0].gtids is not None)
+        give_up_s = time.monotonic() + FOLLOWER_WAIT_S
+        while not earliest(self._state.positions(source_id)).covers(end):
+            if time.monotonic() > give_up_s:
+                raise Blocked(f"the source {source_id} has changes that are not applied yet; repeat the cut-over")
+            time.sleep(POLL_S)
+
+    def _require_stillness(self) -> list[str]:
+        """Raise Blocked unless all sources refuse writes, and have no transaction that may still commit.
+
+        Return notes about what could not be seen.
+        """
+        notes = []
         for source_id in self._state.source_ids:
             schemas = sorted({table.name[0] for table in self._state.tables("source = %s", source_id)})
             with self._source(source_id) as source:
@@ -247,11 +277,24 @@ class Requests:
                         f"the source {source_id} still accepts writes to {', '.join(writable[:10])}. Stop the "
                         f"application, run SET GLOBAL {variable} = ON there, and repeat the cut-over."
                     )
-            if xid := self._state.value("SELECT xid FROM prepared WHERE source = %s LIMIT 1", source_id):
+                try:
+                    prepared = [row[-1] for row in source.rows("XA RECOVER")]
+                except SqlError as error:
+                    if error.is_temporary:
+                        raise
+                    prepared = [
+                        row[0] for row in self._state.rows("SELECT xid FROM prepared WHERE source = %s", source_id)
+                    ]
+                    notes.append(
+                        f"Without XA_RECOVER_ADMIN, the job cannot see XA transactions that {source_id} has "
+                        "prepared before the job began. If you use XA, look for them with XA RECOVER."
+                    )
+            if prepared:
                 raise Blocked(
-                    f"the source {source_id} has the prepared XA transaction {xid}. Commit it or roll it back, and "
-                    "repeat the cut-over."
+                    f"the source {source_id} has the prepared XA transaction {printable(prepared[0], 200)}. "
+                    "Commit it or roll it back, and repeat the cut-over."
                 )
+        return notes
 
     def _require_no_change(self, request: Request) -> None:
         for source_id, transaction in self._changed_by().items():
@@ -273,7 +316,7 @@ class Requests:
                 found, reasons = read_objects(source, Rules(self._config, settings))
             if reasons:
                 raise Blocked(" ".join([*reasons[:5], "With --without-objects, the cut-over creates none."]))
-            objects += found
+            objects += [one for one in found if show_table(one.name) not in options.accept]
         return objects
 
     @contextmanager
@@ -284,6 +327,10 @@ class Requests:
                 yield source
         except SqlError as error:  # nobody should wait for a source while the application is stopped
             raise Blocked(str(error)) from None
+
+
+def _without_statement(one: StoredObject) -> StoredObject:
+    return StoredObject(one.kind, one.name, table=one.table)
 
 
 def left_out_notes(state: State) -> list[str]:

@@ -42,53 +42,60 @@ class Verifier:
 
     def begin_due(self) -> None:
         """Begin the checks of the tables that have a doubt."""
-        due = self._state.tables(f"{_HAS_DOUBT} AND due_s <= UNIX_TIMESTAMP() AND compare = '' AND NOT {IS_RUNNING}")
-        if due and not self.is_copying():
-            self._begin_doubted(due, self._own_mode, adds_up=False)
+        is_due = f"{_HAS_DOUBT} AND due_s <= UNIX_TIMESTAMP() AND compare = '' AND NOT {IS_RUNNING}"
+        if self._state.has_tables(is_due) and not self.is_copying():
+            self._begin_doubted(is_due, self._own_mode, is_requested=False)
 
     def begin_again(self, *, repair: bool) -> bool:
         """Check the tables again that have got a doubt during a request. Return whether there are any."""
-        due = self._state.tables(f"{_HAS_DOUBT} AND NOT keyless AND NOT {IS_RUNNING}")
-        if due:
-            self._begin_doubted(due, lambda group: "repair" if repair else self._own_mode(group), adds_up=True)
-        return bool(due)
+        is_due = f"{_HAS_DOUBT} AND NOT keyless AND NOT {IS_RUNNING}"
+        if not self._state.has_tables(is_due):
+            return False
+        self._begin_doubted(is_due, lambda group: "repair" if repair else self._own_mode(group), is_requested=True)
+        return True
 
-    def _begin_doubted(self, due: list[Table], mode: ChooseMode, *, adds_up: bool) -> None:
+    def _begin_doubted(self, is_due: str, mode: ChooseMode, *, is_requested: bool) -> None:
         state = self._state
         with state.transaction():
-            ids = {table.id for table in due}
-            children = self._children(table.target for table in due if table.overwrite)
-            targets = {table.target for table in due} | children
-            tables = state.tables("(target_schema, target_table) IN %s", list(targets))
-            ids.update(table.id for table in tables if table.target in children)
-            groups = [group for group in self._groups(tables) if any(table.id in ids for table in group)]
-            self._begin(groups, mode, adds_up=adds_up)
+            self._doubt_children(state.tables(f"{is_due} AND overwrite"))
+            due = {table.id: table.target for table in state.tables(is_due)}
+            tables = state.tables("(target_schema, target_table) IN %s", [("", ""), *due.values()])
+            groups = [group for group in self._groups(tables) if any(table.id in due for table in group)]
+            self._begin(groups, mode, is_requested=is_requested)
+
+    def _doubt_children(self, parents: Iterable[Table]) -> None:
+        """Cascades stop at rows that the target lacks, and do not happen for changes that were not applied."""
+        children = self._children(table.target for table in parents)
+        self._state.doubt(children, "cascades from its parent may have been missed", has_missed=False)
 
     def begin_all(self, *, repair: bool, only_unverified: bool) -> None:
         """Begin the checks of all tables, in place of those that are running. Call it in a transaction."""
-        tables = self._state.tables()
-        children = self._children(table.target for table in tables if table.doubt and table.overwrite)
+        state = self._state
+        self._doubt_children(state.tables("doubt <> '' AND overwrite"))
+        if keyless := {table.target for table in state.tables("keyless")}:  # a cascade may have raced with its copy
+            children = self._children(table.target for table in state.tables())
+            state.doubt(keyless & children, "cascades reach it", has_missed=False)
+        unfinished = "SELECT id FROM checks WHERE is_open AND different"
+        state.run(f"UPDATE `tables` SET verified = FALSE WHERE check_id IN ({unfinished})")
+        state.run("UPDATE `tables` SET check_id = 0")
 
         def mode(group: Sequence[Table]) -> Mode:
             # A warning means that a table can go wrong unnoticed, but each change of a keyless one is noticed.
-            is_trusted = all(one.verified and (one.keyless or not one.warning) for one in group)
-            is_child = group[0].target in children
-            if only_unverified and is_trusted and not is_child:
+            if only_unverified and all(one.verified and (one.keyless or not one.warning) for one in group):
                 return "counter"
             if repair:
                 return "repair"
-            return (
-                self._own_mode(group) if only_unverified or is_child or any(one.doubt for one in group) else "compare"
-            )
+            if any(one.doubt for one in group):  # the job would do that anyway
+                return self._own_mode(group)
+            return "compare"
 
-        self._state.run("UPDATE `tables` SET check_id = 0")
-        self._begin(self._groups(tables), mode, adds_up=False)
+        self._begin(self._groups(state.tables()), mode, is_requested=True)
 
     def _own_mode(self, group: Sequence[Table]) -> Mode:
         return "repair" if all(table.owned for table in group) else "compare"
 
-    def _begin(self, groups: Iterable[list[Table]], mode: ChooseMode, *, adds_up: bool) -> None:
-        """With `adds_up`, the report will also show what the last check of each table has repaired."""
+    def _begin(self, groups: Iterable[list[Table]], mode: ChooseMode, *, is_requested: bool) -> None:
+        """The report of a request also shows what its earlier checks of the same tables have repaired."""
         state = self._state
         copying = state.copying()
         for group in groups:
@@ -98,13 +105,13 @@ class Verifier:
             rows = state.value("SELECT SUM(GREATEST(rows_copied, rows_estimated)) FROM `tables` WHERE id IN %s", ids)
             chosen: Mode = "counter" if self._is_filtered(group) else mode(group)
             earlier = []
-            if adds_up:
+            if is_requested:
                 query = "SELECT repaired_before + repaired AS n, examples FROM checks WHERE id = %s HAVING n > 0"
                 earlier = state.rows(query, first.check_id)
-            values = first.id, chosen, 0 if chosen == "counter" else rows or 0, *next(iter(earlier), (0, "[]"))
-            state.run(
-                "INSERT INTO checks (table_id, mode, rows_estimated, repaired_before, examples) VALUES %s", values
-            )
+            estimate = 0 if chosen == "counter" else rows or 0
+            values = first.id, chosen, is_requested, estimate, *next(iter(earlier), (0, "[]"))
+            columns = "table_id, mode, is_requested, rows_estimated, repaired_before, examples"
+            state.run(f"INSERT INTO checks ({columns}) VALUES %s", values)
             check_id = state.value("SELECT LAST_INSERT_ID()")
             for table in group:  # a doubt that has come since `group` was read is not settled by this check
                 state.update([table], check_id=check_id, doubts_checked=table.doubts)
@@ -147,13 +154,14 @@ class Verifier:
         elif remaining and mode == "repair" and tries < TRIES and not first.keyless:
             state.update(group, tries=tries, due_s=0, verified=False, doubt="a repair was incomplete")
         elif remaining:
-            state.update(group, tries=0, verified=False, doubt="", verdict=_verdict(first, mode, remaining))
+            # Someone else may have written these rows, so only a user decides to repair them.
+            verdict = _verdict(first, mode, remaining)
+            state.update(group, tries=0, verified=False, owned=False, doubt="", verdict=verdict)
         else:
             pause = {"tries": tries, "due_s": due_s} if first.keyless else {"tries": 0}
             state.update(group, verified=True, owned=True, doubt="", verdict="", **pause)
-        if repaired:  # cascades may have stopped at the rows that were missing
-            children = self._children([first.target])
-            state.doubt(children, f"its parent {show_table(first.target)} was repaired", has_missed=False)
+        if repaired:
+            self._doubt_children([first])
 
     def report(self) -> list[dict[str, Any]]:
         """Return the last check of each table, those that have failed first."""
@@ -196,7 +204,7 @@ class Verifier:
                 return table.problem
             if table.status != "followed":
                 return f"it is set aside: {table.doubt or 'it is new'}"
-            if table.doubts != table.doubts_checked and table.check_id:
+            if table.doubts != table.doubts_checked and table.check_id and not table.keyless:
                 return f"it needs another check, because of this: {table.doubt}"
         return "filters skip some of its inserts or updates" if self._is_filtered(group) else ""
 
@@ -238,7 +246,8 @@ def has_failed(entry: dict[str, Any]) -> bool:
 
 
 def _verdict(table: Table, mode: Mode, rows: int) -> str:
-    text = f"rows of {show_table(table.target)} differ from the source: {rows:,}."
+    count = "1 row" if rows == 1 else f"{rows:,} rows"
+    text = f"{show_table(table.target)} differs from the source in {count}."
     if mode != "repair":
         return f"{text} Run `tiflow replicate check <job> --repair`."
     return (

@@ -14,7 +14,14 @@ from tests.support.mysql import MYSQL_ROOT, Server
 from tiflow_replicate import objects
 from tiflow_replicate.config import Config
 from tiflow_replicate.database import Blocked, Database, SqlError
-from tiflow_replicate.objects import StoredObject, create_objects, drop_triggers, read_objects, writable_schemas
+from tiflow_replicate.objects import (
+    StoredObject,
+    create_objects,
+    drop_objects,
+    missing_objects,
+    read_objects,
+    writable_schemas,
+)
 from tiflow_replicate.prechecks import run_prechecks
 from tiflow_replicate.rules import Rules
 
@@ -63,6 +70,10 @@ def follow_remedy(server: Server, text: str) -> None:
     statements = re.findall(r"GRANT .*? TO `u`@`%`|SET GLOBAL \w+ = 1|CREATE USER \S+", text)
     assert statements, text
     run(server, ";".join(statements))
+
+
+def copy(pair: Pair, found: list[StoredObject]) -> list[str]:
+    return create_objects(pair.config(), missing_objects(pair.config(), found))
 
 
 def names(found: list[StoredObject]) -> list[str]:
@@ -133,12 +144,11 @@ def test_objects_behave_in_the_target_as_in_the_source(pair: Pair) -> None:
     found, reasons = pair.read()
     assert reasons == []
 
-    notes = create_objects(pair.config(), found + found)  # as if two sources had them
-    assert len(notes) == 1
-    assert "event hr_db.e" in notes[0]
-    assert "The user cannot see its text" in create_objects(pair.config(), found)[1]
+    assert copy(pair, found + found) == []  # as if two sources had them
+    with pytest.raises(Blocked, match="a text that the user cannot see"):
+        copy(pair, found)
     run(pair.target, f"GRANT {SEE_ROUTINES} TO u")
-    assert create_objects(pair.config(), found) == notes
+    assert missing_objects(pair.config(), found) == []
     results = []
     for server in pair.source, pair.target:
         with closing(Session(server, "hr_db")) as session:
@@ -147,15 +157,16 @@ def test_objects_behave_in_the_target_as_in_the_source(pair: Pair) -> None:
     assert results[0] == results[1]
     assert not pair.target.execute("SHOW EVENTS FROM hr_db")
 
-    run(pair.target, "ALTER DEFINER = owner VIEW a AS SELECT 2")
-    assert "view hr_db.a already exists" in create_objects(pair.config(), found)[1]
-    assert pair.target.execute("SELECT * FROM hr_db.a") == ((2,),)
     if MYSQL_ROOT:
         run(pair.source, "CREATE DEFINER = owner PROCEDURE hr_code.from_elsewhere(a TEXT) DO 1")
-        assert "from_elsewhere have other collations" in create_objects(pair.config(), pair.read()[0])[1]
+        assert "from_elsewhere have other collations" in copy(pair, pair.read()[0])[0]
+    run(pair.target, "ALTER DEFINER = owner VIEW a AS SELECT 2")
+    with pytest.raises(Blocked, match=r"view hr_db\.a exists in the target with a different text"):
+        copy(pair, found)
     for _ in range(2):
-        drop_triggers(pair.config(), found)
+        drop_objects(pair.config(), found)
         assert not pair.target.execute("SHOW TRIGGERS FROM hr_db")
+        assert pair.target.execute("SHOW TABLES FROM hr_db") == (("t",),)
 
 
 @pytest.mark.parametrize(
@@ -217,21 +228,21 @@ def test_rules_select_objects_and_routes_prevent_the_copy(pair: Pair) -> None:
 def test_errors_of_the_target_have_remedies_that_work(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     run(pair.source, f"{ONE_OF_EACH}; GRANT ALL ON *.* TO u; CREATE PROCEDURE of_root() DO 1")
     run(pair.target, "DROP USER owner")
-    found = pair.read()[0]
-    remedies = [SET_DEFINER, "CREATE USER `owner`@`%`", "log_bin_trust_function_creators"]
-    if MYSQL_ROOT:
-        remedies.insert(2, "SYSTEM_USER")
-    for remedy in remedies:
-        with pytest.raises(Blocked, match=remedy) as caught:
+    found = [one for one in pair.read()[0] if one.kind != "event"]
+    remedies = ""
+    for _ in range(3):
+        with pytest.raises(Blocked) as caught:
             create_objects(pair.config(), found)
-        assert pair.target.execute("SHOW TABLES FROM hr_db") == (("t",),)
         assert not pair.target.execute("SHOW TRIGGERS FROM hr_db")
+        drop_objects(pair.config(), found)
         follow_remedy(pair.target, str(caught.value))
+        remedies += str(caught.value)
+    assert all(one in remedies for one in (SET_DEFINER, "CREATE USER `owner`@`%`", "log_bin_trust_function_creators"))
 
     run(pair.source, "CREATE TABLE absent (id INT); CREATE VIEW z AS SELECT * FROM absent")
     run(pair.source, "CREATE VIEW a AS SELECT * FROM z")
     with pytest.raises(Blocked, match=r"view hr_db\.z cannot be created.*absent"):
-        create_objects(pair.config(), pair.read()[0])
+        create_objects(pair.config(), [one for one in pair.read()[0] if one.kind != "event"])
 
     monkeypatch.setattr(objects, "LOCK_WAIT_S", 1)
     with closing(Session(pair.target, "hr_db")) as session:

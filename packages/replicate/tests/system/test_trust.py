@@ -20,6 +20,7 @@ only_mysql = pytest.mark.skipif(not MYSQL_ROOT, reason="not applicable: only MyS
 
 KEEP = {"schema-pattern": "d", "table-pattern": "orders*", "action": "Ignore"}
 HISTORY = {"keep": KEEP | {"events": ["delete", "truncate table", "drop table"]}}
+COLLISION = 1_617_036_372, 1_607_232_126  #: the rows (1, first) and (2, second) have the same CRC32
 PARTITIONS = "PARTITION BY RANGE (id) (PARTITION a VALUES LESS THAN (5), PARTITION b VALUES LESS THAN (99))"
 
 
@@ -134,6 +135,39 @@ def test_an_xa_transaction_counts_when_it_is_committed(job: Replication, servers
         early.run("XA COMMIT 'early'")
     job.assert_equal(may_repair=True)
     assert job.target.query("SELECT * FROM tiflow_test.prepared") == ()
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        "INSERT INTO t VALUES (1)",
+        "INSERT INTO other.x VALUES (1); DROP TRIGGER other.g",
+        pytest.param("CREATE TEMPORARY TABLE z AS SELECT f()", marks=only_mariadb),
+    ],
+)
+def test_a_statement_may_reach_any_table_through_a_trigger_or_a_function(job: Replication, statements: str):
+    begin(
+        job,
+        """
+        DROP DATABASE IF EXISTS other; CREATE DATABASE other; CREATE DATABASE d2; CREATE TABLE t (id INT PRIMARY KEY);
+        CREATE TABLE d2.audit LIKE t; CREATE TABLE other.x LIKE t;
+        CREATE TRIGGER g AFTER INSERT ON t FOR EACH ROW INSERT INTO d2.audit VALUES (1);
+        CREATE TRIGGER other.g AFTER INSERT ON other.x FOR EACH ROW INSERT INTO d2.audit VALUES (2);
+        CREATE FUNCTION f() RETURNS INT DETERMINISTIC BEGIN INSERT INTO d2.audit VALUES (3); RETURN 1; END
+    """,
+    )
+    job.stop()
+    job.source.run(f"SET binlog_format = STATEMENT; {statements}")
+    job.start()
+    job.assert_equal(may_repair=True)
+
+
+def test_a_repair_is_not_misled_by_two_rows_with_the_same_checksum(job: Replication):
+    first, second = COLLISION
+    begin(job, f"CREATE TABLE t (id INT PRIMARY KEY, n INT); INSERT INTO t VALUES (1, 0), (2, {second})")
+    assert job.source.query(f"SELECT CRC32('1,{first}') = CRC32('2,{second}')") == ((1,),)
+    job.source.run(f"SET binlog_row_image = MINIMAL; UPDATE t SET n = IF(id = 1, {first}, 0)")
+    job.assert_equal(may_repair=True)
 
 
 # ---- logged, but not yet visible
@@ -403,6 +437,122 @@ def test_a_filter_keeps_rows_whichever_statement_removes_them(job: Replication, 
     job.source.run(statement)
     assert job.check(repair=True)["passed"]
     assert job.rows("d.orders") == [(1,), (6,)]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "ALTER TABLE orders MODIFY price DECIMAL(8, 0)",
+        "ALTER TABLE orders DROP PRIMARY KEY",
+        "ALTER TABLE orders REORGANIZE PARTITION a, b INTO (PARTITION b VALUES IN (2, 3))",
+        "ALTER TABLE orders EXCHANGE PARTITION a WITH TABLE t",
+        "ALTER TABLE orders RENAME COLUMN card TO pan",
+        "RENAME TABLE orders TO old_orders",
+        "CREATE TABLE new_orders LIKE orders",
+        "SET binlog_format = STATEMENT; INSERT INTO t VALUES (1, 1, '')",
+    ],
+)
+def test_a_statement_stops_the_source_before_kept_rows_change_or_an_ignored_column_leaks(job, statement: str):
+    route = {"schema-pattern": "d", "table-pattern": "orders*", "ignore-columns": ["card"]}
+    job.configure(filters=HISTORY, routes={"r": route})
+    begin(
+        job,
+        """
+        CREATE TABLE t (id INT PRIMARY KEY, price DECIMAL(8, 2), card CHAR(16)); CREATE TABLE orders LIKE t;
+        ALTER TABLE orders PARTITION BY LIST (id) (PARTITION a VALUES IN (1), PARTITION b VALUES IN (2));
+        INSERT INTO orders VALUES (1, 1.25, 'x'); CREATE TRIGGER g AFTER INSERT ON t FOR EACH ROW DELETE FROM orders
+    """,
+    )
+    job.source.run(f"DELETE FROM orders; {statement}")
+    assert job.blocked().statement
+    assert job.target.query("SELECT id, price * 1e0 FROM d.orders") == ((1, 1.25),)
+    assert job.target.query("SHOW TABLES FROM d") == (("orders",), ("t",))
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        "CREATE TABLE IF NOT EXISTS orders (id INT PRIMARY KEY)",
+        "CREATE DATABASE IF NOT EXISTS other; CREATE TABLE IF NOT EXISTS other.model (id INT PRIMARY KEY); "
+        "CREATE TABLE orders LIKE other.model",
+        "CREATE TABLE staged (id INT PRIMARY KEY); RENAME TABLE staged TO orders",
+    ],
+)
+def test_a_new_table_keeps_its_history_from_the_first_row_on(job: Replication, statements: str):
+    job.configure(filters=HISTORY)
+    begin(job, "DO 0")
+    job.stop()
+    job.source.run(f"{statements}; INSERT INTO orders VALUES (1), (2); DELETE FROM orders WHERE id = 1")
+    job.start()
+    assert job.check(repair=True)["passed"]
+    assert job.rows("d.orders") == [(1,), (2,)]
+
+
+@pytest.mark.parametrize("first_step", ["DROP TABLE orders", "RENAME TABLE orders TO _orders_old"])
+def test_a_swap_in_two_steps_keeps_the_history(job: Replication, first_step: str):
+    job.configure(filters={"keep": KEEP | {"events": ["delete"]}})
+    begin(job, "CREATE TABLE orders (id INT PRIMARY KEY); INSERT INTO orders VALUES (1)")
+    job.source.run("DELETE FROM orders; CREATE TABLE _orders_new LIKE orders; ALTER TABLE _orders_new ADD m INT")
+    job.source.run(first_step)
+    assert "is replacing it" in str(job.blocked())
+    job.source.run("RENAME TABLE _orders_new TO orders; INSERT INTO orders VALUES (2, 2)")
+    assert job.rows("d.orders") == [(1, None), (2, 2)]
+
+
+def test_a_prepared_transaction_brings_no_ignored_value_into_the_target(job: Replication):
+    job.configure(routes={"r": {"schema-pattern": "d", "ignore-columns": ["card"]}})
+    begin(job, "CREATE TABLE t (id INT PRIMARY KEY, card CHAR(16))")
+    job.source.run("XA START 'x'; INSERT INTO t VALUES (1, 'secret'); XA END 'x'; XA PREPARE 'x'")
+    job.wait()
+    ((stored,),) = job.target.query("SELECT changes FROM tiflow_test.prepared")
+    job.source.run("XA COMMIT 'x'")
+    assert "secret" not in stored
+    assert job.rows("d.t") == [(1,)]
+
+
+# ---- changed rules
+
+
+def update(job: Replication, **settings: object) -> None:
+    job.stop()
+    job.configure(**settings)
+    job.start()
+    job.check()
+
+
+def ignoring(table: str) -> dict:
+    return {"all": {"do-dbs": ["d"], "ignore-tables": [{"db-name": "d", "tbl-name": table}]}}
+
+
+def test_a_table_is_repaired_when_a_filter_is_removed(job: Replication):
+    begin(job, "CREATE TABLE orders (id INT PRIMARY KEY)")
+    update(job, filters={"f": KEEP | {"events": ["insert"]}})
+    job.source.run("INSERT INTO orders VALUES (1)")
+    assert job.rows("d.orders") == []
+    update(job, filters={})
+    job.assert_equal(may_repair=True)
+
+
+def test_the_rows_of_a_shard_that_is_no_longer_selected_stay(job: Replication):
+    job.configure(routes={"r": {"schema-pattern": "d", "table-pattern": "t_?", "target-table": "t"}})
+    begin(job, "CREATE TABLE t_1 (id INT PRIMARY KEY); CREATE TABLE t_2 LIKE t_1; INSERT INTO t_2 VALUES (2)")
+    update(job, block_allow_list=ignoring("t_2"))
+    job.source.run("ALTER TABLE t_1 ADD n INT")
+    assert job.rows("d.t") == [(2, None)]
+
+
+def test_a_child_is_reported_when_the_cascades_of_its_parent_no_longer_arrive(job: Replication):
+    if job.source.query("SHOW VARIABLES LIKE 'innodb_native_foreign_keys'"):
+        pytest.skip("not applicable: this server logs cascades")
+    begin(
+        job,
+        """
+        CREATE TABLE p (id INT PRIMARY KEY);
+        CREATE TABLE c (id INT PRIMARY KEY, p INT, FOREIGN KEY (p) REFERENCES p (id) ON DELETE CASCADE)
+    """,
+    )
+    update(job, block_allow_list=ignoring("p"))
+    assert "Replicate both tables" in str(job.blocked())
 
 
 def test_the_copy_obeys_its_limit(job: Replication, monkeypatch):

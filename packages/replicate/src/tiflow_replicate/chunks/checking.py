@@ -15,7 +15,7 @@ from tiflow_replicate.binlog.events import Row
 from tiflow_replicate.chunks.copying import collision, siblings
 from tiflow_replicate.chunks.ranges import Shard, Side, TooLarge, rows_of
 from tiflow_replicate.chunks.servers import Servers
-from tiflow_replicate.database import Again, SqlError, quote_table, rejected_row
+from tiflow_replicate.database import CONFLICT, Again, Blocked, SqlError, quote_table, rejected_row, show_table
 from tiflow_replicate.definitions import Declaration
 from tiflow_replicate.problems import printable
 from tiflow_replicate.state import Chunk, Mode, as_json
@@ -61,12 +61,22 @@ def add_results(
 def raise_counter(servers: Servers, shard: Shard, chunk: Chunk) -> None:
     """Raise AUTO_INCREMENT to that of the sources. The log does not have the ids of rows that were rolled back."""
     target, shards = shard.mapping.target, siblings(servers, shard)
-    if not any(column.auto_increment for column in target.columns.values()):
+    is_requested = servers.target.value("SELECT is_requested FROM checks WHERE id = %s", chunk.check_id)
+    if not is_requested or not any(column.auto_increment for column in target.columns.values()):
         return
     next_id = max(Declaration(one.database, one.name).next_id for one in shards)
     servers.wait_for_followers(one.table for one in shards)
     if next_id > max(1, Declaration(servers.target, target.name).next_id):
-        servers.target.run(f"ALTER TABLE {quote_table(target.name)} AUTO_INCREMENT = {next_id}")
+        try:
+            servers.target.run(f"ALTER TABLE {quote_table(target.name)} AUTO_INCREMENT = {next_id}")
+        except SqlError as error:
+            if error.code not in CONFLICT:
+                raise
+            raise Blocked(
+                f"AUTO_INCREMENT of {show_table(target.name)} cannot be raised while a transaction uses the table in "
+                "the target. Find it with SHOW PROCESSLIST, and end it.",
+                table=shard.name,
+            ) from None
         servers.target.run("UPDATE checks SET next_id = %s WHERE id = %s", next_id, chunk.check_id)
 
 
@@ -166,7 +176,8 @@ class _Comparison:
             raise error if error.is_temporary else rejected_row(shard.name, "", error) from None
 
     def _listed(self, side: Side) -> list[str]:
-        return [*side.literals(self._key), side.digest(self._names)]
+        # `_differences` looks for equal checksums among thousands of rows, for which 32 bits are too few.
+        return [*side.literals(self._key), f"CONCAT({side.digest(self._key)}, '-', {side.digest(self._names)})"]
 
     def _digests(self, side: Side, conditions: Sequence[str]) -> Digests:
         listed = self._listed(side)

@@ -37,11 +37,13 @@ def check_whole(servers: Servers, shard: Shard, chunk: Chunk, throttle: Throttle
     sums = [one.checksum(names, "TRUE") for one in shards]
     expected = sum(count for count, _ in sums), sum(total for _, total in sums)
     was_equal = is_equal = target.checksum(names, "TRUE") == expected
-    if not is_equal and mode_of(servers, chunk) == "repair":
+    servers.wait_for_followers(one.table for one in shards)
+    has_changed = any(table.doubt for table in servers.target.shards(shard.table.target))
+    if not is_equal and (mode_of(servers, chunk) == "repair" or (has_changed and shard.table.owned)):
         expected = _rewrite(servers, shards, throttle) or expected
         is_equal = target.checksum(names, "TRUE") == expected
-    servers.wait_for_followers(one.table for one in shards)
-    if was_equal or (is_equal and shard.table.doubt):  # a difference after known changes is no news
+        servers.wait_for_followers(one.table for one in shards)
+    if was_equal or (is_equal and has_changed):  # a difference after known changes is no news
         add_results(servers, chunk, expected[0], 0, 0, [])
     else:
         add_results(servers, chunk, expected[0], 1, int(is_equal), ["without a key, the rows cannot be named"])

@@ -7,6 +7,7 @@ import math
 import threading
 import time
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -85,7 +86,7 @@ class ChunkWorker:
             if not chunk.check_id:
                 self.rows += rows
             self._races.pop(chunk.id, None)
-            self._limit_load(rows, now_s)
+            self._limit_load(servers, rows, now_s)
         except (Again, Blocked, SqlError) as error:
             if chunk is None or table is None or (isinstance(error, SqlError) and error.code in DISCONNECTED):
                 raise
@@ -109,8 +110,9 @@ class ChunkWorker:
             open_tables = state.open_tables()
             self._failed = {id_: failure for id_, failure in self._failed.items() if id_ in open_tables}
 
-    def _limit_load(self, rows: int, start_s: float) -> None:
-        self._stopping.wait(max(0.0, start_s + rows / self._rows_per_s - time.monotonic()))
+    def _limit_load(self, servers: Servers, rows: int, start_s: float) -> None:
+        if self._config.max_rows_per_second and not servers.target.value("SELECT is_urgent FROM job"):
+            self._stopping.wait(max(0.0, start_s + rows / self._rows_per_s - time.monotonic()))
 
     def _work(self, servers: Servers, chunk: Chunk, table: Table) -> int:
         """Do a chunk, or replace it by smaller ones. Return its number of rows."""
@@ -127,9 +129,9 @@ class ChunkWorker:
         if shard.key:
             rows = self._work_on_range(servers, chunk, shard)
         elif chunk.check_id:
-            rows = check_whole(servers, shard, chunk, self._limit_load)
+            rows = check_whole(servers, shard, chunk, partial(self._limit_load, servers))
         else:
-            rows = copy_whole(servers, shard, self._limit_load)
+            rows = copy_whole(servers, shard, partial(self._limit_load, servers))
         # A schema change that the chunk may have seen is applied by now, and has raised the version.
         if not state.rows(
             "SELECT 1 FROM `tables` WHERE id = %s AND version = %s FOR UPDATE", table.id, table.version

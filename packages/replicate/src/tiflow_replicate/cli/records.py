@@ -62,9 +62,9 @@ class Check(Struct, frozen=True):
     different: int = 0
     repaired: int = 0
     not_checked: int = 0  #: tables
+    problems: tuple[str, ...] = ()  #: that are not about a single table
     # not in `Status`
     tables: tuple[CheckedTable, ...] = ()
-    problems: tuple[str, ...] = ()  #: that are not about a single table
     notes: tuple[str, ...] = ()
     objects: tuple[str, ...] = ()  #: the views, routines and triggers of a cut-over
 
@@ -73,7 +73,9 @@ class Check(Struct, frozen=True):
             return f"check {self.number} is running"
         text = f"check {self.number} has {'passed' if self.passed else 'failed'}"
         text += f": {self.rows:,} rows, {self.different:,} different"
-        if self.repair or self.repaired:
+        if self.problems and not self.rows:
+            text = f"check {self.number} has failed"
+        if self.repaired or (self.repair and self.rows):
             text += f", {self.repaired:,} repaired"
         if self.not_checked:
             text += f"; tables not checked: {self.not_checked:,}"

@@ -77,15 +77,17 @@ def check(job_id: str, repair: bool, no_wait: bool) -> int:
 
 @command()
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--dry-run", is_flag=True, help="Only verify the tables and list the objects. Writes may continue.")
-@click.option("--accept", multiple=True, metavar="SCHEMA.TABLE", help="Go on although this table may not be equal.")
+@click.option("--dry-run", is_flag=True, help="Rehearse it while the writes continue. The job does not end.")
+@click.option(
+    "--accept", multiple=True, metavar="SCHEMA.NAME", help="Go on although this table or object may differ."
+)
 @click.option("--without-objects", is_flag=True, help="Do not copy views, routines and triggers.")
 def cutover(job_id: str, dry_run: bool, accept: tuple[str, ...], without_objects: bool) -> int:
     """Finish a migration, so that the application can use the target.
 
     Make the sources read-only first. This waits for their last changes, checks the tables that are not verified
     yet, raises AUTO_INCREMENT, copies views, routines and triggers, and ends the job. If anything is not equal,
-    the exit code is 1 and the replication continues. Ctrl-C does not stop a cut-over.
+    the exit code is not 0 and the replication continues. Ctrl-C does not stop a cut-over.
 
     \b
     Examples:
@@ -138,10 +140,14 @@ def skip(job_id: str, source: str | None) -> None:
         echo(f"source {done.source} skips: {done.skipped}")
 
 
-def _running_job(job_id: str, job: JobInfo | None = None) -> JobInfo:
+def _running_job(job_id: str, job: JobInfo | None = None, *, may_be_paused: bool = False) -> JobInfo:
     job = job or connect().job(job_id).info()
     if job.type != "replicate":
         raise FailedPrecondition(f"job {job_id} has the type {job.type}; name a job of the type replicate")
+    if job.state == "paused" and not may_be_paused:
+        raise FailedPrecondition(f"job {job_id} is paused; continue it with `tiflow job resume {job_id}`")
+    if job.state == "succeeded":
+        raise FailedPrecondition(f"job {job_id} has completed its copy or its cut-over, and no longer replicates")
     if job.ended:
         raise FailedPrecondition(f"job {job_id} is {job.state}; see `tiflow job get {job_id}`")
     return job
@@ -220,7 +226,7 @@ def _show_status(found: Status) -> None:
                 f"{found.verified_tables:,} of {sum(one.tables for one in found.sources.values()):,} tables",
             ),
             ("repaired", f"{found.repaired_rows:,} rows" if found.repaired_rows else ""),
-            ("last check", found.check),
+            ("last check", found.check and "\n".join([str(found.check), *found.check.problems])),
             *(("waiting", text) for text in found.waiting),
             *(("warning", text) for text in found.warnings),
             ("last error", found.last_error and _error(found.last_error)),
@@ -255,7 +261,7 @@ def _wait(job_id: str, started: Check) -> Check:
             if info.state == "succeeded" and "cutover" in (result := job.result()):
                 found = msgspec.convert(result["cutover"], Check)
                 return
-            yield _running_job(job_id, info)
+            yield _running_job(job_id, info, may_be_paused=True)
             time.sleep(POLL_S)
             with suppress(FailedPrecondition):  # the job master restarts, and continues the check
                 found = _last_check(job_id) or found

@@ -3,7 +3,9 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from tiflow_replicate.binlog.events import Name, Rows
+from msgspec import Struct, json
+
+from tiflow_replicate.binlog.events import Name, Rows, Statement
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.config import Config
 from tiflow_replicate.database import Again, Blocked, Database, SqlError
@@ -11,7 +13,7 @@ from tiflow_replicate.definitions import Comparer, fingerprint
 from tiflow_replicate.follow import ddl
 from tiflow_replicate.follow.changes import Shape
 from tiflow_replicate.problems import printable
-from tiflow_replicate.rules import Rules, originals
+from tiflow_replicate.rules import Destination, Rules, originals
 from tiflow_replicate.state import State, Table
 from tiflow_replicate.tables import (
     ForeignKey,
@@ -26,6 +28,13 @@ from tiflow_replicate.tables import (
 _COLLATION = "SELECT DEFAULT_COLLATION_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = %s"
 _KEYLESS = "its rows have changed"
 _NAMES_MAX = 10_000  #: of tables that are remembered as not selected
+
+
+class Alteration(Struct, frozen=True):
+    """An ALTER TABLE of the temporary table of an online schema change."""
+
+    table: Name
+    statement: Statement
 
 
 class Catalog:
@@ -47,12 +56,26 @@ class Catalog:
         self._keyless: set[Name] = set()
         self._shapes: dict[tuple[Name, tuple[str, ...], str], Shape | None] = {}
         self._foreign_keys: list[ForeignKey] | None = None
-        for table in state.tables("source = %s", rules.source_id):  # the rules may have been updated
-            if not rules.wants(table.name) or rules.destination(table.name).table != table.target:
-                state.remove_table(table)
-            elif rules.skips_deletes(table.name) and not table.keeps_rows:
-                state.update([table], keeps_rows=True)
+        with state.transaction():
+            for table in state.tables("source = %s", rules.source_id):
+                self._apply_rules(table)
         self.reload()
+
+    def _apply_rules(self, table: Table) -> None:
+        """A user may have updated the rules since the last session."""
+        state, rules, name = self.state, self.rules, table.name
+        if not name[1]:
+            return  # it stands for the hidden tables of a schema
+        if not rules.wants(name) or rules.destination(name).table != table.target:
+            state.remove_table(table)
+            if table.status != "new":
+                state.update(state.shards(table.target), keeps_rows=True)  # its rows stay in a merged table
+                state.ask_for_review(table.source)  # it may be the parent of other tables
+        elif table.rules != rules.signature(name):
+            keeps_rows = table.keeps_rows or rules.skips_deletes(name)
+            state.update([table], rules=rules.signature(name), keeps_rows=keeps_rows, compare=table.compare or "fit")
+            state.doubt([table.target], "its rules have changed", has_missed=True)
+            state.invalidate_chunks([table.target])
 
     def reload(self) -> None:
         """Read the tables again, and forget all that was derived from their definitions."""
@@ -81,6 +104,11 @@ class Catalog:
                 return None if is_plain and self.rules.wants(name) and not is_users else original
         return None
 
+    def alterations(self, table: Table) -> list[Alteration]:
+        """Return what an online schema change has done so far to the table that is to replace this one."""
+        text = self.state.value("SELECT alterations FROM `tables` WHERE id = %s", table.id)
+        return json.decode(text or "[]", type=list[Alteration])
+
     def follows(self, name: Name) -> bool:
         """Whether the rows of a table in the binary log are needed. Earlier ones are part of its copy."""
         if name in self._unwanted:
@@ -108,17 +136,17 @@ class Catalog:
         if name in self.tables:
             self.state.remove_table(self.tables[name])
         fields["keeps_rows"] = fields.get("keeps_rows") or self.rules.skips_deletes(name)
+        fields["rules"] = self.rules.signature(name)
         return self.state.add_table(self.rules.source_id, name, self.rules.destination(name).table, **fields)
 
-    def discover(self, names: Iterable[Name]) -> bool:
-        """Note the selected tables that are unknown, for the next review. Return whether there were any."""
+    def discover(self, names: Iterable[Name]) -> None:
+        """Note the selected tables that are unknown, for the next review."""
         unknown = [name for name in sorted(names) if name not in self.tables and self.wants(name)]
         for name in unknown:
             if self.table(name) is None and name not in self.tables:
                 self.add(name, status="new", compare="fit")
         if unknown:
             self._read_tables()
-        return bool(unknown)
 
     # ---- rows
 
@@ -170,13 +198,18 @@ class Catalog:
 
     def is_repairable(self, table: Table) -> bool:
         """Whether a check can make up for changes that are not applied. It cannot restore what only the log had."""
-        return bool(table.owned) and not table.keeps_rows and not self.rules.skips_rows(table.name)
+        return bool(table.owned) and not self.keeps_rows(table) and not self.rules.skips_writes(table.name)
+
+    def keeps_rows(self, table: Table) -> bool:
+        return bool(table.keeps_rows) or self.rules.keeps_rows(table.name)
 
     def is_merged(self, table: Table) -> bool:
         return any(one.id != table.id for one in self.state.shards(table.target))
 
     def is_replaceable(self, table: Table) -> bool:
         """Whether nothing is lost if the target of a table is dropped and copied again."""
+        if self.rules.destination(table.name).ignored:  # such a column may have another name by now
+            return False
         is_untouched = bool(table.made) and table.made == fingerprint(self.state, table.target)
         return is_untouched and self.is_repairable(table) and not self.is_merged(table)
 
@@ -187,7 +220,7 @@ class Catalog:
     def miss(self, tables: Sequence[Table], reason: str) -> None:
         """Note that a change of these tables is not applied. Raises Again unless they overwrite rows already."""
         self._missed.setdefault(reason, set()).update(table.name for table in tables)
-        if not all(table.overwrite for table in tables):
+        if not all(table.overwrite or table.keeps_rows for table in tables):
             self.log.warning("changes_missed", reason=printable(reason), tables=len(tables))
             self.flush()
             raise Again
@@ -251,9 +284,12 @@ class Catalog:
         return "" if collation == self.state.value(_COLLATION, target_schema) else collation
 
     def translator(self, name: Name) -> ddl.Translator:
-        return ddl.Translator(
-            name,
-            lambda table: self.rules.destination(self.real_table(table) or table),
-            self.comparer.collations,
-            lambda parent: not self.comparer.repeats_cascades or self.rules.wants(self.real_table(parent) or parent),
-        )
+        def sees_cascades(parent: Name) -> bool:
+            rules, parent = self.rules, self.real_table(parent) or parent
+            is_filtered = rules.skips_rows(name) or rules.skips_rows(parent)
+            return not self.comparer.repeats_cascades or (rules.wants(parent) and not is_filtered)
+
+        def destination_of(table: Name) -> Destination:
+            return self.rules.destination(self.real_table(table) or table)
+
+        return ddl.Translator(name, destination_of, self.comparer.collations, sees_cascades)

@@ -14,6 +14,7 @@ from tiflow_replicate.binlog.stream import Stream
 from tiflow_replicate.config import Config, Source
 from tiflow_replicate.database import Again, Blocked, Database, connect
 from tiflow_replicate.problems import printable
+from tiflow_replicate.rules import Rules
 from tiflow_replicate.state import Mark, State
 
 _RESYNC = "`tiflow replicate resync <job>`, which continues at the end of the log and repairs all tables."
@@ -36,7 +37,12 @@ def prepare_positions(config: Config, settings: Source, source: Database, state:
                 f"{settings.server} is another server than before, and does not have the position {positions[0]}. "
                 f"Name a server that has it. If there is none, run {_RESYNC}"
             )
-        state.run("UPDATE sources SET server = %s WHERE source = %s", server, source_id)
+        with state.transaction():
+            state.run("UPDATE sources SET server = %s WHERE source = %s", server, source_id)
+            tables = state.tables("source = %s", source_id)
+            # A replica may have drifted. The target may then have the better rows, so only a user repairs them.
+            state.update([table for table in tables if table.verified], owned=False)
+            state.doubt([table.target for table in tables], "another server is its source now", has_missed=False)
     for place in {mark.place for mark in state.marks(source_id) if mark.server == server}:
         if reason := _why_not_the_same_log(settings, source, place):
             raise note_gap(state, source_id, reason)
@@ -66,6 +72,8 @@ def _start(config: Config, settings: Source, source: Database, state: State, ser
     with state.transaction():
         state.reset_positions(source_id, position, Mark(), config.worker_count)
         tables = state.tables("source = %s", source_id)
+        rules = Rules(config, settings)
+        state.update([table for table in tables if rules.keeps_rows(table.name)], keeps_rows=True)
         state.doubt([table.target for table in tables], "a part of the binary log is missing", has_missed=True)
         state.update(tables, compare="same", due_s=0, alterations=None)
         state.invalidate_chunks([table.target for table in tables])

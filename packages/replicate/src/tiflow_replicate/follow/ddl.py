@@ -72,7 +72,8 @@ class Change(Struct, frozen=True, dict=True):
 
     @property
     def removes_rows(self) -> bool:
-        return not {"truncate table", "drop table"}.isdisjoint(self.effects)
+        moves_rows = self.event == "alter table" and any(Reader(one).take(*_MOVING_ROWS) for one in split(self.body))
+        return moves_rows or not {"truncate table", "drop table"}.isdisjoint(self.effects)
 
     @cached_property
     def effects(self) -> set[str]:
@@ -87,7 +88,7 @@ class Change(Struct, frozen=True, dict=True):
         clauses = [clause for clause in split(self.body) if not Reader(clause).take(*_HOW)]
         if Reader(self.body).pass_to("TRUNCATE PARTITION"):
             effects.add("truncate table")
-        if Reader(self.body).pass_to("DROP PARTITION") or any(Reader(one).take(*_MOVING_ROWS) for one in clauses):
+        if Reader(self.body).pass_to("DROP PARTITION"):
             effects |= {"truncate table", "drop table"}
         for event, phrases in _INDEX_CLAUSES.items():
             if clauses and all(Reader(clause).take(*phrases) for clause in clauses):
@@ -138,7 +139,9 @@ def _parse(reader: Reader, schema: str) -> Change:
     noun = verb and reader.take("TABLE", "TABLES", "DATABASE", "SCHEMA", "INDEX")
     condition = reader.take("IF NOT EXISTS", "IF EXISTS")
     if not noun:
-        return Change("harmless" if verb and reader.take(*_OTHER_OBJECTS) else "unknown")
+        other = verb and reader.take(*_OTHER_OBJECTS)
+        may_call_functions = other == "TEMPORARY" and reader.pass_to("SELECT")
+        return Change("harmless" if other and not may_call_functions else "unknown")
     if noun in ("DATABASE", "SCHEMA"):
         if flag:
             return Change("drop database", ((reader.name(), ""),))  # the new schema comes with its first table
@@ -318,7 +321,9 @@ class Translator(Struct, frozen=True):
             return clause
         own_end, parent = reader.at - 2, reader.table(self.table[0])
         if not self.sees_cascades(parent) and Reader(reader.rest()).pass_to("CASCADE", "SET NULL"):
-            raise NotFollowed(f"the cascades from {show_table(parent)}, which is not replicated, are not logged")
+            raise NotFollowed(
+                f"the cascades from {show_table(parent)} are not logged, and the rules would give them another effect"
+            )
         if not (constants := self.destination_of(parent).constants):
             return clause
         if constants.items() - self.destination_of(self.table).constants.items() or clause[own_end].word != ")":
@@ -412,6 +417,12 @@ def turn_among_shards(clause: Sequence[Token]) -> Literal["first", "last"]:
         changes_default = clause[0].word == "ALTER"
         return "last" if clause[0].word == "DROP" or changes_default else "first"
     return "last" if Reader(clause).take(*(f"ADD {word}" for word in _CONSTRAINTS)) else "first"
+
+
+def renamed_columns(clauses: Sequence[Sequence[Token]]) -> dict[str, str]:
+    """Return the new names of the columns that clauses of ALTER TABLE are about, by their old ones."""
+    places = [(clause, at) for clause in clauses if (at := _column_places(clause))]
+    return {clause[at[0]].name.lower(): clause[at[-1]].name.lower() for clause, at in places}
 
 
 def database_options(body: Sequence[Token]) -> list[Token]:

@@ -112,6 +112,7 @@ class _Session:
         )
         self._saved = self._lanes.start  #: the end of the last batch that the lanes have got
         self._changed_by = self._lanes.mark.changed_by
+        self._has_trusted = self._lanes.mark.has_trusted
         self._finished_xid = ""
         delete_prepared(self._state, self._source_id, self._lanes.mark.finished_xid)
         follower.lag.see_applied(self._saved)
@@ -136,7 +137,7 @@ class _Session:
         except SqlError as error:
             if error.code != BINLOG_UNREADABLE:
                 raise
-            reason = f"it cannot be read from {self._saved} on: {error.text}"
+            reason = f"the source no longer has the position {self._saved}: {error.text}"
             raise note_gap(self._state, self._source_id, reason) from None
 
     def run(self) -> None:
@@ -221,7 +222,14 @@ class _Session:
             probable, possible = tables_at_risk(self._catalog, tokens, statement.schema)
             reason = "a statement was logged as text, not as rows; all sessions need binlog_format = ROW"
             self._miss(probable, reason, also=possible, statement=shortened(statement.sql))
-        elif change.event != "harmless":
+            self._has_trusted |= len(probable) + len(possible) < len(self._catalog.tables)
+        elif change.event == "harmless":
+            # The source has shown its objects as they were later, which may have been after this statement.
+            if self._has_trusted and not {"TRIGGER", "VIEW", "FUNCTION"}.isdisjoint(token.word for token in tokens):
+                reason = "a statement that was logged as text may have used an object that has changed since"
+                self._miss([], reason, also=self._catalog.followed())
+                self._has_trusted = False
+        else:
             self._commit(wait=True)
             self._review.forget(change)
             if self._schema_changes.apply(statement, change, self._open.id, skip=self._open.id == self._skipped):
@@ -240,6 +248,7 @@ class _Session:
         elif event.verb == "XA PREPARE":
             prepared, transaction.xa = transaction.xa or Prepared(), None
             prepared.missed |= catalog.unfollowed
+            prepared.hide_ignored_columns(catalog.rules)
             prepared.store(self._state, self._source_id, event.name)
         elif event.verb == "XA ONE PHASE":
             prepared, transaction.xa, transaction.chars = transaction.xa or Prepared(), None, 0
@@ -318,7 +327,7 @@ class _Session:
         if self._open.xa is None:
             self._catalog.flush()
         position = self._stream.position
-        mark = Mark(self._server, self._stream.place, self._changed_by, self._finished_xid)
+        mark = Mark(self._server, self._stream.place, self._changed_by, self._finished_xid, self._has_trusted)
         if (position != self._saved or mark != self._lanes.mark) and not self._open.taken:
             self._lanes.write(self._batch, position, mark)
             if self._begun_s is not None:

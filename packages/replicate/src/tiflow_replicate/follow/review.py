@@ -12,9 +12,10 @@ from msgspec import Struct
 from tiflow_replicate.binlog.events import Name
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.database import CONFLICT, DENIED, Blocked, SqlError, quote_table, show_table
-from tiflow_replicate.definitions import Described, Flaw, describe_table, fingerprint
+from tiflow_replicate.definitions import Described, Flaw, cascade_flaws, describe_table, fingerprint
 from tiflow_replicate.follow import ddl
 from tiflow_replicate.follow.catalog import Catalog
+from tiflow_replicate.follow.transactions import miss_in_prepared
 from tiflow_replicate.problems import printable
 from tiflow_replicate.sql import tokenize
 from tiflow_replicate.state import DOUBT_CHARS, Table
@@ -88,13 +89,13 @@ class Review:
     def _list(self, *, compares_all: bool) -> None:
         catalog, state = self._catalog, self._state
         listed = {name for name, kind in list_tables(self._source, self._rules).items() if kind != "VIEW"}
-        is_new = False
+        known = set(catalog.tables)
         with state.transaction():
             # A temporary table of an online schema change is known by its real table, which has a shorter name.
             for length in sorted({len(name[1]) for name in listed}):
-                is_new |= catalog.discover(name for name in listed if len(name[1]) == length)
-            if is_new:  # prepared transactions may have changed the new tables unnoticed
-                state.run("DELETE FROM prepared WHERE source = %s", self._rules.source_id)
+                catalog.discover(name for name in listed if len(name[1]) == length)
+            if new := catalog.tables.keys() - known:
+                miss_in_prepared(state, self._rules.source_id, new)
             for schema in self._hidden_schemas():
                 if (schema, ALL_TABLES) not in catalog.tables:
                     catalog.add((schema, ALL_TABLES), status="new", compare="fit")
@@ -149,7 +150,7 @@ class Review:
         target, made = describe_table(self._state, table.target), table.made
         if target is None or self._is_outdated(table, source, target):
             target = self._create(table, source)
-            made = fingerprint(self._state, table.target)
+            made = target.declaration.fingerprint
             self._state.update([table], made=made)
             (table,) = self._state.tables("id = %s", table.id)
         flaws = [one for one in self._flaws(table, source, target) if one.fatal]
@@ -159,18 +160,23 @@ class Review:
             table.name, list(source.definition.columns), self._rules.destination(table.name), target.definition
         )
         warning = printable(self._warning(table, mapping, flaws), DOUBT_CHARS)
-        fields = {"status": "followed", "keyless": not mapping.key, "warning": warning, "made": made}
+        seen = target.declaration.fingerprint
+        fields = {"status": "followed", "keyless": not mapping.key, "warning": warning, "made": made, "seen": seen}
         with self._state.transaction():
             if table.status == "new" or (table.status == "aside" and not has_rows(self._state, table.target)):
                 self._begin_copy(table, found.rows, fields)
                 return
             if table.status == "aside" or table.problem:
                 self._state.doubt([table.target], table.doubt or "its definition was corrected", has_missed=True)
+            elif table.seen not in ("", seen):
+                self._state.doubt([table.target], "a user has altered its target", has_missed=False)
             self._state.update([table], compare="", problem="", **fields)
 
     def _flaws(self, table: Table, source: Described, target: Described) -> Iterator[Flaw]:
         destination = self._rules.destination(table.name)
         yield from self._comparer.flaws(source, target, destination)
+        if self._comparer.repeats_cascades:
+            yield from cascade_flaws(self._rules, source, lambda name: self._catalog.real_table(name) or name)
         # Indexes do not change rows, so only a table that is already in use waits for them.
         if table.made and table.status == "followed" and not self._catalog.is_merged(table):
             yield from self._comparer.missing_indexes(source, target, destination)
@@ -238,6 +244,11 @@ class Review:
 
     def _remove(self, table: Table) -> None:
         """Forget a table that has left the source in a way that was not followed."""
+        if self._catalog.alterations(table):
+            raise Blocked(
+                f"{show_table(table.name)} is missing in the source, where an online schema change is replacing it. "
+                "If that was abandoned, drop its temporary table."
+            )
         if table.status != "new" and fingerprint(self._state, table.target):
             if self._catalog.is_merged(table) and not self._rules.keeps_rows(table.name):
                 self._state.doubt([table.target], f"{show_table(table.name)} is gone", has_missed=True)
@@ -249,3 +260,5 @@ class Review:
                 shown = show_table(table.name), show_table(table.target)
                 raise Blocked("{} no longer exists in the source. Drop or rename {} in the target.".format(*shown))
         self._state.remove_table(table)
+        if table.status != "new" and self._comparer.repeats_cascades:
+            self._state.ask_for_review(table.source)  # it may be the parent of other tables

@@ -18,15 +18,17 @@ from tiflow_replicate.binlog.events import Name, Statement
 from tiflow_replicate.binlog.statements import encode
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.database import Blocked, SqlError, quote_table, show_table
-from tiflow_replicate.definitions import fingerprint
+from tiflow_replicate.definitions import describe_table, fingerprint
 from tiflow_replicate.follow import ddl
-from tiflow_replicate.follow.catalog import Catalog
+from tiflow_replicate.follow.catalog import Alteration, Catalog
 from tiflow_replicate.narrowing import is_narrower
 from tiflow_replicate.problems import Activity, printable
-from tiflow_replicate.sql import Token, render, tokenize
+from tiflow_replicate.sql import Reader, Token, render, tokenize
 from tiflow_replicate.state import Table, as_json
-from tiflow_replicate.tables import read_target
+from tiflow_replicate.tables import has_rows, read_target
 
+_HAS_LISTED = "SELECT answered FROM sources WHERE source = %s"
+_OTHER_COLUMNS = "the routes give {} other columns; extend them first, or ignored columns are copied"
 SHOWN_CHARS = 1_000  #: of a statement
 #: `Table.made` of a target that the job has created and a user has altered since
 ALTERED = "altered"
@@ -37,13 +39,6 @@ class Progress(Struct, frozen=True):
 
     id: str = ""
     fingerprint: str = ""  #: of its tables before it; "": it is complete
-
-
-class Alteration(Struct, frozen=True):
-    """An ALTER TABLE of the temporary table of an online schema change."""
-
-    table: Name
-    statement: Statement
 
 
 class Plan(Struct):
@@ -142,9 +137,11 @@ class SchemaChanges:
         else:
             reason = f"It cannot be followed: {str(error).rstrip('.')}."
         lasting = [one.name for one in tables if not catalog.is_repairable(one) or catalog.is_merged(one)]
-        if change.event in ("create database", "alter database") or (
-            change.event == "create table" and self._rules.skips_writes(change.tables[0])  # a copy is not filtered
-        ):
+        # A new copy would ignore the filters, and bring along an ignored column that has got another name.
+        named = [*(one.name for one in tables), *filter(None, [change.like])]
+        lasting += [name for name in named if self._rules.destination(name).ignored]
+        is_filtered = change.event == "create table" and self._is_filtered(change.tables[0])
+        if is_filtered or change.event == "alter database":
             lasting += change.tables
         if lasting:
             remedy = "If the target needs the change, make it yourself. Then run `tiflow replicate skip <job>`."
@@ -165,11 +162,19 @@ class SchemaChanges:
         Return the rest of the statement, and whether such a table has taken the place of its real one.
         """
         real_table = self._catalog.real_table
+        if statement.is_temporary and change.event == "rename table":
+            return change, False
         if change.event != "rename table":
             for name in change.tables:
                 if (real := real_table(name)) is not None:
                     self._note_alteration(self._catalog.tables[real], name, statement, change, id_)
-            return change, False
+            if change.event != "drop table":
+                return change, False
+            # pt-online-schema-change may drop the real table just before it renames the new one.
+            replaced = [table for table in self._catalog.followed(change.tables) if self._catalog.alterations(table)]
+            self._state.update(replaced, compare="same")
+            names = {table.name for table in replaced}
+            return replace(change, tables=tuple(name for name in change.tables if name not in names)), bool(replaced)
         pairs, has_swapped = [], False
         for old, new in zip(change.tables, change.new_names, strict=True):
             if real_table(old) == new:
@@ -182,12 +187,8 @@ class SchemaChanges:
         tables, new_names = tuple(old for old, _ in pairs), tuple(new for _, new in pairs)
         return replace(change, tables=tables, new_names=new_names), has_swapped
 
-    def _alterations(self, table: Table) -> list[Alteration]:
-        text = self._state.value("SELECT alterations FROM `tables` WHERE id = %s", table.id)
-        return json.decode(text or "[]", type=list[Alteration])
-
     def _note_alteration(self, table: Table, name: Name, statement: Statement, change: ddl.Change, id_: str) -> None:
-        alterations = self._alterations(table)
+        alterations = self._catalog.alterations(table)
         with self._state.transaction():
             if change.event in ("create table", "drop table"):
                 alterations = [one for one in alterations if one.table != name]
@@ -198,7 +199,7 @@ class SchemaChanges:
 
     def _swap(self, table: Table, ghost: Name, id_: str, *, skip: bool) -> None:
         """Alter a table as the temporary table was altered that takes its place."""
-        alterations = self._alterations(table)
+        alterations = self._catalog.alterations(table)
         while own := [one for one in alterations if one.table == ghost]:
             statement, part = own[0].statement, f"{id_} {len(own)}"
             if self._progress() != Progress(part):
@@ -220,7 +221,7 @@ class SchemaChanges:
         self, statement: Statement, change: ddl.Change, names: list[Name], tables: list[Table], *, skip: bool
     ) -> Plan:
         """`tables`: those of `names` that are followed. Raises NotFollowed and Blocked."""
-        if statement.is_temporary and change.event in ("truncate table", "alter table", "create index", "drop index"):
+        if statement.is_temporary and change.event not in ("create table", "drop table", "drop database"):
             return Plan()
         effects = change.effects
         if change.event == "create table" and not tables:
@@ -236,8 +237,9 @@ class SchemaChanges:
             plan = self._repeat(change, tables)
         else:  # under a new name, a table is found and copied again
             plan = Plan(removed=tables if change.new_names else [], left_alone=tables)
-        if change.removes_rows and not skip:
-            plan.keeping = [self._rules.destination(name).table for name in names if name not in followed]
+        if change.removes_rows:
+            kept = [name for name in names if name not in followed and (not skip or self._rules.keeps_rows(name))]
+            plan.keeping = [self._rules.destination(name).table for name in kept]
         return plan
 
     def _repeat(self, change: ddl.Change, tables: list[Table]) -> Plan:
@@ -275,7 +277,9 @@ class SchemaChanges:
         origin = {"owned": True}
         if known is not None and change.flag == "OR REPLACE":
             self._refuse_merged(known)
-        elif name in catalog.tables and (catalog.tables[name].status != "new" or change.flag == "IF NOT EXISTS"):
+        elif name in catalog.tables and (catalog.tables[name].status != "new" or catalog.tables[name].problem):
+            return Plan()
+        elif change.flag == "IF NOT EXISTS" and not self._state.value(_HAS_LISTED, self._rules.source_id):
             return Plan()  # it may have existed, with rows
         elif fingerprint(self._state, target) and not self._progress().fingerprint:
             return Plan(added={name: catalog.origin_of_rows(name)})
@@ -286,8 +290,15 @@ class SchemaChanges:
             catalog.create_schema(name[0], target[0])
             verb = "CREATE OR REPLACE" if known else "CREATE"
             sql = f"{verb} TABLE {quote_table(target)} LIKE {quote_table(model.target)}"
-        elif known is None:
+        elif not self._rules.destination(change.like).ignored <= self._rules.destination(name).ignored:
+            raise ddl.NotFollowed(_OTHER_COLUMNS.format(show_table(name)))
+        elif known is None and not self._is_filtered(name):
             return Plan()
+        elif known is None and (
+            found := describe_table(catalog.source, change.like) or describe_table(catalog.source, name)
+        ):
+            catalog.create_schema(name[0], target[0])
+            sql = catalog.translator(name).create(ddl.parse(tokenize(found.declaration.sql), name[0]))
         else:
             raise ddl.NotFollowed(f"{show_table(change.like)} is not replicated with the same columns")
         return Plan(sql, [target], added={name: origin})
@@ -320,7 +331,7 @@ class SchemaChanges:
             if not self._catalog.wants(new):
                 raise ddl.NotFollowed(f"the new name {show_table(new)} is not replicated")
             if not self._has_same_columns(old, new):
-                raise ddl.NotFollowed(f"the routes of {show_table(new)} give it other columns")
+                raise ddl.NotFollowed(_OTHER_COLUMNS.format(show_table(new)))
             if self._rules.keeps_rows(old) and not self._rules.keeps_rows(new):
                 raise ddl.NotFollowed(f"no filter keeps the rows of {show_table(new)}")
             if (target := self._rules.destination(new).table) != table.target:
@@ -344,23 +355,59 @@ class SchemaChanges:
             plan.awaited = digest, others if is_first else others & awaited
             is_due = {"first": is_first, "last": not plan.awaited[1]}
             clauses = [clause for clause in clauses if is_due[self._turn(clause, table.target)]]
+        clauses = [self._with_constraint_name(clause, table.target) for clause in clauses]
+        self._protect_kept_rows(clauses, table)
         parts = [*map(render, clauses), *(f"RENAME TO {quote_table(target)}" for target in plan.targets[1:])]
         plan.sql = f"ALTER TABLE {quote_table(table.target)} {', '.join(parts)}" if parts else ""
         plan.targets = plan.targets or [table.target]
         return plan
 
     def _turn(self, clause: list[Token], target: Name) -> str:
-        """A column may become narrower only with the last shard. An empty copy of the table shows whether it does."""
+        """A column may become narrower only with the last shard."""
         turn = ddl.turn_among_shards(clause)
-        if clause[0].word not in ("MODIFY", "CHANGE", "CONVERT"):
-            return turn
+        return "last" if self._loses_values([clause], target) else turn
+
+    def _loses_values(self, clauses: list[list[Token]], target: Name) -> bool:
+        """Whether clauses make a column narrower or remove the key. An empty copy of the table shows that."""
+        risky = ("MODIFY", "CHANGE", "CONVERT", "DROP PRIMARY", "DROP INDEX", "DROP KEY")
+        if not any(Reader(clause).take(*risky) for clause in clauses):
+            return False
         trial = self._state.schema, "trial"
         self._state.run(f"DROP TABLE IF EXISTS {quote_table(trial)}")
         self._state.run(f"CREATE TABLE {quote_table(trial)} LIKE {quote_table(target)}")
-        with suppress(SqlError):  # it may need an earlier clause
-            self._state.run(f"ALTER TABLE {quote_table(trial)} {render(clause)}")
-        before, after = read_target(self._state, target).columns, read_target(self._state, trial).columns
-        return "last" if any(is_narrower(before[name], after[name]) for name in before) else turn
+        tried = [render(clause) for clause in clauses if not Reader(clause).pass_to("FOREIGN KEY", "DROP CONSTRAINT")]
+        with suppress(SqlError):  # it may need another clause, and otherwise fails again
+            self._state.run(f"ALTER TABLE {quote_table(trial)} {', '.join(tried)}")
+        before, after = read_target(self._state, target), read_target(self._state, trial)
+        names = ddl.renamed_columns(clauses)
+        pairs = [(old, after.columns.get(names.get(name, name), old)) for name, old in before.columns.items()]
+        return any(is_narrower(old, new) for old, new in pairs) or (bool(before.row_keys()) and not after.row_keys())
+
+    def _protect_kept_rows(self, clauses: list[list[Token]], table: Table) -> None:
+        """Raise NotFollowed if clauses may harm rows that only the target has. No check would notice that."""
+        if not self._catalog.keeps_rows(table) or not has_rows(self._state, table.target):
+            return
+        tokens = [token for clause in clauses for token in clause]
+        if Reader(tokens).pass_to("REORGANIZE PARTITION") and Reader(tokens).pass_to("VALUES IN"):
+            raise ddl.NotFollowed("it may drop rows that a filter has kept")
+        if self._loses_values(clauses, table.target):
+            raise ddl.NotFollowed("it narrows a column or removes the key, and a filter keeps rows of this table")
+
+    def _with_constraint_name(self, clause: list[Token], target: Name) -> list[Token]:
+        """Each run of pt-online-schema-change adds or removes underscores in front of the names of foreign keys."""
+        if not Reader(clause).take("DROP FOREIGN KEY"):
+            return clause
+        query = (
+            "SELECT CONSTRAINT_NAME FROM information_schema.TABLE_CONSTRAINTS WHERE CONSTRAINT_TYPE = 'FOREIGN KEY'"
+        )
+        names = [row[0] for row in self._state.rows(f"{query} AND TABLE_SCHEMA = %s AND TABLE_NAME = %s", *target)]
+        similar = [name for name in names if name.lstrip("_") == clause[-1].name.lstrip("_")]
+        if len(similar) != 1:
+            return clause
+        return [*clause[:-1], Token(quote_name(similar[0]), name=similar[0])]
+
+    def _is_filtered(self, name: Name) -> bool:
+        return self._rules.skips_writes(name) or self._rules.keeps_rows(name)
 
     def _has_same_columns(self, first: Name, second: Name) -> bool:
         one, other = self._rules.destination(first), self._rules.destination(second)
@@ -418,6 +465,10 @@ class SchemaChanges:
         state, shown = self._state, shortened(statement.sql)
         with state.transaction():
             self._record_tables(plan)
+            if skip:  # the rows of a shard may remain; a user decides whether a repair deletes them
+                left = [table.target for table in plan.removed]
+                state.update([one for target in left for one in state.shards(target)], owned=False)
+                state.doubt(left, f"the skipped statement {shown[:200]}", has_missed=False)
             if not change.removes_rows:
                 state.update(plan.left_alone, made="")
             if plan.awaited is not None:
@@ -445,12 +496,17 @@ class SchemaChanges:
             if (other := catalog.tables.get(table.name)) is not None and other.status != "followed":
                 state.remove_table(other)
             state.move_table(table)
+            keeps_rows = table.keeps_rows or self._rules.skips_deletes(table.name)
+            state.update([table], keeps_rows=keeps_rows, rules=self._rules.signature(table.name))
+            if self._rules.signature(table.name) != table.rules:
+                state.doubt([table.target], "other filters apply to its new name", has_missed=True)
         for name, origin in plan.added.items():
             made = fingerprint(state, plan.targets[0]) if plan.sql else ""
             plan.named.append(catalog.add(name, status="followed", made=made, **origin))
         for target in dict.fromkeys(plan.targets if plan.sql else ()):
             untouched = [table for table in state.shards(target) if table.made not in ("", ALTERED)]
             state.update(untouched, made=fingerprint(state, target))
+            state.update(state.shards(target), seen=fingerprint(state, target))
 
     def _progress(self) -> Progress:
         saved = self._state.value("SELECT schema_change FROM sources WHERE source = %s", self._rules.source_id)

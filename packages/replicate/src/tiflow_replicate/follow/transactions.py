@@ -1,9 +1,11 @@
 """The transaction that a follower is reading, with its savepoints, and the XA transactions that are prepared."""
 
 from msgspec import Struct, json
+from msgspec.structs import replace
 
-from tiflow_replicate.binlog.events import Name, Rows
+from tiflow_replicate.binlog.events import Name, Row, Rows
 from tiflow_replicate.follow.changes import Shape
+from tiflow_replicate.rules import Rules
 from tiflow_replicate.state import State
 
 ROW_CHARS = 200  #: counted for each row, for the time that it takes
@@ -43,8 +45,10 @@ class Transaction:
     def roll_back(self, savepoint: str | None) -> set[Name]:
         """Drop the changes after a savepoint, or all. Return the tables for which it is too late."""
         count = self._savepoints.get(savepoint or "")
+        if not all(map(str.isascii, self._savepoints)):  # the server may take e and é for the same name
+            count = None
         too_late = set() if count is not None else set(self.taken)
-        if savepoint is not None and count is None:  # it was set before `take`, or the log does not have it
+        if savepoint is not None and count is None:  # it was set before `take`, or its place is unknown
             too_late.update(rows.table for _, rows in self.changes)
             if self.xa is not None:
                 self.xa.give_up()
@@ -63,12 +67,36 @@ class Prepared(Struct):
         self.missed.update(rows.table for rows in self.changes)
         self.changes = []
 
+    def hide_ignored_columns(self, rules: Rules) -> None:
+        """The state is in the target, which must not get these values."""
+        for index, rows in enumerate(self.changes):
+            conditions = repr(rules.expressions(rows.table)).lower()
+            hidden = {name for name in rules.destination(rows.table).ignored if name not in conditions}
+            is_hidden = [name.lower() in hidden for name in rows.columns]
+            if any(is_hidden):
+                changes = [
+                    (_without(before, is_hidden), _without(after, is_hidden)) for before, after in rows.changes
+                ]
+                self.changes[index] = replace(rows, changes=changes)
+
     def store(self, state: State, source: str, xid: str) -> None:
         text = json.encode(self).decode()
         if not state.fits(2 * text):  # it is escaped
             self.give_up()
             text = json.encode(self).decode()
         state.run("REPLACE INTO prepared VALUES (%s, %s, %s)", source, xid, text)
+
+
+def _without(row: Row | None, is_hidden: list[bool]) -> Row | None:
+    return row and tuple("NULL" if hide else value for value, hide in zip(row, is_hidden, strict=True))
+
+
+def miss_in_prepared(state: State, source: str, names: set[Name]) -> None:
+    """Note that the prepared transactions may have changed tables that were not selected at the time."""
+    for xid, text in state.rows("SELECT xid, changes FROM prepared WHERE source = %s", source):
+        prepared = json.decode(text, type=Prepared)
+        prepared.missed |= names
+        prepared.store(state, source, xid)
 
 
 def load_prepared(state: State, source: str, xid: str) -> Prepared | None:
