@@ -165,6 +165,7 @@ def drop_objects(config: Config, objects: Sequence[StoredObject]) -> None:
         existing = _list(target, {one.name[0]: "" for one in objects})
         for one in sorted(existing, key=lambda one: one.kind != "trigger"):  # they use the others
             if (_identity(one), one.table) in wanted:
+                target.run("SET sql_mode = %s", "ORACLE" if one.kind.startswith("package") else SQL_MODE)
                 target.run(f"DROP {one.kind} IF EXISTS {quote_table(one.name)}")
 
 

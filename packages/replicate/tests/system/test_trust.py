@@ -366,6 +366,7 @@ def test_a_table_without_a_key_is_set_aside_and_copied_as_a_whole(job: Replicati
 
     job.target.run("DROP TABLE d.saved; DELETE FROM d.log LIMIT 1")
     assert list(failures(job.check())) == ["d.log"]
+    assert job.check(repair=True)["passed"]
     job.source.run("DELETE FROM log; INSERT INTO log VALUES (1, ''); ALTER TABLE log ADD PRIMARY KEY (n)")
     job.source.run("INSERT INTO log VALUES (2, '')")
     job.assert_equal(may_repair=True)
