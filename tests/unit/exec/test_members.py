@@ -11,6 +11,7 @@ import pytest
 from tests.unit.exec.test_member_protocol import until
 from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon.tasks import Scope
+from tiflow.exec.run.liveness import Liveness
 from tiflow.exec.run.members import MemberProcess, Members
 from tiflow.exec.worker import member_protocol as protocol
 from tiflow.framework.port import Report, Request, Response, Sample
@@ -44,6 +45,21 @@ async def test_a_job_master_starts_when_the_rows_of_all_its_workers_have_arrived
 
     assert [row.name for row in await waiting] == ["w/0", "w/1", "w/2"]
     assert len(await members._rows_for(master)) == 3, "a job master that starts later gets them at once"
+
+
+async def test_a_frozen_member_is_killed_without_waiting_for_its_stacks(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(protocol, "HEARTBEAT_S", 0)
+    monkeypatch.setattr("tiflow.exec.run.members.read_stack", lambda *_: asyncio.Event().wait())
+    members, frozen = new_members(), Mock(key=(7, "worker", 0), liveness=Liveness(), end=None)
+    frozen.run = member(3, 0).run
+    frozen.run.assignment.job_id, frozen.run.assignment.mask = "job", Mock()
+    frozen.liveness.beat(4)
+    members._here[frozen.key] = frozen
+
+    await asyncio.wait_for(members._watch(frozen), 20)
+
+    assert "no heartbeat" in frozen.end.error
+    members._context.tasks.cancel()
 
 
 def test_workers_of_one_placement_have_separate_reports():

@@ -153,11 +153,17 @@ class Members:
                     "member_stuck", job=member.run.assignment.job_id, member=member.key[1], reason=liveness.stuck
                 )
                 member.note(f"tiflow: {liveness.stuck}")
-                try:
-                    member.note(str(await read_stack(member.box, member.run.assignment.mask())))
-                except FailedPrecondition as error:
-                    member.note(f"tiflow: the stacks of this member cannot be read: {error}")
+                # A frozen process never answers, and waiting for it would stop the ticks.
+                self._context.tasks.spawn_contained(self._note_stacks(member))
         self._kill(member, liveness.stuck)
+
+    async def _note_stacks(self, member: MemberProcess) -> None:
+        try:
+            text = str(await read_stack(member.box, member.run.assignment.mask()))
+        except FailedPrecondition as error:
+            text = f"tiflow: the stacks of this member cannot be read: {error}"
+        if self._here.get(member.key) is member:
+            member.note(text)
 
     def stop(self, member: MemberProcess, reason: str) -> None:
         member.stopping = reason
