@@ -65,6 +65,7 @@ _TABLES = {
         different BIGINT NOT NULL DEFAULT 0, repaired BIGINT NOT NULL DEFAULT 0, examples MEDIUMTEXT NOT NULL,
         is_requested BOOL NOT NULL COMMENT 'whether a user has asked for it',
         repaired_before BIGINT NOT NULL COMMENT 'by earlier checks for the same request',
+        kept BIGINT NOT NULL DEFAULT 0 COMMENT 'rows that only the target has, and is meant to have',
         next_id DECIMAL(20) NOT NULL DEFAULT 0 COMMENT 'to which AUTO_INCREMENT was raised', KEY (is_open)""",
     "awaited": """
         table_id BIGINT COMMENT 'a shard that has yet to make a schema change that another one has made',
@@ -77,6 +78,7 @@ _TABLES = {
         cut_over BOOL NOT NULL DEFAULT FALSE COMMENT 'whether the followers must stop'""",
 }
 DOUBT_CHARS = 1_000
+_RETIRED = "{} (retired)"  #: no source can have this id
 
 #: the lane that has all rows of a table, or the indexes of the values whose hash chooses the lane of each row
 Division: TypeAlias = int | tuple[int, ...]
@@ -191,10 +193,6 @@ class State(Database):
                 self.run("UPDATE job SET owner = %s", job_id)
             for source in self.source_ids:
                 self.run("INSERT IGNORE INTO sources (source) VALUES (%s)", source)
-            # The rows of a source that was removed from the job must not be deleted as extra.
-            query = "SELECT DISTINCT target_schema, target_table FROM `tables` WHERE source NOT IN %s"
-            for target in self.rows(f"{query} AND status <> 'new'", self.source_ids):
-                self.update(self.shards(target), keeps_rows=True)
 
     # ---- positions
 
@@ -251,8 +249,24 @@ class State(Database):
         """Return all tables that have written to this target."""
         return self.tables("target_schema = %s AND target_table = %s AND status <> 'new'", *target)
 
+    def retire(self, table: Table) -> None:
+        """Stop replicating a shard whose rows stay in the merged table, like those of a source that was removed."""
+        self.run("DELETE FROM awaited WHERE table_id = %s", table.id)
+        self.update([table], source=_RETIRED.format(table.source))
+
+    def has_retired_shards(self, target: Name) -> bool:
+        query = (
+            "SELECT 1 FROM `tables` WHERE (target_schema, target_table) = %s AND source NOT IN %s AND status <> 'new'"
+        )
+        return bool(self.rows(query, target, self.source_ids))
+
     def add_table(self, source: str, name: Name, target: Name, **fields: Any) -> int:
         """Add a table with these other columns, and return its id."""
+        if fields["status"] != "new":
+            query = (
+                "DELETE FROM `tables` WHERE (source, source_schema, source_table, target_schema, target_table) = %s"
+            )
+            self.run(query, (_RETIRED.format(source), *name, *target))
         names = ", ".join(["source, source_schema, source_table, target_schema, target_table", *fields])
         self.run(f"INSERT INTO `tables` ({names}) VALUES %s", (source, *name, *target, *fields.values()))
         return int(self.value("SELECT LAST_INSERT_ID()"))

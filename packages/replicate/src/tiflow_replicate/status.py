@@ -178,7 +178,7 @@ class Summary:
             "can_skip": any("stopped_at" in worker.status for worker in workers.values()),
             "verified_tables": overview.verified,
             "repaired_rows": overview.repaired,
-            "warnings": [*overview.warnings, *self.warnings],
+            "warnings": [text.replace("<job>", self._job_id) for text in (*overview.warnings, *self.warnings)],
         }
         speed = f"{status['rows_per_s']:,.0f} changes/s"
         if overview.phase == "copying" or overview.to_check:

@@ -66,7 +66,11 @@ class Request(Struct):
     def summary(self) -> dict[str, Any]:
         state = "done" if self.stage == "done" else "running"
         found = {"number": self.number, "state": state, "repair": self.repair, "passed": self.passed}
-        return found | {"cutover": self.cutover is not None, "problems": self.problems} | self.totals
+        return (
+            found
+            | {"cutover": self.cutover is not None, "switches": self.switches, "problems": self.problems}
+            | self.totals
+        )
 
 
 def read_request(state: State) -> Request | None:
@@ -99,7 +103,7 @@ class Requests:
     def begin_resync(self, source: str) -> int:
         """Let a follower continue at the end of its log. Return the number of the check that repairs the tables."""
         with self._state.transaction():
-            number = self._begin(repair=True)
+            number = self._begin()  # the follower doubts all its tables, so they are repaired
             self._state.run("UPDATE sources SET resync = TRUE WHERE source = %s", source)
         return number
 

@@ -57,11 +57,20 @@ class Verifier:
     def _begin_doubted(self, is_due: str, mode: ChooseMode, *, is_requested: bool) -> None:
         state = self._state
         with state.transaction():
-            self._doubt_children(state.tables(f"{is_due} AND overwrite"))
-            due = {table.id: table.target for table in state.tables(is_due)}
-            tables = state.tables("(target_schema, target_table) IN %s", [("", ""), *due.values()])
-            groups = [group for group in self._groups(tables) if any(table.id in due for table in group)]
-            self._begin(groups, mode, is_requested=is_requested)
+            self._doubt_children(table for group in self._ready_groups(is_due) for table in group if table.overwrite)
+            self._begin(self._ready_groups(is_due), mode, is_requested=is_requested)
+
+    def _ready_groups(self, condition: str = "TRUE") -> list[list[Table]]:
+        """Return the groups that can be checked now, and in which a table satisfies an SQL condition."""
+        state = self._state
+        due, copying = {table.id: table.target for table in state.tables(condition)}, state.copying()
+        groups = self._groups(state.tables("(target_schema, target_table) IN %s", [("", ""), *due.values()]))
+        return [
+            group
+            for group in groups
+            if any(table.id in due for table in group)
+            and all(table.status == "followed" and not table.problem and table.id not in copying for table in group)
+        ]
 
     def _doubt_children(self, parents: Iterable[Table]) -> None:
         """Cascades stop at rows that the target lacks, and do not happen for changes that were not applied."""
@@ -72,7 +81,8 @@ class Verifier:
         """Begin the checks of all tables, in place of those that are running. Call it in a transaction."""
         state = self._state
         self._doubt_children(state.tables("doubt <> '' AND overwrite"))
-        if keyless := {table.target for table in state.tables("keyless")}:  # a cascade may have raced with its copy
+        keyless = {table.target for table in state.tables("keyless")}
+        if keyless and only_unverified:  # a cascade may have raced with the last copy
             children = self._children(table.target for table in state.tables())
             state.doubt(keyless & children, "cascades reach it", has_missed=False)
         unfinished = "SELECT id FROM checks WHERE is_open AND different"
@@ -89,7 +99,7 @@ class Verifier:
                 return self._own_mode(group)
             return "compare"
 
-        self._begin(self._groups(state.tables()), mode, is_requested=True)
+        self._begin(self._ready_groups(), mode, is_requested=True)
 
     def _own_mode(self, group: Sequence[Table]) -> Mode:
         return "repair" if all(table.owned for table in group) else "compare"
@@ -97,10 +107,7 @@ class Verifier:
     def _begin(self, groups: Iterable[list[Table]], mode: ChooseMode, *, is_requested: bool) -> None:
         """The report of a request also shows what its earlier checks of the same tables have repaired."""
         state = self._state
-        copying = state.copying()
         for group in groups:
-            if any(table.status != "followed" or table.problem or table.id in copying for table in group):
-                continue
             ids, first = [table.id for table in group], group[0]
             rows = state.value("SELECT SUM(GREATEST(rows_copied, rows_estimated)) FROM `tables` WHERE id IN %s", ids)
             chosen: Mode = "counter" if self._is_filtered(group) else mode(group)
@@ -167,14 +174,14 @@ class Verifier:
         """Return the last check of each table, those that have failed first."""
         state = self._state
         counts = "rows_checked, different + repaired_before, repaired + repaired_before"
-        columns = f"id, mode, is_open, {counts}, examples, next_id"
+        columns = f"id, mode, is_open, {counts}, examples, next_id, kept"
         checks = {row[0]: row[1:] for row in state.rows(f"SELECT {columns} FROM checks")}
         open_tables = state.open_tables()
         tables = state.tables()
         found = []
         for group in [*self._groups(tables), *([table] for table in tables if table.status == "new")]:
             first = group[0]
-            mode, is_open, rows, different, repaired, examples, next_id = checks.get(first.check_id, _NO_CHECK)
+            mode, is_open, rows, different, repaired, examples, next_id, kept = checks.get(first.check_id, _NO_CHECK)
             errors = [open_tables[table.id] for table in group if table.id in open_tables]
             skipped = self._why_not_checked(group)
             if not skipped and (errors or is_open):
@@ -191,6 +198,7 @@ class Verifier:
                     "keys": json.decode(examples),
                     "skipped": skipped,
                     "trusted": mode == "counter" and not skipped,
+                    "kept": kept,
                     "next_id": int(next_id),
                 }
             )
@@ -237,7 +245,7 @@ class Verifier:
         return found
 
 
-_NO_CHECK = ("", False, 0, 0, 0, "[]", 0)
+_NO_CHECK = ("", False, 0, 0, 0, "[]", 0, 0)
 
 
 def has_failed(entry: dict[str, Any]) -> bool:

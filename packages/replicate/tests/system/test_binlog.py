@@ -93,7 +93,8 @@ def test_a_stream_from_any_end_yields_the_rest(source: Source, use_gtid: bool) -
                 inside = True
                 events.append(event)
         assert End(idle=True) in islice(stream, 5)
-    assert outline(events) == "| 1 | 2 savepoint 3 | CREATE | 4 | CREATE 1 3 | 5 | 6 | 1"
+    one_phase = "xa start 6 xa one phase" if MYSQL_ROOT else "6"
+    assert outline(events) == f"| 1 | 2 savepoint 3 | CREATE | 4 | CREATE 1 3 | 5 | {one_phase} | 1"
     assert not any("START TRANSACTION" in event.sql for event in events if isinstance(event, Statement))
     for position, count in ends.items():
         assert source.events(msgspec.json.decode(msgspec.json.encode(position), type=Position)) == events[count:]

@@ -260,6 +260,19 @@ def test_a_gap_is_final_until_a_resync(job: Replication, gtid: bool, loss: str):
     job.assert_equal(may_repair=True)
 
 
+def test_a_resync_neither_deletes_nor_accepts_rows_that_a_filter_may_have_kept(job: Replication):
+    job.configure(filters={"keep": KEEP | {"events": ["truncate table"]}})
+    begin(job, "CREATE TABLE orders (id INT PRIMARY KEY); INSERT INTO orders VALUES (1)")
+    job.stop()
+    job.source.run("TRUNCATE orders")
+    job.target.run("UPDATE tiflow_test.sources SET gap = 'the log was purged'")
+    job.start()
+    job.blocked()
+    job.resync()
+    assert failures(job.report()) == {"d.orders": "id = 1: extra"}
+    assert job.rows("d.orders") == [(1,)]
+
+
 # ---- the check
 
 
@@ -534,12 +547,18 @@ def test_a_table_is_repaired_when_a_filter_is_removed(job: Replication):
     job.assert_equal(may_repair=True)
 
 
-def test_the_rows_of_a_shard_that_is_no_longer_selected_stay(job: Replication):
+def test_the_rows_of_a_shard_that_is_no_longer_selected_stay_until_it_returns(job: Replication):
     job.configure(routes={"r": {"schema-pattern": "d", "table-pattern": "t_?", "target-table": "t"}})
     begin(job, "CREATE TABLE t_1 (id INT PRIMARY KEY); CREATE TABLE t_2 LIKE t_1; INSERT INTO t_2 VALUES (2)")
     update(job, block_allow_list=ignoring("t_2"))
     job.source.run("ALTER TABLE t_1 ADD n INT")
+    assert job.check(repair=True)["tables"][0]["kept"] == 1
     assert job.rows("d.t") == [(2, None)]
+    job.source.run("ALTER TABLE t_2 ADD n INT; UPDATE t_2 SET id = 3")
+    job.wait()
+    job.configure(check_after_copy=True)
+    update(job, block_allow_list=ignoring("none"))
+    assert job.rows("d.t") == [(3, None)]
 
 
 def test_a_child_is_reported_when_the_cascades_of_its_parent_no_longer_arrive(job: Replication):

@@ -37,6 +37,8 @@ def check_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
         repaired = comparison.repair(differences)
     examples = [f"{show_key(shard.identity, key)}: {kind}" for key, kind in list(differences.items())[:EXAMPLES]]
     add_results(servers, chunk, rows, len(differences), repaired, examples)
+    if comparison.kept:
+        servers.state.run("UPDATE checks SET kept = kept + %s WHERE id = %s", comparison.kept, chunk.check_id)
     return rows
 
 
@@ -62,7 +64,8 @@ def raise_counter(servers: Servers, shard: Shard, chunk: Chunk) -> None:
     """Raise AUTO_INCREMENT to that of the sources. The log does not have the ids of rows that were rolled back."""
     target, shards = shard.mapping.target, siblings(servers, shard)
     is_requested = servers.target.value("SELECT is_requested FROM checks WHERE id = %s", chunk.check_id)
-    if not is_requested or not any(column.auto_increment for column in target.columns.values()):
+    is_due = is_requested or servers.config.task_mode == "full"  # such a job has no cut-over
+    if not is_due or not any(column.auto_increment for column in target.columns.values()):
         return
     next_id = max(Declaration(one.database, one.name).next_id for one in shards)
     servers.wait_for_followers(one.table for one in shards)
@@ -78,6 +81,11 @@ def raise_counter(servers: Servers, shard: Shard, chunk: Chunk) -> None:
                 table=shard.name,
             ) from None
         servers.target.run("UPDATE checks SET next_id = %s WHERE id = %s", next_id, chunk.check_id)
+
+
+def keeps_rows(servers: Servers, shards: Sequence[Shard]) -> bool:
+    """Whether the target is meant to have rows that these shards do not have."""
+    return any(one.table.keeps_rows for one in shards) or servers.target.has_retired_shards(shards[0].table.target)
 
 
 def compared_columns(shards: Sequence[Shard]) -> list[str]:
@@ -98,7 +106,8 @@ class _Comparison:
         self._tables = [shard.table for shard in self._shards]
         self._target = Side(servers.target, first.table.target, first.mapping.target.columns, first.only)
         self._names = compared_columns(self._shards)
-        self._keeps_rows = any(table.keeps_rows for table in self._tables)
+        self._keeps_rows = keeps_rows(servers, self._shards)
+        self.kept = 0  #: rows that only the target has, and is meant to have
 
     def compare(self, chunk: Chunk) -> tuple[int, dict[Row, str]]:
         """Return the number of rows in the sources, and the keys that differ with the kind of difference."""
@@ -115,6 +124,8 @@ class _Comparison:
                 raise TooLarge(side, count)
         source, target = self._in_sources(conditions), self._digests(self._target, conditions[self._target])
         suspects = _differences(source, target)
+        if self._keeps_rows:
+            self.kept = list(suspects.values()).count("extra")
         for _ in range(ROUNDS):
             if self._keeps_rows:
                 suspects = {key: kind for key, kind in suspects.items() if kind != "extra"}

@@ -43,6 +43,7 @@ class CheckedTable(Struct, frozen=True):
     skipped: str = ""  #: why it was not checked
     trusted: bool = False  #: whether a cut-over has relied on an earlier check
     accepted: bool = False  #: whether a cut-over was told that it need not be equal
+    kept: int = 0  #: rows that only the target has, because of a filter or a shard that is no longer selected
     next_id: int = 0  #: to which its AUTO_INCREMENT was raised
 
     @property
@@ -57,6 +58,7 @@ class Check(Struct, frozen=True):
     state: str = "running"
     repair: bool = False
     cutover: bool = False
+    switches: bool = False  #: whether it is a cut-over, and not a dry run
     passed: bool = False
     rows: int = 0
     different: int = 0

@@ -30,6 +30,7 @@ from tiflow_replicate.cli.records import Check, CheckedTable, LastError, Skipped
 T = TypeVar("T")
 
 POLL_S = 0.25
+RESTART_WAIT_S = 60.0  #: for a job master
 SHOWN_TABLES = 30
 
 
@@ -96,7 +97,7 @@ def cutover(job_id: str, dry_run: bool, accept: tuple[str, ...], without_objects
     """
     _running_job(job_id)
     options = {"dry_run": dry_run, "accept": accept, "without_objects": without_objects}
-    found = _wait(job_id, _ask(job_id, "cutover", Check, options))
+    found = _wait(job_id, _start_cutover(job_id, options))
     if found.passed and not dry_run:
         connect().job(job_id).wait()
     if not print_data(found, _failed_tables(found)):
@@ -192,6 +193,30 @@ def _start_check(job_id: str, repair: bool) -> Check:
     if repair and not last.repair:
         echo(f"warning: check {last.number} does not repair; run this command again when it is done", err=True)
     return last
+
+
+def _start_cutover(job_id: str, options: dict[str, object]) -> Check:
+    """Start a cut-over. If the answer is lost, find out whether it has begun: it may end the replication."""
+    number = (_last_check(job_id) or Check(0)).number + 1
+    try:
+        return _ask(job_id, "cutover", Check, options)
+    except (FailedPrecondition, OutcomeUnknown, Unavailable):
+        give_up_s = time.monotonic() + RESTART_WAIT_S
+        while connect().job(job_id).info().state != "succeeded":
+            try:
+                last = _last_check(job_id) or Check(0)
+            except (FailedPrecondition, Unavailable):
+                if time.monotonic() > give_up_s:
+                    text = (
+                        f"the cut-over may have begun; keep the source read-only, and see `tiflow job get {job_id}`"
+                    )
+                    raise OutcomeUnknown(text) from None
+                time.sleep(POLL_S)
+                continue
+            if last.number == number and last.cutover and last.switches != options["dry_run"]:
+                break
+            raise
+        return Check(number)
 
 
 def _lag(lag_s: float | None) -> str:
@@ -314,6 +339,8 @@ def _show_details(found: Check, listed: Sequence[CheckedTable]) -> None:
     for one in found.tables:
         if one.skipped:
             echo(f"{one.table} was not checked: {one.skipped}")
+        if one.kept:
+            echo(f"{one.table}: rows that only the target has, and keeps by the rules: {one.kept:,}")
         if one.next_id:
             echo(f"{one.table}: AUTO_INCREMENT was raised to {one.next_id}, as in the source")
         if one.keys:

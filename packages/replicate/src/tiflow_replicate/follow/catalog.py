@@ -12,6 +12,7 @@ from tiflow_replicate.database import Again, Blocked, Database, SqlError
 from tiflow_replicate.definitions import Comparer, fingerprint
 from tiflow_replicate.follow import ddl
 from tiflow_replicate.follow.changes import Shape
+from tiflow_replicate.follow.transactions import miss_in_prepared
 from tiflow_replicate.problems import printable
 from tiflow_replicate.rules import Destination, Rules, originals
 from tiflow_replicate.state import State, Table
@@ -67,15 +68,17 @@ class Catalog:
         if not name[1]:
             return  # it stands for the hidden tables of a schema
         if not rules.wants(name) or rules.destination(name).table != table.target:
-            state.remove_table(table)
-            if table.status != "new":
-                state.update(state.shards(table.target), keeps_rows=True)  # its rows stay in a merged table
-                state.ask_for_review(table.source)  # it may be the parent of other tables
+            if table.status != "new" and self.is_merged(table):
+                state.retire(table)
+            else:
+                state.remove_table(table)
+            state.ask_for_review(table.source)  # it may be the parent of other tables
         elif table.rules != rules.signature(name):
             keeps_rows = table.keeps_rows or rules.skips_deletes(name)
             state.update([table], rules=rules.signature(name), keeps_rows=keeps_rows, compare=table.compare or "fit")
             state.doubt([table.target], "its rules have changed", has_missed=True)
             state.invalidate_chunks([table.target])
+            miss_in_prepared(state, table.source, {name})
 
     def reload(self) -> None:
         """Read the tables again, and forget all that was derived from their definitions."""
@@ -204,7 +207,8 @@ class Catalog:
         return bool(table.keeps_rows) or self.rules.keeps_rows(table.name)
 
     def is_merged(self, table: Table) -> bool:
-        return any(one.id != table.id for one in self.state.shards(table.target))
+        has_others = any(one.id != table.id for one in self.state.shards(table.target))
+        return has_others or self.state.has_retired_shards(table.target)
 
     def is_replaceable(self, table: Table) -> bool:
         """Whether nothing is lost if the target of a table is dropped and copied again."""

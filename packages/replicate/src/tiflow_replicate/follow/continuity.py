@@ -73,7 +73,9 @@ def _start(config: Config, settings: Source, source: Database, state: State, ser
         state.reset_positions(source_id, position, Mark(), config.worker_count)
         tables = state.tables("source = %s", source_id)
         rules = Rules(config, settings)
-        state.update([table for table in tables if rules.keeps_rows(table.name)], keeps_rows=True)
+        for table in tables:
+            # The gap may hide a TRUNCATE whose rows a filter would have kept. Then only a user deletes extra rows.
+            state.update([table], owned=table.keeps_rows or not rules.keeps_rows(table.name))
         state.doubt([table.target for table in tables], "a part of the binary log is missing", has_missed=True)
         state.update(tables, compare="same", due_s=0, alterations=None)
         state.invalidate_chunks([table.target for table in tables])

@@ -225,7 +225,9 @@ class _Session:
             self._has_trusted |= len(probable) + len(possible) < len(self._catalog.tables)
         elif change.event == "harmless":
             # The source has shown its objects as they were later, which may have been after this statement.
-            if self._has_trusted and not {"TRIGGER", "VIEW", "FUNCTION"}.isdisjoint(token.word for token in tokens):
+            words = [token.word for token in tokens]
+            is_about_code = not {"TRIGGER", "VIEW", "FUNCTION"}.isdisjoint(words)
+            if self._has_trusted and is_about_code and words[0] in ("CREATE", "ALTER", "DROP"):
                 reason = "a statement that was logged as text may have used an object that has changed since"
                 self._miss([], reason, also=self._catalog.followed())
                 self._has_trusted = False

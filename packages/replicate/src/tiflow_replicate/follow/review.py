@@ -213,6 +213,8 @@ class Review:
                 f"{show_table(table.target)} cannot be created in the target: {error}. Create it there yourself, or "
                 f"put {show_table(name)} into ignore-tables."
             ) from None
+        query = "DELETE FROM `tables` WHERE (target_schema, target_table) = %s AND source NOT IN %s"
+        state.run(query, table.target, state.source_ids)  # the rows of retired shards are gone
         state.update(state.shards(table.target), owned=True)
         state.doubt([table.target], "its target was created again", has_missed=True)
         created = describe_table(state, table.target)
@@ -225,6 +227,8 @@ class Review:
             later = "It is copied again as a whole: at growing intervals, for each check, and at the cut-over."
             if table.keeps_rows or self._rules.skips_rows(table.name):
                 later = "Its changes do not reach the target, since a new copy would ignore the filters."
+            elif table.status == "followed" and not table.owned:
+                later = "Only `tiflow replicate check <job> --repair` copies it again, until it is equal once."
             return f"{shown} is set aside, because it has no primary key or unique index of NOT NULL columns. {later}"
         if self._rules.skips_writes(table.name):
             return f"{shown} cannot be checked, because filters skip some of its inserts or updates."

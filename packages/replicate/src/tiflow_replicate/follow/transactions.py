@@ -92,7 +92,7 @@ def _without(row: Row | None, is_hidden: list[bool]) -> Row | None:
 
 
 def miss_in_prepared(state: State, source: str, names: set[Name]) -> None:
-    """Note that the prepared transactions may have changed tables that were not selected at the time."""
+    """Note that the prepared transactions may lack changes of these tables, since they had other rules then."""
     for xid, text in state.rows("SELECT xid, changes FROM prepared WHERE source = %s", source):
         prepared = json.decode(text, type=Prepared)
         prepared.missed |= names
