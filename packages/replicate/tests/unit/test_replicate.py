@@ -3,12 +3,17 @@
 import re
 import sqlite3
 from contextlib import closing
+from io import BytesIO
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
+import pymysql
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tiflow_replicate.binlog import source
 from tiflow_replicate.binlog.events import Rows
 from tiflow_replicate.binlog.position import Position
 from tiflow_replicate.columns import Column
@@ -147,6 +152,26 @@ def test_only_the_names_of_columns_are_translated(sql: str, clauses: list[str]):
 def test_a_change_that_would_give_other_rows_is_not_followed(sql: str):
     with pytest.raises(ddl.NotFollowed):
         translate(sql)
+
+
+@given(events=st.lists(st.binary(max_size=20), max_size=6), block_bytes=st.integers(1, 40), cut=st.integers(0, 200))
+def test_a_stream_yields_only_whole_events_wherever_its_blocks_and_the_connection_end(events, block_bytes, cut):
+    packet_bytes, data, ends = 7, b"", []
+    for event in events:
+        payload = b"\0" + event
+        for start in range(0, len(payload) + 1, packet_bytes):  # a full packet announces another one
+            part = payload[start : start + packet_bytes]
+            data += len(part).to_bytes(4, "little") + part
+        ends.append(len(data))
+    found: list[bytes] = []
+
+    with (
+        patch.multiple(source, _BLOCK_BYTES=block_bytes, _PACKET_BYTES_MAX=packet_bytes),
+        pytest.raises(pymysql.OperationalError),
+    ):
+        found.extend(source.read_events(SimpleNamespace(_rfile=BytesIO(data[:cut]))))
+
+    assert found == [event for event, end in zip(events, ends, strict=True) if end <= cut]
 
 
 def test_the_lag_is_the_time_since_the_source_last_had_nothing_that_the_target_lacks():

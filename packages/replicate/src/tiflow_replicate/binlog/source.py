@@ -5,8 +5,8 @@ The commands are COM_BINLOG_DUMP and COM_BINLOG_DUMP_GTID of the replication pro
 
 import secrets
 import struct
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from typing import Any, TypeAlias
 from uuid import UUID
 
@@ -31,6 +31,9 @@ _DUMP = struct.Struct("<IHI")
 _DUMP_GTID = struct.Struct("<HIIQI")
 #: the header of an event, which is skipped, and an offset; the name of the file follows
 _ROTATE = struct.Struct("<19xQ")
+_BLOCK_BYTES = 1 << 16
+_PACKET_BYTES_MAX = (1 << 24) - 1
+_ERROR = 0xFF  #: the first byte of a packet
 _NO_FLAGS = 0  #: the server skips nothing, and waits for new events at the end of its log
 _FIRST_OFFSET = 4  #: a file starts with a magic number
 _HEARTBEAT_NS = round(HEARTBEAT_S * 1e9)
@@ -65,6 +68,43 @@ def open_log(connect: Callable[..., Connection], start: Position) -> tuple[Conne
         on_error.pop_all()
     (offset,) = _ROTATE.unpack_from(rotate)
     return connection, source, Position(rotate[_ROTATE.size :].decode(), offset)
+
+
+def read_events(connection: Connection) -> Iterator[bytes]:
+    """Yield the raw events that follow `open_log`. Raises pymysql.OperationalError when they end."""
+    start = b""  # of an event that needs several packets
+    for packet in _read_packets(connection):
+        if len(packet) == _PACKET_BYTES_MAX:
+            start += packet
+            continue
+        if start:
+            packet, start = start + packet, b""
+        if packet[0] == _ERROR:
+            pymysql.err.raise_mysql_exception(packet)
+        if packet[0]:  # the server shuts down
+            break
+        yield packet[1:]
+    raise lost()
+
+
+def _read_packets(connection: Connection) -> Iterator[bytes]:
+    """Cut packets out of large blocks. PyMySQL reads them one by one, which takes a quarter of a follower's time."""
+    file = connection._rfile  # type: ignore[attr-defined]
+    with suppress(OSError):
+        while block := file.read1(_BLOCK_BYTES):
+            at, size = 0, len(block)
+            while at < size:
+                if at + 4 > size:  # the block ends within a header
+                    block, at = block[at:] + file.read(at + 4 - size), 0
+                    if (size := len(block)) < 4:
+                        return
+                start, at = at + 4, at + 4 + int.from_bytes(block[at : at + 3], "little")
+                packet = block[start:at]
+                if at > size:
+                    packet += file.read(at - size)
+                    if len(packet) < at - start:
+                        return
+                yield packet
 
 
 def close(connection: Connection) -> None:

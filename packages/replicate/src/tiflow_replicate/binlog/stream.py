@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from tiflow_replicate.binlog.decoder import Decoder
 from tiflow_replicate.binlog.events import Event, Name, Place
 from tiflow_replicate.binlog.position import Position, parse_gtids
-from tiflow_replicate.binlog.source import Connection, close, lost, open_log
+from tiflow_replicate.binlog.source import Connection, close, open_log, read_events
 
 
 class Stream:
@@ -26,7 +26,7 @@ class Stream:
         gtids = None if start.gtids is None else parse_gtids(start.gtids)
         self._connection, source, first = open_log(connect, start if gtids is None else Position(gtids=str(gtids)))
         self._decoder = Decoder(source, first, gtids, wanted)
-        self._events = self._decoder.decode(self._packets())
+        self._events = self._decoder.decode(read_events(self._connection))
 
     def __iter__(self) -> Iterator[Event]:
         return self._events
@@ -47,13 +47,3 @@ class Stream:
     def close(self) -> None:
         """Close the connection. Call it from the thread that iterates."""
         close(self._connection)
-
-    def _packets(self) -> Iterator[bytes]:
-        connection = self._connection
-        while connection.open:
-            # PyMySQL has no public method for this.
-            packet = connection._read_packet().get_all_data()  # type: ignore[no-untyped-call]
-            if packet[0]:  # the server shuts down
-                break
-            yield packet[1:]
-        raise lost()

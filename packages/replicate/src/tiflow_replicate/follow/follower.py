@@ -314,8 +314,8 @@ class _Session:
         if self._finished_xid:
             delete_prepared(self._state, self._source_id, self._finished_xid)
             self._finished_xid = ""
-        if now_s >= self._chores_s and not self._lanes.is_recovering:
-            self._do_chores(now_s)
+        if (now_s >= self._chores_s or (event.idle and self._pending)) and not self._lanes.is_recovering:
+            self._do_chores()
         if event.idle and now_s >= self._expected[0]:
             self._check_idle_stream(now_s)
 
@@ -347,7 +347,7 @@ class _Session:
 
     # ---- between two transactions
 
-    def _do_chores(self, now_s: float) -> None:
+    def _do_chores(self) -> None:
         state = self._state
         if state.value("SELECT resync FROM sources WHERE source = %s", self._source_id):
             raise Again
@@ -361,10 +361,11 @@ class _Session:
         open_tables = state.open_tables()
         self._has_chunks = bool(open_tables)
         if "settle" not in self._pending:
-            written = state.tables("source = %s AND overwrite AND doubt = ''", self._source_id)
-            if overwrites := {table.id: table.overwrite for table in written if table.id not in open_tables}:
+            query = "SELECT id, overwrite FROM `tables` WHERE source = %s AND overwrite AND doubt = ''"
+            written = state.rows(query, self._source_id)
+            if overwrites := {id_: overwrite for id_, overwrite in written if id_ not in open_tables}:
                 self._after_now("settle", partial(self._settle, overwrites))
-        self._chores_s = time.monotonic() + (BATCH_S if "review" in self._pending else CHORES_S)
+        self._chores_s = time.monotonic() + CHORES_S
 
     def _after_now(self, name: str, work: Callable[[], None]) -> None:
         self._pending[name] = self._source.position(self._saved.gtids is not None), work
