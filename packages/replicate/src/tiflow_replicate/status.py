@@ -54,7 +54,7 @@ def read_overview(state: State) -> Overview:
 def _read_overview(state: State) -> Overview:
     request, copying = read_request(state), state.copying()
     sources = state.rows(
-        "SELECT source, COUNT(*), SUM(verified), SUM(rows_repaired), SUM(rows_copied), "
+        "SELECT source, COUNT(*), SUM(verified AND problem = ''), SUM(rows_repaired), SUM(rows_copied), "
         "SUM(GREATEST(rows_copied, IF(id IN %s, rows_estimated, 0))) "
         "FROM `tables` WHERE source IN %s GROUP BY source",
         *([0, *copying], state.source_ids),
