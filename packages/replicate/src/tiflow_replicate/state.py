@@ -193,6 +193,10 @@ class State(Database):
                 self.run("UPDATE job SET owner = %s", job_id)
             for source in self.source_ids:
                 self.run("INSERT IGNORE INTO sources (source) VALUES (%s)", source)
+            # The rows of a source that was removed from the job must not be deleted as extra.
+            query = "SELECT DISTINCT target_schema, target_table FROM `tables` WHERE source NOT IN %s"
+            for target in self.rows(f"{query} AND status <> 'new'", self.source_ids):
+                self.update(self.shards(target), keeps_rows=True)
 
     # ---- positions
 
@@ -251,8 +255,20 @@ class State(Database):
 
     def retire(self, table: Table) -> None:
         """Stop replicating a shard whose rows stay in the merged table, like those of a source that was removed."""
+        self.update(self.shards(table.target), keeps_rows=True)
         self.run("DELETE FROM awaited WHERE table_id = %s", table.id)
         self.update([table], source=_RETIRED.format(table.source))
+
+    def end_retirement(self, source: str, name: Name, target: Name) -> bool:
+        """Forget that a shard was retired. Return whether it was the last such shard of its target."""
+        query = "DELETE FROM `tables` WHERE (source, source_schema, source_table, target_schema, target_table) = %s"
+        return bool(self.run(query, (_RETIRED.format(source), *name, *target))) and not self.has_retired_shards(
+            target
+        )
+
+    def forget_retired_shards(self, target: Name) -> None:
+        query = "DELETE FROM `tables` WHERE (target_schema, target_table) = %s AND source NOT IN %s"
+        self.run(query, target, self.source_ids)
 
     def has_retired_shards(self, target: Name) -> bool:
         query = (
@@ -262,11 +278,6 @@ class State(Database):
 
     def add_table(self, source: str, name: Name, target: Name, **fields: Any) -> int:
         """Add a table with these other columns, and return its id."""
-        if fields["status"] != "new":
-            query = (
-                "DELETE FROM `tables` WHERE (source, source_schema, source_table, target_schema, target_table) = %s"
-            )
-            self.run(query, (_RETIRED.format(source), *name, *target))
         names = ", ".join(["source, source_schema, source_table, target_schema, target_table", *fields])
         self.run(f"INSERT INTO `tables` ({names}) VALUES %s", (source, *name, *target, *fields.values()))
         return int(self.value("SELECT LAST_INSERT_ID()"))

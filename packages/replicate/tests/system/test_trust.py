@@ -270,7 +270,8 @@ def test_a_resync_neither_deletes_nor_accepts_rows_that_a_filter_may_have_kept(j
     job.blocked()
     job.resync()
     assert failures(job.report()) == {"d.orders": "id = 1: extra"}
-    assert job.rows("d.orders") == [(1,)]
+    job.source.run("INSERT INTO orders VALUES (1)")
+    assert eventually(lambda: job.followers[0].problem.error).key == "id = 1"
 
 
 # ---- the check
@@ -556,9 +557,22 @@ def test_the_rows_of_a_shard_that_is_no_longer_selected_stay_until_it_returns(jo
     assert job.rows("d.t") == [(2, None)]
     job.source.run("ALTER TABLE t_2 ADD n INT; UPDATE t_2 SET id = 3")
     job.wait()
-    job.configure(check_after_copy=True)
     update(job, block_allow_list=ignoring("none"))
+    assert failures(job.check()) == {"d.t": "id = 2: extra"}
+    assert job.check(repair=True)["passed"]
     assert job.rows("d.t") == [(3, None)]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["SET binlog_format = STATEMENT; DELETE FROM t_1", "ALTER TABLE t_1 MODIFY id TINYINT", "RENAME TABLE t_1 TO u"],
+)
+def test_the_rows_of_a_shard_that_is_no_longer_selected_are_protected_like_kept_ones(job, statement: str):
+    job.configure(routes={"r": {"schema-pattern": "d", "table-pattern": "t_?", "target-table": "t"}})
+    begin(job, "CREATE TABLE t_1 (id INT PRIMARY KEY); CREATE TABLE t_2 LIKE t_1; INSERT INTO t_2 VALUES (999)")
+    update(job, block_allow_list=ignoring("t_2"))
+    job.source.run(statement)
+    assert job.blocked().statement
 
 
 def test_a_child_is_reported_when_the_cascades_of_its_parent_no_longer_arrive(job: Replication):

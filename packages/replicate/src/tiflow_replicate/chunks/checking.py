@@ -83,11 +83,6 @@ def raise_counter(servers: Servers, shard: Shard, chunk: Chunk) -> None:
         servers.target.run("UPDATE checks SET next_id = %s WHERE id = %s", next_id, chunk.check_id)
 
 
-def keeps_rows(servers: Servers, shards: Sequence[Shard]) -> bool:
-    """Whether the target is meant to have rows that these shards do not have."""
-    return any(one.table.keeps_rows for one in shards) or servers.target.has_retired_shards(shards[0].table.target)
-
-
 def compared_columns(shards: Sequence[Shard]) -> list[str]:
     """Return the columns that all shards have, except those that both sides compute alike whenever they are read."""
     first, in_target = shards[0], shards[0].mapping.target.columns
@@ -106,7 +101,7 @@ class _Comparison:
         self._tables = [shard.table for shard in self._shards]
         self._target = Side(servers.target, first.table.target, first.mapping.target.columns, first.only)
         self._names = compared_columns(self._shards)
-        self._keeps_rows = keeps_rows(servers, self._shards)
+        self._keeps_rows = any(table.keeps_rows for table in self._tables)
         self.kept = 0  #: rows that only the target has, and is meant to have
 
     def compare(self, chunk: Chunk) -> tuple[int, dict[Row, str]]:

@@ -6,7 +6,7 @@ from contextlib import closing
 from typing import TypeAlias
 
 from tiflow_replicate.binlog.json import finish_literals
-from tiflow_replicate.chunks.checking import add_results, compared_columns, keeps_rows, mode_of
+from tiflow_replicate.chunks.checking import add_results, compared_columns, mode_of
 from tiflow_replicate.chunks.copying import siblings
 from tiflow_replicate.chunks.ranges import Shard, Side
 from tiflow_replicate.chunks.servers import Servers
@@ -54,7 +54,7 @@ def _rewrite(servers: Servers, shards: list[Shard], throttle: Throttle) -> tuple
     """Return the number of written rows and the sum of their checksums; None: the target has rows to keep."""
     state, first = servers.state, shards[0]
     rows = f"FROM {quote_table(first.table.target)} WHERE {first.only}"
-    is_protected = keeps_rows(servers, shards) or not (first.table.owned or first.table.check_id)
+    is_protected = any(one.table.keeps_rows for one in shards) or not (first.table.owned or first.table.check_id)
     if is_protected and state.rows(f"SELECT 1 {rows} LIMIT 1"):
         return None
     state.run(f"DELETE {rows}")

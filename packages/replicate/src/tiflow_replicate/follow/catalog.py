@@ -140,7 +140,17 @@ class Catalog:
             self.state.remove_table(self.tables[name])
         fields["keeps_rows"] = fields.get("keeps_rows") or self.rules.skips_deletes(name)
         fields["rules"] = self.rules.signature(name)
-        return self.state.add_table(self.rules.source_id, name, self.rules.destination(name).table, **fields)
+        state, source, target = self.state, self.rules.source_id, self.rules.destination(name).table
+        id_ = state.add_table(source, name, target, **fields)
+        if (
+            fields["status"] != "new"
+            and state.end_retirement(source, name, target)
+            and not self.rules.keeps_rows(name)
+        ):
+            # Its old rows may be outdated, or the only ones left. A check reports them, and a user decides.
+            state.update(state.shards(target), keeps_rows=False, owned=False)
+            state.doubt([target], f"the shard {'.'.join(name)} has returned", has_missed=False)
+        return id_
 
     def discover(self, names: Iterable[Name]) -> None:
         """Note the selected tables that are unknown, for the next review."""
@@ -263,7 +273,7 @@ class Catalog:
             return {"owned": all(one.owned for one in shards), "keeps_rows": any(one.keeps_rows for one in shards)}
         if not has_rows(self.state, target):
             return {"owned": True}
-        if self.rules.keeps_rows(name):
+        if self.rules.keeps_rows(name) or self.state.has_retired_shards(target):
             return {"owned": True, "keeps_rows": True}
         if self.config.ignores("target_empty") or self._is_incremental:
             return {"owned": False}

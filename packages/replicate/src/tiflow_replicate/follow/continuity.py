@@ -74,9 +74,10 @@ def _start(config: Config, settings: Source, source: Database, state: State, ser
         tables = state.tables("source = %s", source_id)
         rules = Rules(config, settings)
         for table in tables:
-            # The gap may hide a TRUNCATE whose rows a filter would have kept. Then only a user deletes extra rows.
-            state.update([table], owned=table.keeps_rows or not rules.keeps_rows(table.name))
-        state.doubt([table.target for table in tables], "a part of the binary log is missing", has_missed=True)
+            # The gap may hide a TRUNCATE whose rows a filter would have kept. Then only a user may overwrite them.
+            is_repaired = table.keeps_rows or not rules.keeps_rows(table.name)
+            state.update([table], owned=is_repaired)
+            state.doubt([table.target], "a part of the binary log is missing", has_missed=is_repaired)
         state.update(tables, compare="same", due_s=0, alterations=None)
         state.invalidate_chunks([table.target for table in tables])
         state.run("DELETE FROM prepared WHERE source = %s", source_id)

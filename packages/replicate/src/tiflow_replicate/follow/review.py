@@ -213,8 +213,7 @@ class Review:
                 f"{show_table(table.target)} cannot be created in the target: {error}. Create it there yourself, or "
                 f"put {show_table(name)} into ignore-tables."
             ) from None
-        query = "DELETE FROM `tables` WHERE (target_schema, target_table) = %s AND source NOT IN %s"
-        state.run(query, table.target, state.source_ids)  # the rows of retired shards are gone
+        state.forget_retired_shards(table.target)
         state.update(state.shards(table.target), owned=True)
         state.doubt([table.target], "its target was created again", has_missed=True)
         created = describe_table(state, table.target)

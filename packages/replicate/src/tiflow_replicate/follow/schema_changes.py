@@ -335,7 +335,8 @@ class SchemaChanges:
             if self._rules.keeps_rows(old) and not self._rules.keeps_rows(new):
                 raise ddl.NotFollowed(f"no filter keeps the rows of {show_table(new)}")
             if (target := self._rules.destination(new).table) != table.target:
-                if any(one.id not in ids for one in self._state.shards(table.target) + self._state.shards(target)):
+                shards = self._state.shards(table.target) + self._state.shards(target)
+                if any(one.id not in ids for one in shards) or self._state.has_retired_shards(table.target):
                     raise ddl.NotFollowed("it moves a shard into or out of a merged table")
                 self._catalog.create_schema(new[0], target[0])
                 pairs.append(f"{quote_table(table.target)} TO {quote_table(target)}")
@@ -501,7 +502,10 @@ class SchemaChanges:
             if self._rules.signature(table.name) != table.rules:
                 state.doubt([table.target], "other filters apply to its new name", has_missed=True)
         for name, origin in plan.added.items():
-            made = fingerprint(state, plan.targets[0]) if plan.sql else ""
+            made = ""
+            if plan.sql:
+                made = fingerprint(state, plan.targets[0])
+                state.forget_retired_shards(plan.targets[0])
             plan.named.append(catalog.add(name, status="followed", made=made, **origin))
         for target in dict.fromkeys(plan.targets if plan.sql else ()):
             untouched = [table for table in state.shards(target) if table.made not in ("", ALTERED)]
