@@ -101,7 +101,9 @@ class Table(Struct, frozen=True):
     status: Literal["new", "followed", "aside"]
     version: int  #: grows before and after each schema change
     overwrite: int  #: not 0: the target may have a row that a change will insert
-    keeps_rows: bool  #: whether the target has rows that a filter has kept when the source removed them
+    #: Whether the target is meant to have rows that no followed shard has: a filter of any shard has kept them, or
+    #: they are from a retired shard. This is derived from all shards, so it must never be written back.
+    keeps_rows: bool
     owned: bool  #: whether all rows of the target are from this replication, so that it may repair them unasked
     keyless: bool  #: if so, its rows are not followed; it is copied again as a whole
     made: str  #: the fingerprint of the target as the job has left it; "": a user has defined the target
@@ -119,7 +121,13 @@ class Table(Struct, frozen=True):
     doubts_checked: int  #: the value of `doubts` when the last check began
 
 
-_COLUMNS = ", ".join(["source_schema, source_table, target_schema, target_table", *Table.__struct_fields__[2:]])
+_KEEPS_ROWS = (
+    "EXISTS (SELECT 1 FROM `tables` AS shard WHERE shard.target_schema = `tables`.target_schema AND "
+    "shard.target_table = `tables`.target_table AND shard.status <> 'new' AND "
+    "(shard.keeps_rows OR shard.source NOT IN %s))"
+)
+_FIELDS = ", ".join(Table.__struct_fields__[2:]).replace("keeps_rows", _KEEPS_ROWS)
+_COLUMNS = f"source_schema, source_table, target_schema, target_table, {_FIELDS}"
 
 
 class Mark(Struct, frozen=True):
@@ -193,10 +201,6 @@ class State(Database):
                 self.run("UPDATE job SET owner = %s", job_id)
             for source in self.source_ids:
                 self.run("INSERT IGNORE INTO sources (source) VALUES (%s)", source)
-            # The rows of a source that was removed from the job must not be deleted as extra.
-            query = "SELECT DISTINCT target_schema, target_table FROM `tables` WHERE source NOT IN %s"
-            for target in self.rows(f"{query} AND status <> 'new'", self.source_ids):
-                self.update(self.shards(target), keeps_rows=True)
 
     # ---- positions
 
@@ -234,7 +238,8 @@ class State(Database):
     def tables(self, condition: str = "TRUE", *values: Any) -> list[Table]:
         """Return the tables of the configured sources for which an SQL condition holds."""
         query = f"SELECT {_COLUMNS} FROM `tables` WHERE source IN %s AND ({condition}) ORDER BY id"
-        return [Table(row[:2], row[2:4], *row[4:]) for row in self.rows(query, self.source_ids, *values)]
+        rows = self.rows(query, self.source_ids, self.source_ids, *values)
+        return [Table(row[:2], row[2:4], *row[4:]) for row in rows]
 
     def has_tables(self, condition: str) -> bool:
         return bool(
@@ -253,18 +258,25 @@ class State(Database):
         """Return all tables that have written to this target."""
         return self.tables("target_schema = %s AND target_table = %s AND status <> 'new'", *target)
 
+    def keep_rows(self, tables: Iterable[Table]) -> None:
+        """Note that a filter keeps rows in the targets of these tables. That is never taken back."""
+        self.update(tables, keeps_rows=True)
+
     def retire(self, table: Table) -> None:
         """Stop replicating a shard whose rows stay in the merged table, like those of a source that was removed."""
-        self.update(self.shards(table.target), keeps_rows=True)
         self.run("DELETE FROM awaited WHERE table_id = %s", table.id)
         self.update([table], source=_RETIRED.format(table.source))
 
-    def end_retirement(self, source: str, name: Name, target: Name) -> bool:
-        """Forget that a shard was retired. Return whether it was the last such shard of its target."""
-        query = "DELETE FROM `tables` WHERE (source, source_schema, source_table, target_schema, target_table) = %s"
-        return bool(self.run(query, (_RETIRED.format(source), *name, *target))) and not self.has_retired_shards(
-            target
-        )
+    def end_retirement(self, source: str, name: Name, target: Name) -> None:
+        """The old rows of a shard that returns may be outdated, or the only ones left. So a user decides on them."""
+        where = "WHERE (source, source_schema, source_table, target_schema, target_table) = %s"
+        key = _RETIRED.format(source), *name, *target
+        if found := self.rows(f"SELECT keeps_rows FROM `tables` {where}", key):
+            self.run(f"DELETE FROM `tables` {where}", key)
+            if any(has_kept for (has_kept,) in found):
+                self.keep_rows(self.shards(target))
+            self.update(self.shards(target), owned=False, check_id=0)
+            self.doubt([target], f"the shard {'.'.join(name)} has returned", has_missed=False)
 
     def forget_retired_shards(self, target: Name) -> None:
         query = "DELETE FROM `tables` WHERE (target_schema, target_table) = %s AND source NOT IN %s"
@@ -294,13 +306,15 @@ class State(Database):
         With `has_missed`, changes were not applied. Later changes then overwrite the rows that they find, unless
         a filter may have kept those.
         """
-        if targets:
-            self.run(
-                "UPDATE `tables` SET doubt = %s, doubts = doubts + 1, verified = FALSE, "
-                "overwrite = overwrite + (%s AND NOT keeps_rows) "
-                "WHERE (target_schema, target_table) IN %s AND status <> 'new'",
-                *(printable(reason, DOUBT_CHARS), has_missed, list(targets)),
-            )
+        if not targets:
+            return
+        where = "(target_schema, target_table) IN %s AND status <> 'new'"
+        overwritten = [table.id for table in self.tables(where, list(targets)) if has_missed and not table.keeps_rows]
+        self.run(
+            "UPDATE `tables` SET doubt = %s, doubts = doubts + 1, verified = FALSE, "
+            f"overwrite = overwrite + (id IN %s) WHERE {where}",
+            *(printable(reason, DOUBT_CHARS), [0, *overwritten], list(targets)),
+        )
 
     def move_table(self, table: Table) -> None:
         """Save the new names of a table."""

@@ -25,7 +25,11 @@ TABLES_MAX = 10_000  #: in a report
 IS_RUNNING = "check_id IN (SELECT id FROM checks WHERE is_open)"
 _HAS_DOUBT = "doubt <> '' AND status = 'followed' AND problem = ''"
 #: A check is still to come. A table without a key may always be waiting for one, so it counts only when that is due.
-IS_AWAITED = f"{_HAS_DOUBT} AND (NOT keyless OR due_s <= UNIX_TIMESTAMP())"
+#: None comes while another shard of the same target waits for a user.
+IS_AWAITED = (
+    f"{_HAS_DOUBT} AND (NOT keyless OR due_s <= UNIX_TIMESTAMP()) AND (target_schema, target_table) NOT IN "
+    "(SELECT target_schema, target_table FROM `tables` WHERE problem <> '' AND status <> 'new')"
+)
 
 ChooseMode: TypeAlias = Callable[[Sequence[Table]], Mode]
 

@@ -575,6 +575,22 @@ def test_the_rows_of_a_shard_that_is_no_longer_selected_are_protected_like_kept_
     assert job.blocked().statement
 
 
+def test_updates_of_one_shard_do_not_expose_the_kept_rows_of_another(job: Replication):
+    def only_in_t_2(event: str) -> dict:
+        return {"f": {"schema-pattern": "d", "table-pattern": "t_2", "events": [event], "action": "Ignore"}}
+
+    route = {"schema-pattern": "d", "table-pattern": "t_?", "target-table": "t"}
+    job.configure(routes={"r": route}, filters=only_in_t_2("update"))
+    begin(job, "CREATE TABLE t_1 (id INT PRIMARY KEY); CREATE TABLE t_2 LIKE t_1; INSERT INTO t_1 VALUES (1)")
+    update(job, block_allow_list=ignoring("t_1"), filters={})
+    assert job.rows("d.t") == [(1,)]
+    update(job, filters=only_in_t_2("delete"))
+    update(job, block_allow_list=ignoring("none"))
+    job.source.run("INSERT INTO t_2 VALUES (2); DELETE FROM t_2")
+    assert job.check(repair=True)["passed"]
+    assert job.rows("d.t") == [(1,), (2,)]
+
+
 def test_a_child_is_reported_when_the_cascades_of_its_parent_no_longer_arrive(job: Replication):
     if job.source.query("SHOW VARIABLES LIKE 'innodb_native_foreign_keys'"):
         pytest.skip("not applicable: this server logs cascades")

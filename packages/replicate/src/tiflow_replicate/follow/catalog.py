@@ -74,8 +74,9 @@ class Catalog:
                 state.remove_table(table)
             state.ask_for_review(table.source)  # it may be the parent of other tables
         elif table.rules != rules.signature(name):
-            keeps_rows = table.keeps_rows or rules.skips_deletes(name)
-            state.update([table], rules=rules.signature(name), keeps_rows=keeps_rows, compare=table.compare or "fit")
+            if rules.skips_deletes(name):
+                state.keep_rows([table])
+            state.update([table], rules=rules.signature(name), compare=table.compare or "fit")
             state.doubt([table.target], "its rules have changed", has_missed=True)
             state.invalidate_chunks([table.target])
             miss_in_prepared(state, table.source, {name})
@@ -142,14 +143,8 @@ class Catalog:
         fields["rules"] = self.rules.signature(name)
         state, source, target = self.state, self.rules.source_id, self.rules.destination(name).table
         id_ = state.add_table(source, name, target, **fields)
-        if (
-            fields["status"] != "new"
-            and state.end_retirement(source, name, target)
-            and not self.rules.keeps_rows(name)
-        ):
-            # Its old rows may be outdated, or the only ones left. A check reports them, and a user decides.
-            state.update(state.shards(target), keeps_rows=False, owned=False)
-            state.doubt([target], f"the shard {'.'.join(name)} has returned", has_missed=False)
+        if fields["status"] != "new":
+            state.end_retirement(source, name, target)
         return id_
 
     def discover(self, names: Iterable[Name]) -> None:
@@ -270,12 +265,12 @@ class Catalog:
         if shards := [
             one for one in self.state.shards(target) if (one.source, one.name) != (self.rules.source_id, name)
         ]:
-            return {"owned": all(one.owned for one in shards), "keeps_rows": any(one.keeps_rows for one in shards)}
+            return {"owned": all(one.owned for one in shards)}
         if not has_rows(self.state, target):
             return {"owned": True}
-        if self.rules.keeps_rows(name) or self.state.has_retired_shards(target):
+        if self.rules.keeps_rows(name):
             return {"owned": True, "keeps_rows": True}
-        if self.config.ignores("target_empty") or self._is_incremental:
+        if self.config.ignores("target_empty") or self._is_incremental or self.state.has_retired_shards(target):
             return {"owned": False}
         shown = ".".join(name), ".".join(target)
         raise Blocked(

@@ -256,7 +256,7 @@ class Review:
             if self._catalog.is_merged(table) and not self._rules.keeps_rows(table.name):
                 self._state.doubt([table.target], f"{show_table(table.name)} is gone", has_missed=True)
             elif self._rules.keeps_rows(table.name):
-                self._state.update(self._state.shards(table.target), keeps_rows=True)
+                self._state.keep_rows(self._state.shards(table.target))
             elif self._catalog.is_replaceable(table):
                 self._state.run(f"DROP TABLE {quote_table(table.target)}")
             else:

@@ -492,13 +492,14 @@ class SchemaChanges:
         for table in plan.removed:
             state.remove_table(table)
         for target in plan.keeping:
-            state.update(state.shards(target), keeps_rows=True)
+            state.keep_rows(state.shards(target))
         for table in plan.moved:
             if (other := catalog.tables.get(table.name)) is not None and other.status != "followed":
                 state.remove_table(other)
             state.move_table(table)
-            keeps_rows = table.keeps_rows or self._rules.skips_deletes(table.name)
-            state.update([table], keeps_rows=keeps_rows, rules=self._rules.signature(table.name))
+            if self._rules.skips_deletes(table.name):
+                state.keep_rows([table])
+            state.update([table], rules=self._rules.signature(table.name))
             if self._rules.signature(table.name) != table.rules:
                 state.doubt([table.target], "other filters apply to its new name", has_missed=True)
         for name, origin in plan.added.items():
