@@ -137,6 +137,7 @@ OTHERS = {
     "cluster backup", "cluster restore",
     "raft log", "metadata migrate",
     "replicate precheck", "replicate status", "replicate check", "replicate skip",
+    "replicate cutover", "replicate resync",
 }  # fmt: skip
 
 
