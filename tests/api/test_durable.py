@@ -70,7 +70,7 @@ def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_ste
     first, step, *signals, again = job.result(timeout=LONG_S)
     assert log.read_text().splitlines() == ["first 1", "crash 1", "crash 2", "finally 1"]
     assert (first, step.job_id, step.step, step.attempt, signals) == (again, job.id, 2, 2, [{1, 2}, "second"])
-    with pytest.raises(tiflow.errors.FailedPrecondition, match="no more signals"):
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="no longer accepts signals"):
         job.signal("go")
 
 

@@ -67,7 +67,7 @@ def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp
         assert b"".join(chunk.data for chunk in client.job(id).logs()).decode() == f"{tuesday}\n"
     group = GroupSpec("g", Command(("true",)), 0, items_file=str(tmp_path / "none"))
     client.schedules.create("lost", JobSpec("", (group,)), "0 0 1 1 *")
-    with pytest.raises(FailedPrecondition, match=r"its items cannot be read: items-file = .*none: cannot be read"):
+    with pytest.raises(FailedPrecondition, match=r"cannot read its items: items-file = .*none: cannot be read"):
         client.schedules.trigger("lost")
     os.mkfifo(tmp_path / "none")
     with pytest.raises(FailedPrecondition, match="must be a regular file"):

@@ -1,4 +1,4 @@
-"""What every request handler is given: the parts of this master, the current leader, and the state."""
+"""The context of all request handlers: the parts of this master, the current leader, and the state."""
 
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
@@ -22,7 +22,7 @@ from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec import names
 from tiflow.views.records import Progress
 
-ID_CHARS_MAX = 128  #: of a job id, and of a project
+ID_CHARS_MAX = 128  #: maximum length of a job id or a project name
 #: whether the current request is answered from this master's own copy, with or without a leader
 reads_stale: ContextVar[bool] = ContextVar("reads_stale", default=False)
 
@@ -58,7 +58,7 @@ class Context:
         self._leader: Leader | None = None
         self._archive: Archive | None = None
         self.stale_archive: Callable[[], Archive | None] = lambda: None
-        self.restoring = False  #: whether this master is elected, but first takes over the jobs of a lost cluster
+        self.restoring = False  #: whether this master is elected, but is still taking over the jobs of a lost cluster
         raft.on_applied(self._on_applied)
         machine.on_changed = self._on_changed
 
@@ -153,9 +153,9 @@ class Context:
         return self.machine.state
 
     async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Job]:
-        """Return a job and the state that contains it: the current one, or one from the archive. With `uid` 0 it is
-        the newest job with this id. Raises NotFound, and Unavailable if the job may be in a database that does not
-        answer."""
+        """Return a job and the state that contains it, which is either the current state or a state loaded from the
+        archive. If `uid` is 0, return the newest job with this id. Raises NotFound, or Unavailable if the job may be
+        in a database that is not responding."""
         if not 0 < len(names.bare(job_id)) <= ID_CHARS_MAX or len(names.project_in(job_id)) > ID_CHARS_MAX:
             raise InvalidArgument(f"id: must have 1 to {ID_CHARS_MAX} characters, got {len(job_id)}")
         job = state.jobs.get(job_id)
@@ -175,7 +175,9 @@ class Context:
         """Return a state that contains only this archived job; None if there is none. Raises Unavailable if the
         metadata database does not answer."""
         _ = self.reading_leader
-        return await self.archive.job(job_id, uid) if self.archive is not None else None
+        if self.archive is None:
+            return None
+        return await self.archive.job(job_id, uid)
 
 
 def job_not_found(job_id: str) -> NotFound:

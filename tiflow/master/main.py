@@ -67,7 +67,7 @@ log = structlog.get_logger()
 
 def run(config: MasterConfig, *, hide_from_tasks: Callable[[list[str]], object], restore: bool = False) -> int:
     """Run a master until SIGTERM or SIGINT, and return the exit code. With `restore` a new cluster takes over the
-    jobs in the metadata database. `hide_from_tasks` gets the paths that no task on this machine may read.
+    jobs in the metadata database. `hide_from_tasks` is called with the paths that no local task may read.
 
     Raises:
         TiflowError: The master cannot start (for example a port is in use, or the data directory is not writable), or
@@ -100,7 +100,8 @@ async def _serve(config: MasterConfig, *, restore: bool) -> int:
         await master.start(stack)
         if is_temporary(config.data_dir):
             log.warning("data_dir_is_temporary", data_dir=config.data_dir, reason=TEMPORARY_WARNING)
-        # not in the background, where the end of a master that was replaced or copied would be logged like a bug
+        # Watch the address in the foreground. In a background task, the exit of a replaced or cloned master would be
+        # logged as a bug.
         await first(stopping.wait(), master.context.raft.watch_address())
         log.info("master_stopping")
     return 0
@@ -131,7 +132,7 @@ class _Master:
         comparison = Comparison(replica, other_masters, copy.after_replaced_state)
         self._upgrade_timer = UpgradeTimer(directory, machine, clocks.own, config.raft.finalize_after)
 
-        # who may call
+        # authentication and authorization
         audit_files = AuditFiles(Path(config.data_dir, "audit"), config.name, config.audit)
         audit = AuditLog(config.name, audit_files, lambda: (clocks.own.now_ms(), machine.state.revision))
         authenticator = Authenticator(identity, machine, clocks.now_ms)
@@ -235,7 +236,7 @@ class _Master:
         yield interpreter.collect_garbage()
 
     def _join_history(self) -> None:
-        """Tell the store of blobs the histories of the cluster, once a restored cluster has named its own."""
+        """Pass the cluster's histories to the blob store, once a restored cluster has named its new history."""
         lineage = [history.id for history in self.context.state.lineage(self.context.raft.cluster_id)]
         if lineage[-1]:
             self._holder.store.join(lineage)
@@ -255,12 +256,14 @@ class _Master:
 def _check_settings(context: Context) -> None:
     """Warn about settings that are risky."""
     config = context.config
-    if (warning := metadata_warning(config)) is not None:
+    warning = metadata_warning(config)
+    if warning is not None:
         log.warning("metadata_not_shared", reason=warning)
     if config.executor_groups and not config.results.store:
         reason = "a task runs again if its executor is scaled in before a large result is read; set results.store"
         log.warning("results_not_shared", reason=reason)
-    if alone := alone_warning([member.address for member in context.replica.members]):
+    alone = alone_warning([member.address for member in context.replica.members])
+    if alone:
         log.warning("not_highly_available", reason=alone)
     if config.security.insecure:
         log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")

@@ -45,7 +45,7 @@ class Upgrades:
                 self._begin(job)
         except Rejected as error:
             world.trace("refused", error)
-            world.model.counts["misfits"] += "does not fit" in str(error)
+            world.model.counts["misfits"] += "is not compatible" in str(error)
 
     def _deploy(self) -> None:
         state = self._world.state

@@ -218,4 +218,4 @@ def test_outputs_that_are_lost_with_their_executor_are_computed_again(new_cluste
     if can_repeat:
         assert [one.value for one in ended] == ["0\n1\n2\n3\n"] * 3
     else:
-        assert ["have failed when they ran again" in one.error for one in ended] == [True] * 3
+        assert ["failed when they ran again" in one.error for one in ended] == [True] * 3

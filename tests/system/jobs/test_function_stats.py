@@ -135,7 +135,7 @@ def test_a_retry_is_offered_for_the_jobs_in_which_the_call_runs_again(new_cluste
     client, http = cluster.client(), Http.of(cluster)
     client.apps.deploy(write_app(tmp_path / "app", RETRIED.format(folder=tmp_path), app="etl"))
     client.function("etl/caller").start().wait()
-    assert "a task has submitted them" in client.apps.function("etl/other").warning
+    assert "a task submitted them" in client.apps.function("etl/other").warning
 
     handles, parent = (client.function(f"etl/{name}").start() for name in ("handles", "parent"))
     cluster.cli("backfill", "etl.yearly", "--from", "2021-01-01", "--to", "2023-01-01")

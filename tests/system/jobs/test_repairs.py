@@ -234,7 +234,7 @@ def test_an_upgrade_reaches_children_and_calls_that_wait(app: App, cluster: Clus
     old = job.info().version
 
     app.deploy(FIXED.replace('extract("child")', 'load("child")'))
-    with pytest.raises(FailedPrecondition, match=f"{child.id} does not fit.*{BOTH_LINES}"):
+    with pytest.raises(FailedPrecondition, match=f"{child.id} is not compatible.*{BOTH_LINES}"):
         job.upgrade()
     new = app.deploy(FIXED)
     tiflow.testing.replay(app.local("approval"), child)

@@ -148,7 +148,7 @@ def test_each_peer_is_admitted_once_and_only_from_its_address(hosts: list[Host])
         return master
 
     founder = start(0)
-    assert "must call from its own address" in ask(host=3, master=0, peer=1)
+    assert "must connect from its own address" in ask(host=3, master=0, peer=1)
     assert "not among the peers" in ask(host=3, master=0, peer=3)
     start(1)
     founder.stop()

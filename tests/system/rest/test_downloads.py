@@ -50,7 +50,7 @@ def test_logs_are_followed_and_resumed(cluster, tmp_path):
     with begin(cluster, f"{path}?follow=true", **SSE) as events, begin(cluster, f"{path}?follow=true") as text:
         assert next(line for line in events if line.startswith(b"id")) == b"id: 1-4-\n"
         assert text.read(5) == b"one \xc3"
-        assert b"already relays 2" in get(cluster, path, 503)
+        assert b"already relaying 2" in get(cluster, path, 503)
         events.close()
         eventually(lambda: get(cluster, path))
         gate.write_bytes(b"\xa4 two")

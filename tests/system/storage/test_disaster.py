@@ -245,7 +245,7 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
     asked = one.addresses[follower]
     shown = one.cli("cluster", "backup", file, "--master-addrs", asked, "--json", check=True).stdout
     again = one.cli("cluster", "backup", file)
-    assert (again.returncode, "use another file" in again.stderr) == (4, True)
+    assert (again.returncode, "choose another file" in again.stderr) == (4, True)
     client.command(["true"], id="later")
     assert json.loads(shown)["jobs"] == 2
     assert Path(file).stat().st_mode & 0o777 == 0o600

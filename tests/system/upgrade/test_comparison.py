@@ -47,7 +47,7 @@ def test_a_leader_that_differs_from_the_majority_resigns_and_adopts_its_state(
     client.job("gone").delete()
 
     eventually(lambda: "state_replaced" in cluster.log("m3"), within_s=30)
-    eventually(lambda: "its state differs from that of the majority since revision" in cluster.log("m3"))
+    eventually(lambda: "its state has differed from the majority since revision" in cluster.log("m3"))
     assert cluster.wait_leader() != "m3"
     eventually(lambda: not any(master.differs for master in client.admin.raft_status()), within_s=30)
     lead(cluster, "m3")
@@ -65,7 +65,7 @@ def test_without_a_majority_nothing_is_replaced_and_scheduling_pauses(new_cluste
 
     eventually(lambda: all(master.differs for master in client.admin.raft_status()), within_s=30)
     status = cluster.cli("raft", "status")
-    assert (status.returncode, "differ since revision" in status.stderr) == (1, True)
+    assert (status.returncode, "differed since revision" in status.stderr) == (1, True)
     with pytest.raises(TimeoutError):
         client.command(["true"], id="paused").wait(timeout=3)
     assert client.job("paused").info().state == "waiting"

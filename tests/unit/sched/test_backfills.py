@@ -149,7 +149,7 @@ def test_only_refuses_times_that_the_history_has_forgotten(monkeypatch):
     finish(cluster, cluster.next_run())
     cluster.apply(CancelJob(cluster.next_run().id))
 
-    with pytest.raises(FailedPrecondition, match="has forgotten"):
+    with pytest.raises(FailedPrecondition, match="are no longer known"):
         cluster.backfill(2, "missing")
 
 

@@ -1,4 +1,4 @@
-"""The handlers of the requests about apps."""
+"""Request handlers for apps."""
 
 from math import ceil
 
@@ -37,7 +37,7 @@ FAILED_JOBS_MAX, ARCHIVED_MAX, FAILED_ROWS_MAX = 1_000, 100, 5_000
 CACHED_MAX = 20_000  #: jobs and their failures
 UNLISTED = (
     "some failed calls are not listed, because their jobs have not failed, were retried or were deleted, or because "
-    "a task has submitted them and has received their errors"
+    "a task submitted them and received their errors"
 )
 
 
@@ -122,7 +122,8 @@ class AppService:
         failed = JobFilter(state=("failed",), project=(app.project,))
         filters = [replace(failed, function=names.bare(key))]
         if any(one.is_workflow for one in app.current.version.functions.values()):
-            filters.append(replace(failed, type=("workflow",)))  # they may have called it as a step or a child
+            # workflows may have called the function as a step or a child
+            filters.append(replace(failed, type=("workflow",)))
         jobs: dict[int, JobInfo] = {}
         warning = ""
         older = "older failed jobs are not included"
@@ -155,7 +156,7 @@ class AppService:
         return await offload(lambda: views.function_errors(failures, cut_chars)), warning
 
     async def _read_failures(self, key: str, info: JobInfo) -> views.JobFailures | None:
-        """Return the failed calls of a function in a job, and cache them, because an open page keeps asking."""
+        """Return the failed calls of a function in a job. They are cached, because an open dashboard page polls."""
         try:
             state, job = await self._context.find(self._context.state, info.id, info.uid)
         except NotFound:  # it has just been deleted
@@ -203,7 +204,7 @@ class AppService:
                 schedules[function_name] = ScheduleStart(next_at_ms, runs)
         command = DeployApp(name, version, request.token, request.replaces, schedules, caller.name)
         known = (await self._context.read()).apps.get(name)
-        # The revision also finds the previous version if this request is a repetition.
+        # The revision also identifies the previous version if this request is a retry.
         releases = known.releases if known else ()
         previous = next((one.version for one in releases if one.revision == request.replaces), None)
         deployment = Deployment(

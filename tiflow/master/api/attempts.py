@@ -39,7 +39,7 @@ from tiflow.views.stacks import STACK_S_MAX, TaskStack
 from tiflow.web.members import ask_member, route_to_member
 
 ASK_S = 3.0  #: for all executors together
-STACK_BYTES_MAX = 1 << 20  #: of an encoded `TaskStack`; a correct executor sends far less
+STACK_BYTES_MAX = 1 << 20  #: maximum size of an encoded `TaskStack`; a well-behaved executor sends far less
 CALLS_MAX = 32  #: concurrent calls of one request
 
 _decode = msgpack.Decoder(list[Attempt]).decode
@@ -59,7 +59,8 @@ class AttemptService:
         if leader := self._context.reading_leader:
             page = leader.progress.added_to(job, page)
             page = await usage.added_to(self._context.state, leader.sessions, job, page)
-        if not (ended := [task for task in page if views.has_run(task)]):
+        ended = [task for task in page if views.has_run(task)]
+        if not ended:
             return page
         names = {task.executor for task in ended}
         names = names - {""} | self._candidates(job) if "" in names else names
@@ -103,12 +104,12 @@ class AttemptService:
             )
             stack = msgpack.decode(reply.data[:STACK_BYTES_MAX], type=TaskStack)
         except grpc.RpcError as error:
-            reason = f"executor {executor.name} does not answer at {executor.address} ({error.code().name})"
+            reason = f"executor {executor.name} is not responding at {executor.address} ({error.code().name})"
             if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
                 reason = cut(error.details())
-            raise FailedPrecondition(f"the stack of {task} cannot be read: {reason}") from None
+            raise FailedPrecondition(f"cannot read the stack of {task}: {reason}") from None
         except ValueError as error:
-            raise FailedPrecondition(f"executor {executor.name} has sent an invalid answer: {error}") from None
+            raise FailedPrecondition(f"executor {executor.name} sent an invalid response: {error}") from None
         return replace(stack, group=placement.group, index=index, attempt=placement.attempt, executor=executor.name)
 
     async def get_timeline(self, request: api.GetTimeline, caller: Caller) -> Timeline:
@@ -116,7 +117,9 @@ class AttemptService:
         copy = self._copy(state, job, job.result_rows)
         from_ms, to_ms, limit = request.from_ms, request.to_ms or 1 << 53, request.limit
         known = await offload(lambda: views.replicated(copy, job))
-        names = {one.executor for one in known} | (self._candidates(job) if _lacks_steps(copy, job) else set())
+        names = {one.executor for one in known}
+        if _lacks_steps(copy, job):
+            names |= self._candidates(job)
         share = 2 * limit // max(1, len(names))  # twice, because executors do not run equal numbers of tasks
         measured, missing = await self._ask(job, names, pb.AttemptsRequest(from_ms=from_ms, to_ms=to_ms, limit=share))
         within = (one for one in known if views.begin_ms(one) <= to_ms and (one.ended_at_ms or to_ms) >= from_ms)
@@ -149,7 +152,7 @@ class AttemptService:
         path, _, message.query = request.path.removeprefix("/").partition("?")
         try:
             reply = await ask_member(self._channels, route_to_member(state, job.id, path, message), message)
-        except Unavailable as error:  # which would mean to the client that no master answers
+        except Unavailable as error:  # the client would take `Unavailable` to mean that no master is responding
             raise FailedPrecondition(f"{error}; see `tiflow job get {shown(job.id)}`") from None
         return MemberReply(reply.status or 200, reply.body)
 
@@ -177,7 +180,7 @@ class AttemptService:
     async def _ask(
         self, job: Job, names: set[str], query: pb.AttemptsRequest
     ) -> tuple[list[Attempt], dict[str, str]]:
-        """Return the attempts that executors have recorded, and for each of the others why it has not answered."""
+        """Return the attempts that executors have recorded, and an error for each executor that did not respond."""
         left, answers, loop = sorted(names), dict[str, bytes](), asyncio.get_running_loop()
         missing, until_s = {name: f"executor {name} was not asked in time" for name in left}, loop.time() + ASK_S
 
@@ -185,7 +188,8 @@ class AttemptService:
             while left and loop.time() < until_s:
                 name = left.pop()
                 await next_turn()
-                if name not in (state := self._context.state).names:
+                state = self._context.state
+                if name not in state.names:
                     missing[name] = f"executor {name} is gone"
                     continue
                 address = state.executors[state.names[name]].address
@@ -197,7 +201,7 @@ class AttemptService:
                     )
                     answers[name] = reply.data
                 except grpc.RpcError as error:
-                    missing[name] = f"executor {name} does not answer at {address} ({error.code().name})"
+                    missing[name] = f"executor {name} is not responding at {address} ({error.code().name})"
 
         def decode() -> list[Attempt]:
             found = []
@@ -206,7 +210,7 @@ class AttemptService:
                     found += _checked(data)
                     del missing[name]
                 except (ValueError, RecursionError) as error:
-                    missing[name] = f"executor {name} has sent an invalid answer: {error}"
+                    missing[name] = f"executor {name} sent an invalid response: {error}"
             return found
 
         await asyncio.gather(*(ask() for _ in left[:CALLS_MAX]))
@@ -242,7 +246,9 @@ def _checked(data: bytes) -> list[Attempt]:
 
 
 def _lacks_steps(state: State, job: Job) -> bool:
-    return bool(state.attempt_logs[job.uid].omitted if job.uid in state.attempt_logs else job.started_at_ms)
+    if job.uid in state.attempt_logs:
+        return bool(state.attempt_logs[job.uid].omitted)
+    return bool(job.started_at_ms)
 
 
 def _request(tasks: Sequence[TaskInfo]) -> pb.AttemptsRequest:

@@ -1,4 +1,4 @@
-"""Checks the object of a request, which its right names, against the caller."""
+"""Checks that the caller may access the object of a request. The request's `Right` says which field names it."""
 
 from contextlib import suppress
 from functools import cache
@@ -26,7 +26,7 @@ from tiflow.spec.model import MASTER_GROUP
 async def check_projects(context: Context, principal: Principal, right: Right, request: Any) -> None:
     """Check the request of a caller that is limited to some projects, after `naming.with_keys`. Raises TiflowError.
 
-    A key has its project, so the refusal does not depend on whether another project has that job or schedule.
+    A key includes its project, so a refusal does not reveal whether the job or schedule exists in another project.
     """
     id, uid = field(request, right.job, ""), field(request, right.uid, 0)
     if id:
@@ -44,9 +44,11 @@ async def check_projects(context: Context, principal: Principal, right: Right, r
 
 
 def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any:
-    """Remove the `waiter` of a request unless the caller could submit to the project of that task. It frees the slot
-    of the task and passes on its priority, even in a request that otherwise only reads."""
-    if (waiter := getattr(request, "waiter", None)) is None:
+    """Remove the `waiter` from a request unless the caller may submit to that task's project.
+
+    A `waiter` frees the task's slot and passes on its priority, even in a request that is otherwise read-only."""
+    waiter = getattr(request, "waiter", None)
+    if waiter is None:
         return request
     job = state.job_of(waiter.job_uid)
     is_allowed = principal.has_role(SUBMITTER) and principal.sees(job.spec.project if job else "")
@@ -88,11 +90,13 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
 
 def _job_subject(state: State, id: str, uid: int) -> tuple[str, str]:
     job = state.job_of(uid) if uid else state.jobs.get(id)
-    return (job.id, job.spec.project) if job else (id or f"uid {uid}", names.project_in(id, ""))
+    if job is None:
+        return id or f"uid {uid}", names.project_in(id, "")
+    return job.id, job.spec.project
 
 
 def _relayed_uid(request: api.ReadExecutor) -> int:
-    """Return the uid of the job of a relayed call; 0 if it has none. Raises InvalidArgument."""
+    """Return the uid of the job that a relayed call refers to, or 0 if there is no job. Raises InvalidArgument."""
     if request.method not in REPLIES:
         raise InvalidArgument(f"method = {request.method[:80]}: is not relayed; use one of {', '.join(REPLIES)}")
     kind = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name[request.method].input_type.name
@@ -111,7 +115,11 @@ async def find_job(context: Context, id: str, uid: int) -> Job:
     state = await context.read()
     if id or not uid:
         return (await context.find(state, id, uid))[1]
-    if job := state.job_of(uid) or (await context.archived("", uid) or state).job_of(uid):
+    job = state.job_of(uid)
+    if job is None:
+        state = await context.archived("", uid) or state
+        job = state.job_of(uid)
+    if job:
         return job
     raise NotFound(f"job with uid {uid} not found: it was deleted")
 
@@ -144,7 +152,9 @@ def _check_has_inputs(state: State, executor: Principal, request: api.FindOutput
 
 
 def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:
-    """Raise PermissionDenied if an executor claims to be another one. With the local key, each could be any."""
+    """Raise PermissionDenied if an executor claims another executor's identity.
+
+    Only certificates are checked, because the local key does not identify a particular executor."""
     if executor.kind != EXECUTOR or executor.proof != "certificate":
         return
     if hello.name != executor.name:

@@ -1,4 +1,4 @@
-"""The service for blobs: the leader's answers to clients and holders, and the store of this master."""
+"""Request handlers for blobs: the leader's replies to clients and holders, and access to this master's store."""
 
 import random
 from collections.abc import Sequence
@@ -31,12 +31,12 @@ from tiflow.store.holder import READ_S_MAX, Holder
 
 T = TypeVar("T")
 
-WAIT_S_MAX = 0.7  #: for copies, in one request; a client tries another master after 2 s
+WAIT_S_MAX = 0.7  #: how long one request waits for copies; a client tries another master after 2 s
 EXPECT_S_MAX = 1.0
 SOURCES_MAX = 3
 LARGE_BYTES = 32 << 20
-#: Executors that fetch a large blob at the same time, for each copy. The others wait, and then have more sources, so
-#: that the blob spreads as a tree. One that has not finished after READER_S no longer counts.
+#: How many executors may fetch a large blob at once, per copy. The other executors wait and then have more sources,
+#: so the blob spreads as a tree. A reader that has not finished after READER_S no longer counts.
 READERS_PER_COPY, READER_S = 2, 30.0
 
 
@@ -48,7 +48,7 @@ class BlobService:
         self._config = context.config.data
         self._masters = context.replica.addresses
         self._channels = context.channels
-        self._readers: dict[Key, dict[str, float]] = {}  #: of large blobs: since when they read
+        self._readers: dict[Key, dict[str, float]] = {}  #: when each holder began to read each large blob
 
     @property
     def _replicator(self) -> BlobReplicator:
@@ -71,13 +71,14 @@ class BlobService:
                 return kept(is_safe=True)
             if monotonic() >= until_s:
                 break
-            if replicator.awaits_executors:  # else the masters would get both copies
+            if replicator.awaits_executors:  # otherwise both copies would go to masters
                 await replicator.wait(WAIT_S_MAX / 10)
                 continue
             try:
                 replicator.replicate(places, unsafe)
                 if missing and not replicator.is_copying(missing[0]):
-                    if holder := await self._expect(replicator, missing, request.avoid):
+                    holder = await self._expect(replicator, missing, request.avoid)
+                    if holder:
                         lacking = {key for key in missing if key in entries and holder not in entries[key].holders}
                         route = replicator.route(
                             holder, partial(self._tickets.for_blobs, project=project, caller=caller)
@@ -94,9 +95,11 @@ class BlobService:
         state, catalog, project = self._context.state, replicator.catalog, request.project
         if project != DEFAULT_PROJECT and project not in state.projects:
             raise NotFound(f"project {project} not found; create it with `tiflow project set {project}`")
-        if (known := catalog.leases.get(request.lease)) is not None and known.keys != keys:
-            raise FailedPrecondition(f"lease = {request.lease}: has other data; draw a new one")
-        # a lease of the previous leader has passed its check; any other could revive released blobs without limit
+        known = catalog.leases.get(request.lease)
+        if known is not None and known.keys != keys:
+            raise FailedPrecondition(f"lease = {request.lease}: is in use for other data; use a new lease id")
+        # A lease from the previous leader has already passed the quota check. Any other lease must be checked, or it
+        # could revive released blobs without limit.
         if known is None and (replicator.knows_leases or not request.only_lease):
             try:
                 catalog.check_quota(state, project, keys)
@@ -114,7 +117,7 @@ class BlobService:
             replicator.adopt(key, request.result)
 
     async def _expect(self, replicator: BlobReplicator, keys: list[Key], avoid: Sequence[str]) -> str:
-        """Return the holder that expects the blobs now; "" if it has refused. Raises as `BlobReplicator.choose`."""
+        """Return the holder that now expects the blobs, or "" if it refused. Raises like `BlobReplicator.choose`."""
         replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_lease`
         size_bytes = sum(key.blob.size_bytes for key in keys)
         holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]], size_bytes, avoid)
@@ -132,7 +135,7 @@ class BlobService:
         if row is None or job is None or job.closed:
             raise FailedPrecondition("the attempt has ended, or its job is being stopped")
         key = Key(job.spec.project, request.blob)
-        lease = f"placement {row.id}"  # with a space, so that no client can name it
+        lease = f"placement {row.id}"  # the space keeps clients from using this lease id
         await self._lease(replicator, api.KeepBlobs(lease, key.project, (key.blob,)), [key])
         replicator.catalog.leases[lease].placement = row.id
         kept, until_s = Kept(key.project, 0), monotonic() + WAIT_S_MAX
@@ -146,7 +149,7 @@ class BlobService:
                 if not replicator.awaits_executors:
                     replicator.replicate(places, [key])
             except (NoSpace, NotFound) as error:
-                return replace(kept, problem=f"no second machine takes a copy: {error}")
+                return replace(kept, problem=f"no second machine accepts a copy: {error}")
             await replicator.wait(until_s - monotonic())
         return kept
 
@@ -156,7 +159,7 @@ class BlobService:
         if blob is None:
             raise NotFound(f"result row {request.row} of job {job.id} has no result that other machines keep")
         if state.results[job.uid, request.row].exception and not caller.principal.has_role(SUBMITTER):
-            raise PermissionDenied(f"{caller.principal} may not read exceptions, which needs the role {SUBMITTER}")
+            raise PermissionDenied(f"{caller.principal} may not read exceptions; the role {SUBMITTER} is required")
         with suppress(NotFound):
             return await self.read_part(Key(job.spec.project, blob), request.offset)
         if not self._replicator.knows_holders:
@@ -176,13 +179,14 @@ class BlobService:
         replicator = self._replicator
         live, is_busy = replicator.places().live, False
         routes: dict[str, int] = {}
-        rank = {holder: (holder in self._masters, random.random()) for holder in live}  # one order: fewer requests
+        # using the same order for all blobs needs fewer requests
+        rank = {holder: (holder in self._masters, random.random()) for holder in live}
         found = []
         for key in (Key(request.project, blob) for blob in request.blobs):
             entry = replicator.catalog.entries.get(key)
-            holders = sorted(
-                filter(live.__contains__, entry.holders - {request.holder}) if entry else (), key=rank.__getitem__
-            )
+            holders: list[str] = []
+            if entry:
+                holders = sorted(filter(live.__contains__, entry.holders - {request.holder}), key=rank.__getitem__)
             if (
                 holders
                 and request.holder
@@ -199,13 +203,15 @@ class BlobService:
         self._readers = {key: one for key, one in self._readers.items() if max(one.values(), default=0) > since_s}
         readers = self._readers.setdefault(key, {})
         others = [one for one, at_s in readers.items() if at_s > since_s and one != reader and one not in holders]
-        if is_admitted := len(others) < READERS_PER_COPY * len(holders):
+        is_admitted = len(others) < READERS_PER_COPY * len(holders)
+        if is_admitted:
             readers[reader] = monotonic()
         return is_admitted
 
     async def refuse_placement(self, request: api.RefusePlacement, caller: Caller) -> bool:
         state, placer = self._context.state, self._context.leader.placer
-        if (row := self._context.own_placement(request.placement, caller)) is None:
+        row = self._context.own_placement(request.placement, caller)
+        if row is None:
             return False
         if request.gpu_holders is not None:
             refusal = Refusal(request.gpu_holders, request.must_leave, request.gang_room)
@@ -232,10 +238,12 @@ class BlobService:
         return orders
 
     async def read_part(self, key: Key, offset: int = 0) -> bytes:
-        """Return a part of a blob from any holder. Raises NotFound if no holder that runs has it, and Unavailable."""
+        """Return a part of a blob from any holder. Raises NotFound if no running holder has it, or Unavailable."""
         entry, live = self._replicator.catalog.entries.get(key), self._replicator.places().live
         failure: TiflowError = NotFound("no executor or master has the data")
-        for holder in filter(live.__contains__, list(entry.holders) if entry else ()):
+        if entry is None:
+            raise failure
+        for holder in filter(live.__contains__, list(entry.holders)):
             try:
                 for part in await self._relay(api.ReadBlobs(holder, key.project, (key.blob,), offset)):
                     return part.data

@@ -37,7 +37,7 @@ class CallService:
         try:
             spec = await _spec_of(self._context.state, request)
         except Rejected:
-            # A refusal must not rest on an outdated state, and a resent request may predate a deploy.
+            # A refusal must not be based on an outdated state, and a resent request may predate a deploy.
             state = await self._context.read()
             earlier = state.jobs.get(request.new_id)
             if earlier is not None and earlier.token == request.token:
@@ -106,8 +106,8 @@ def _find(state: Tables, request: api.StartCall) -> AppFunction:
     known = (release.version.functions.get(bare_name) for release in app.releases)
     if request.target and not any(one is not None and one.target == request.target for one in known):
         raise NotFound(
-            f"{name} is {function.target}, but the caller has {request.target}; deploy the caller's function, or "
-            f'write client.function("{name}")'
+            f"{name} is {function.target}, but the caller expects {request.target}; deploy the caller's function, or "
+            f'use client.function("{name}")'
         )
     return function
 
@@ -128,7 +128,7 @@ def _job(
     id: str, name: str, function: AppFunction, arguments: api.EncodedArguments, options: Mapping[str, Any]
 ) -> JobSpec:
     if function.is_workflow and arguments.map_count is not None:
-        raise InvalidArgument(f"{name} is a workflow, which has no start_map; start it once for each item")
+        raise InvalidArgument(f"{name} is a workflow and does not support start_map; start it once per item")
     if not all(one.stop and one.role in ("value", "items") for one in arguments.attachments):
         raise InvalidArgument("attachments: must be the arguments of tasks")
     call = Call(arguments.positional, arguments.keywords, arguments.keys)

@@ -31,13 +31,14 @@ class ExecutorService:
         """Return all executors, ordered by name."""
         state = await self._context.read()
         leader = self._context.reading_leader
-        sessions, now_ms = (leader.sessions, self._proposer.now_ms()) if leader else ({}, state.now_ms)
-        ages_ms, failed = (
-            leader.leases.ages_ms() if leader else {},
-            self._activity.failures(self._context.clocks.own.now_ms()),
-        )
-        census = leader.blobs.census if leader else None
-        reserved = reserved_rooms(state, leader.placer.reservations, caller.principal, now_ms) if leader else {}
+        failed = self._activity.failures(self._context.clocks.own.now_ms())
+        if leader:
+            sessions, now_ms = leader.sessions, self._proposer.now_ms()
+            ages_ms, census = leader.leases.ages_ms(), leader.blobs.census
+            reserved = reserved_rooms(state, leader.placer.reservations, caller.principal, now_ms)
+        else:
+            sessions, now_ms = {}, state.now_ms
+            ages_ms, census, reserved = {}, None, {}
         return [
             replace(
                 _with_blobs(executor_info(state, executor, sessions.get(executor.uid), now_ms), leader),
@@ -77,7 +78,7 @@ class ExecutorService:
         return info
 
     async def _order(self, command: DrainExecutor | UndrainExecutor) -> ExecutorInfo:
-        """Apply a command to an executor. Return the executor that has the name now, or had it last."""
+        """Apply a command to an executor. Return the current or most recent executor with that name."""
         leader = self._context.leader
         await self._proposer.propose(command)
         leader.wake()

@@ -1,4 +1,4 @@
-"""Builds the services, and says which of their methods handles each request of `tiflow.rpc.api`."""
+"""Builds the services, and maps each request in `tiflow.rpc.api` to the method that handles it."""
 
 from collections.abc import Callable
 from typing import Any, TypeAlias

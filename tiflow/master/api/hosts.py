@@ -1,4 +1,4 @@
-"""Collects what masters and executors know about their machines. Any master does so, also without a leader."""
+"""Collects host information from masters and executors. Any master can do this, even without a leader."""
 
 import asyncio
 import heapq
@@ -29,10 +29,10 @@ from tiflow.store.local import Store
 from tiflow.views.diagnosis import HISTORIES_MAX, HostInfo
 
 ANSWER_S = 2.0
-CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together
-REUSE_S = 30.0  #: of the answers in a large cluster, because each costs 2 ms of CPU with TLS
+CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: maximum number of connections to executors, for all callers together
+REUSE_S = 30.0  #: how long responses are cached in a large cluster, because each costs 2 ms of CPU with TLS
 REPLY_BYTES_MAX = 1 << 20
-FACTS_BYTES_MAX = 4 << 10  #: without settings, so that one executor cannot make a page too large
+FACTS_BYTES_MAX = 4 << 10  #: excludes settings; keeps one executor from making a page too large
 _OPTIONS = channel_options([("grpc.max_receive_message_length", REPLY_BYTES_MAX)])
 
 
@@ -109,7 +109,7 @@ class HostService:
         async with self._connections:
             await next_turn()
             try:
-                # its own channel, because a thousand idle ones would keep pinging
+                # use a temporary channel, because a thousand idle channels would keep pinging
                 async with open_aio_channel(executor.address, self._credentials, _OPTIONS, to_master=False) as to:
                     inspect = to.unary_unary("/tiflow.internal.Executor/Inspect")
                     reply = await inspect(pb.InspectRequest(in_full=in_full).SerializeToString(), **call)
@@ -120,7 +120,7 @@ class HostService:
             except grpc.RpcError as failure:
                 found = HostInfo(error=_why(failure))
             except (ValueError, RecursionError, DecodeError):
-                found = HostInfo(error="its answer is invalid")
+                found = HostInfo(error="its response is invalid")
         return replace(found, name=executor.name, address=executor.address)
 
 

@@ -33,8 +33,8 @@ SEARCHED_MAX = 20_000  #: archived jobs that one request searches for a filter t
 async def list_jobs(
     state: State, archive: Archive | None, request: api.ListJobs, projects: tuple[str, ...] = ()
 ) -> JobPage:
-    """Return the newest jobs first. With a filter or with the `projects` of a caller, a page that is not the last one
-    may be short. Raises InvalidArgument."""
+    """Return a page of jobs, newest first. If there is a filter, or the caller is limited to some `projects`, any
+    page may be short, not only the last. Raises InvalidArgument."""
     wanted, warning = request.filter, ""
     if projects:
         wanted = replace(wanted, project=tuple(name for name in wanted.project or projects if name in projects))
@@ -65,7 +65,7 @@ class _Search:
         return await self._first(((uid, self._current(uid)) for uid in self._uids(before_uid)), WALKED_MAX)
 
     async def with_archived(self, page: JobPage, archive: Archive | Mirror, before_uid: int) -> JobPage:
-        """Add the archived or expired jobs that belong into a page. Raises Unavailable."""
+        """Add the archived or expired jobs that belong on a page. Raises Unavailable."""
         wanted, size = self._wanted, min(self._limit, QUERY_ROWS_MAX)
         indexed = self.ended_states[0] if len(self.ended_states) == 1 else ""
         if not wanted.has_only_states or 1 < len(self.ended_states) < len(JOB_TERMINAL):
@@ -88,8 +88,8 @@ class _Search:
         return page
 
     async def _first(self, jobs: Iterable[tuple[int, JobInfo | None]], walked_max: int = 0) -> JobPage:
-        """Return as many jobs as fit into a page, from uids with their job if it matches. `next` is set if the page
-        is full, or after `walked_max` uids."""
+        """Return as many jobs as fit on a page. `jobs` yields (uid, job), where job is None if it does not match.
+        `next` is set if the page is full, or after `walked_max` uids."""
         page: list[JobInfo] = []
         groups = walked = 0
         async with aclosing(in_slices(jobs)) as sliced:
@@ -103,7 +103,7 @@ class _Search:
         return JobPage(tuple(page), 0)
 
     def _uids(self, before_uid: int) -> Iterator[int]:
-        """Yield the uids that the indexes have for the projects and states, the highest first."""
+        """Yield the indexed uids for the wanted projects and states, highest first."""
         projects = tuple(set(self._wanted.project))
         while uids := [
             uid

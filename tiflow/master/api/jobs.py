@@ -1,4 +1,4 @@
-"""The handlers of the requests about jobs.
+"""Request handlers for jobs.
 
 Every method runs on the leader; on a follower it raises `NotLeader` with the leader's address. Reads pass a barrier,
 so that an answer is never older than its request.
@@ -86,7 +86,8 @@ class JobService:
             spec = leader.waits.inherit_priority(self._context.state, request.waiter, spec)
         token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
         command = await self._proposer.admit(SubmitJob(spec, request.token, token_at_ms, caller.name))
-        if (earlier := await self.check_id(command)) is not None:
+        earlier = await self.check_id(command)
+        if earlier is not None:
             return earlier
         # finish even if the caller disconnects: the lease of the job's client must begin
         submission = self._submit(self._context.leader, command)
@@ -99,7 +100,7 @@ class JobService:
         _, job = await self._context.find(await self._context.read(), request.id)
         if job.spec.is_pool:
             raise FailedPrecondition(
-                f"job {job.id} has the calls that a program has submitted; run that program again"
+                f"job {job.id} consists of calls that a program submitted; run that program again"
             )
         spec = replace(without_parent(job), id=request.new_id, client_ttl_ms=0)
         self._context.leader.blobs.check_stored(replace(job, spec=bound(self._context.state, spec)))
@@ -119,10 +120,12 @@ class JobService:
         return replace(job_info(state, job), uid=0, revision=0, waiting=waiting, explanations=explanations)
 
     async def check_id(self, command: SubmitJob) -> JobInfo | None:
-        """Look for the id in the archive if `apply` cannot know it. Return the job if the request is a repeated one.
-        Raises AlreadyExists, Unavailable."""
+        """Look up the id in the archive if `apply` cannot tell whether it is taken. Return the existing job if the
+        request is a duplicate. Raises AlreadyExists, Unavailable."""
         job_id, archive, known = command.spec.id, self._context.archive, self._context.state.archived_jobs
-        is_unknown = not is_new_id(job_id, self._proposer.wall_ms()) if is_generated_id(job_id) else known.lacks_ids
+        is_unknown = known.lacks_ids
+        if is_generated_id(job_id):
+            is_unknown = not is_new_id(job_id, self._proposer.wall_ms())
         if not is_unknown or archive is None or not archive.has_jobs:
             return None
         found = await archive.with_id(job_id)
@@ -153,7 +156,7 @@ class JobService:
         return await self.submitted_info(job)
 
     async def submitted_info(self, job: Submitted | ArchivedJob) -> JobInfo:
-        """Return the answer to a submission. After a repeated one, the job may be archived or deleted."""
+        """Return the reply to a submission. If the submission is a duplicate, the job may be archived or deleted."""
         job_id = job.joined_id if isinstance(job, Submission) and job.joined_id else job.id
         try:
             return job_info(*await self._context.find(self._context.state, job_id, job.uid))
@@ -176,10 +179,13 @@ class JobService:
         explanations = await self._explain(job) if leader else []
         waiting += [one.summary for one in explanations]
         if job.restore_note and job.paused:
-            waiting.append(f"the restore from the metadata database has paused it: {job.restore_note}")
+            waiting.append(f"paused by the restore from the metadata database: {job.restore_note}")
         used = await usage.of_job(state, leader.sessions, job) if leader and info.running else None
         self._context.record_wait(request.waiter, job.uid)
         failure = failure_of(info)
+        spec = None
+        if request.with_spec:
+            spec = shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)
         return replace(
             with_outcome(state, job, info),
             acknowledged=with_acknowledgement(self._context.state, failure).acknowledged if failure else None,
@@ -191,20 +197,19 @@ class JobService:
             progress=self._context.progress_of(job.uid),
             usage=used,
             data_bytes=data_bytes(job, groups),
-            spec=shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)
-            if request.with_spec
-            else None,
+            spec=spec,
             follow_up=await self._follow_up_info(job.follow_up) if job.follow_up else None,
             parent=await self._parent_id(job),
         )
 
     async def _parent_id(self, job: Job) -> str:
-        """Return "" if the job has no parent, or if that was deleted or cannot be read."""
+        """Return the id of the job's parent, or "" if there is no parent, or it was deleted or cannot be read."""
         if job.parent is None:
             return ""
         uid, state = job.parent[0], self._context.state
         with suppress(Unavailable):
-            state = state if uid in state.job_ids else await self._context.archived("", uid) or state
+            if uid not in state.job_ids:
+                state = await self._context.archived("", uid) or state
         return state.job_ids.get(uid, "")
 
     async def _follow_up_info(self, follow_up: FollowUp) -> FollowUpInfo:
@@ -215,10 +220,13 @@ class JobService:
         except (NotFound, Unavailable) as error:
             return FollowUpInfo(follow_up.id, "Unknown", str(error))
         info = job_info(state, job)
-        reasons = [job.failure, first_error(state, job)] if info.state == "failed" else []
+        reasons = []
         if not info.ended:
             reasons = [last_failure(state, job)]
-            reasons += [one.summary for one in await self._explain(job)][:1] if self._context.reading_leader else []
+            if self._context.reading_leader:
+                reasons += [one.summary for one in await self._explain(job)][:1]
+        elif info.state == "failed":
+            reasons = [job.failure, first_error(state, job)]
         if not follow_up.cause:
             reasons.insert(0, "it reports the failure before the retry")
         shown = FollowUpInfo(job.id, info.state, "; ".join(filter(None, reasons)))
@@ -247,7 +255,7 @@ class JobService:
         return replace(page, jobs=tuple(jobs))
 
     async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
-        """See `WaitReasons.of`. A follower knows none."""
+        """See `WaitReasons.of`. A follower returns no reasons."""
         leader = self._context.reading_leader
         if leader is None:
             return {}
@@ -279,7 +287,9 @@ class JobService:
 
         def visible(uid: int) -> Job | None:
             job = context.state.job_of(uid)
-            return job if job is not None and caller.principal.sees(job.spec.project) else None
+            if job is not None and caller.principal.sees(job.spec.project):
+                return job
+            return None
 
         def has_ended(uid: int) -> bool:
             job = visible(uid)
@@ -306,7 +316,7 @@ class JobService:
         return await self._order(ResumeJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def retry(self, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
-        """Run tasks of a job again that is not a workflow."""
+        """Retry the tasks of a job that is not a workflow."""
         if job.retry_token != request.token:
             current = replace(job, spec=bound(self._context.state, job.spec))
             self._context.leader.blobs.check_stored(current)
@@ -315,7 +325,7 @@ class JobService:
         return job_info(*await self._context.find(self._context.state, job.id, job.uid))
 
     async def _uid(self, job_id: str, uid: int) -> int:
-        """Return the uid to which a command is limited; 0: none. Raises NotFound for `uid`."""
+        """Return the uid that a command is limited to, or 0 for any uid. Raises NotFound if `uid` is unknown."""
         return uid and (await self._context.find(await self._context.read(), job_id, uid))[1].uid
 
     async def change(self, command: RetryTasks | RerunLost | UpdateJob | UpgradeJob, job_id: str) -> None:
@@ -336,14 +346,15 @@ class JobService:
         try:
             await self._proposer.propose(command)
         except NotFound:
-            if (archived := await self._context.archived(command.job_id, command.uid)) is not None:
+            archived = await self._context.archived(command.job_id, command.uid)
+            if archived is not None:
                 return job_info(archived, archived.jobs[command.job_id])
             await self._proposer.propose(command)  # it may have been unarchived in the meantime
         leader.wake()  # send the change to the executors
         return job_info(*await self._context.find(self._context.state, command.job_id, command.uid))
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
-        """Delete one job, wherever it is. An older job with the same id, which has expired, stays."""
+        """Delete one job, wherever it is stored. An older, expired job with the same id is not deleted."""
         uid = await self._uid(request.id, request.uid)
         leader, archive = self._context.leader, self._context.archive
         assert archive is not None, "a leader has an archive"
@@ -398,7 +409,7 @@ class JobService:
         except NotFound:
             state, job = await self._context.find(await self._context.read(), request.id, uid)  # it may be archived
             if request.token not in state.steps.of(job.uid).signals:
-                raise FailedPrecondition(f"job {job.id} takes no more signals, because it has ended") from None
+                raise FailedPrecondition(f"job {job.id} has ended and no longer accepts signals") from None
         leader.wake()
 
     async def get_arguments(self, request: api.GetArguments, caller: Caller) -> bytes:
@@ -410,7 +421,7 @@ class JobService:
     async def list_steps(self, request: api.ListSteps, caller: Caller) -> StepPage:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if not job.spec.durable:
-            raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.workflow")
+            raise FailedPrecondition(f"job {job.id} has no steps, because it is not a @tiflow.workflow function")
         if job.expired:
             raise has_expired(job.id, "its steps and its result cannot be read")
         copy = state.copy_of(job, from_row=job.result_rows)
@@ -420,7 +431,7 @@ class JobService:
         )
         if request.with_input:
             if not sees_input:
-                raise PermissionDenied(f"reading the arguments of job {job.id} needs the role submitter")
+                raise PermissionDenied(f"reading the arguments of job {job.id} requires the role submitter")
             group = job.spec.groups[0]
             blobs = tuple(one.blob for one in group.attachments if one.stop)
             page = replace(page, input=RunInput(job.key, b"".join(group.items), blobs, group.scheduled))

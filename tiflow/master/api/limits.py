@@ -1,4 +1,4 @@
-"""The handlers of the requests about limits."""
+"""Request handlers for limits."""
 
 from tiflow.master.context import Context
 from tiflow.master.views.limits import LimitViews

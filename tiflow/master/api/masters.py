@@ -1,4 +1,4 @@
-"""The handlers of the requests about the masters and the cluster as a whole: status, transfer, upgrade and hold."""
+"""Request handlers for the masters and the cluster as a whole: status, transfer, upgrade and hold."""
 
 import os
 

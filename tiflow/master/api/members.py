@@ -34,7 +34,7 @@ from tiflow.views.records import Checkpoint, JobChange, JobInfo
 
 CHECK_S = 4.0  #: time that a job master gets to check a new config
 CHECK_PAUSE_S = 0.1
-CHANGED_KEYS_MAX = 50  #: keys that the history of a job names for one update
+CHANGED_KEYS_MAX = 50  #: maximum number of changed keys that a job's history lists for one update
 
 
 class MemberService:
@@ -87,8 +87,10 @@ class MemberService:
         command = SubmitJob(spec, request.token, self._proposer.log_time_ms(request.token_at_ms), caller.name)
         command = await self._proposer.admit(command)  # first, because the state may change in the meantime
         current = await self._context.read()
-        if (known := current.jobs.get(spec.id)) is not None:
-            if known.token != request.token:  # the id could be free in a moment, and `from_uid` is not the caller's
+        known = current.jobs.get(spec.id)
+        if known is not None:
+            # Reject this now: the id could be free in a moment, and `from_uid` belongs to another caller's job.
+            if known.token != request.token:
                 raise id_is_taken(spec.id)
             return await self._submit(replace(command, from_uid=known.from_uid), caller)  # a repeated request
         if spec.id in current.archived_jobs.uids and self._context.archive is not None:
@@ -96,39 +98,41 @@ class MemberService:
                 if token == request.token:
                     return await self._jobs.submitted_info(job)
             raise id_is_taken(spec.id)
-        if (earlier := await self._jobs.check_id(command)) is not None:
+        earlier = await self._jobs.check_id(command)
+        if earlier is not None:
             return earlier
         state, old = await self._context.find(current, request.from_id)
         check_same_type(old.spec, spec)
         if not old.ended_at_ms:
             raise FailedPrecondition(
                 f"job {old.id} is {job_state(state, old)}, so both jobs would do the same work; cancel it and wait "
-                f"for its end, or change it with `tiflow job update {shown(old.id)} FILE`"
+                f"for it to end, or change it with `tiflow job update {shown(old.id)} FILE`"
             )
         async with self._continuing:
             await self._check_not_continued(old)
             return await self._submit(replace(command, from_uid=old.uid), caller)
 
     async def _check_not_continued(self, ended: Job) -> None:
-        """Raise FailedPrecondition if an active job has checkpoints of the same origin as this one."""
+        """Raise FailedPrecondition if an active job's checkpoints have the same origin as this job's."""
         state, origin = self._context.state, await self._origin(ended)
         for job in [state.jobs[state.job_ids[uid]] for uid in state.framework]:
             if job.uid != ended.uid and await self._origin(job) == origin:
                 raise FailedPrecondition(f"job {job.id} already continues the work of {ended.id}; cancel it first")
 
     async def _origin(self, job: Job) -> int:
-        """Return the uid of the first job in the line of those that continued each other, as far as it is known."""
+        """Follow the chain of continued jobs back as far as it is known, and return the uid of the first job."""
         while uid := job.from_uid:
             state = self._context.state
             if uid not in state.job_ids:
                 state = await self._context.archived("", uid) or state
-            if (earlier := state.job_of(uid)) is None:
+            earlier = state.job_of(uid)
+            if earlier is None:
                 return uid
             job = earlier
         return job.uid
 
     async def _submit(self, command: SubmitJob, caller: Caller) -> JobInfo:
-        """Submit a job, and wait until it has its own copy of the checkpoints: then the old job may be deleted."""
+        """Submit a job, and wait until it has copied the checkpoints, so that the old job can safely be deleted."""
         leader, archive = self._context.leader, self._context.archive
         assert archive is not None, "a leader has an archive"
         job = await self._proposer.propose(command)
@@ -137,7 +141,7 @@ class MemberService:
             if isinstance(job, Job):
                 await archive.checkpoints.inherit(job)
         except Unavailable as error:
-            raise OutcomeUnknown(f"job {job.id} was submitted, and waits for its checkpoints: {error}") from None
+            raise OutcomeUnknown(f"job {job.id} was submitted and is waiting for its checkpoints: {error}") from None
         return await self._jobs.submitted_info(job)
 
     async def update_job(self, request: api.UpdateJob, caller: Caller) -> JobChange:
@@ -148,7 +152,7 @@ class MemberService:
         changed = await offload(lambda: changed_keys(job.spec, spec))
         if not changed:
             return JobChange(job.id, status)
-        # with another path, other code decides which configs are valid
+        # with a different path, different code decides which configs are valid
         unchecked = any(key.startswith("config.") for key in changed) and (
             "path" in changed or not await self._is_accepted(job, master_of(spec).config)
         )
@@ -184,7 +188,7 @@ class MemberService:
         job = self._context.state.job_of(request.uid)
         if job is None or not job.spec.framework:
             raise NotFound(f"job with uid {request.uid} not found, or it has no job master")
-        if request.group.count != 1:  # the limit of groups then limits the workers, which the leader lists often
+        if request.group.count != 1:  # the limit on groups then also limits the workers, which the leader lists often
             raise InvalidArgument(f"count = {request.group.count}: must be 1; start each worker with its own name")
         group = replace(request.group, retry=request.group.retry.with_defaults(job.spec.groups[0].retry))
         command = StartWorkers(request.uid, request.attempt, group)
@@ -221,7 +225,8 @@ class MemberService:
         old = state.checkpoints.of(uid).values.get(request.key)
         need = Need(data_bytes=len(request.value) - (old.size if old else 0))
         blob_bytes = self._context.leader.blobs.catalog.needed_bytes[job.spec.project]
-        if reason := shortage(state, job.spec.project, need, Level.RUNNING, blob_bytes):
+        reason = shortage(state, job.spec.project, need, Level.RUNNING, blob_bytes)
+        if reason:
             raise NoSpace(reason)
 
     async def delete_checkpoint(self, request: api.DeleteCheckpoint, caller: Caller) -> None:

@@ -1,4 +1,4 @@
-"""Tells an executor where the output files of an earlier group are, which its tasks have as inputs."""
+"""Tells an executor where to find the output files of an earlier group, which its tasks use as inputs."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -13,19 +13,20 @@ from tiflow.sched.state.commands import RerunLost
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ResultRow, group_spec
 
-SUCCESSES_MAX = 10  #: of a task whose files are computed again, so that a job ends even if they are always lost
-RERUNS_MAX = 2_000  #: result rows per request; the others follow when these have run
+SUCCESSES_MAX = 10  #: how often a task may succeed and lose its files; the limit ensures that the job ends
+RERUNS_MAX = 2_000  #: result rows per request; the remaining rows are rerun afterwards
 
 
 async def find_outputs(state: State, request: api.FindOutputs, sign: Callable[[str], bytes]) -> api.FoundOutputs:
     """`sign` returns a ticket for the executor with a uid. Raises TiflowError."""
     key = request.uid, request.group
-    if (group := state.groups.get(key)) is None:
+    group = state.groups.get(key)
+    if group is None:
         raise NotFound(f"group {request.group} of the job with uid {request.uid} not found")
     if not group.ended:
         return api.FoundOutputs(0, runs_again=True)
     if group.succeeded < group.count and _needs_all(state, request):
-        raise NotFound("tasks whose files were lost have failed when they ran again")
+        raise NotFound("tasks whose files were lost failed when they ran again")
     if group.mod_revision == request.known_revision:
         return api.FoundOutputs(group.mod_revision)
     tasks = []
@@ -35,10 +36,11 @@ async def find_outputs(state: State, request: api.FindOutputs, sign: Callable[[s
                 valid = bitsets.full(row.stop - row.start) & ~row.rerun_bits
                 tasks += [(start, stop, row.attempt, row.executor) for start, stop in runs(valid, row.start)]
     except KeyError:
-        raise Unavailable("it was retried or deleted meanwhile") from None
+        raise Unavailable("it was retried or deleted in the meantime") from None
     if state.groups.get(key) != group:
-        raise Unavailable("it was retried or deleted meanwhile")
-    if (count := sum(stop - start for start, stop, _, _ in tasks)) != group.succeeded:
+        raise Unavailable("it was retried or deleted in the meantime")
+    count = sum(stop - start for start, stop, _, _ in tasks)
+    if count != group.succeeded:
         raise FailedPrecondition(f"the masters know the executors of {count} of its {group.succeeded} tasks")
     executors = {}
     for uid in {uid for _, _, _, uid in tasks}:
@@ -49,7 +51,7 @@ async def find_outputs(state: State, request: api.FindOutputs, sign: Callable[[s
 
 
 async def reruns(state: State, request: api.FindOutputs) -> list[RerunLost]:
-    """Return the commands that compute lost files again; none if that was tried too often."""
+    """Return the commands that recompute lost files, or an empty list if that has been tried too often."""
     job, group = state.job_of(request.uid), state.groups.get((request.uid, request.group))
     if request.lost is None or job is None or group is None:
         return []
@@ -73,7 +75,8 @@ def _has_valid(row: ResultRow, start: int, stop: int) -> bool:
 
 
 def _needs_all(state: State, request: api.FindOutputs) -> bool:
-    if (row := state.placements.get(request.placement)) is None:
+    row = state.placements.get(request.placement)
+    if row is None:
         return False
     after = group_spec(state.jobs[row.job_id], state.groups[row.uid, row.group]).after
     return any(one.group == request.group and one.on == "success" for one in after)

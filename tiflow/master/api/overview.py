@@ -45,9 +45,9 @@ from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, MetadataInfo
 
 STATES = (*RISKS, "gone", "unhealthy", "blocked", "stopped", "failed", "undelivered", "failing", "waiting")
-EACH_MAX = 5  #: problems of one state
-JOBS_MAX = 100  #: jobs of one state that are looked at
-WALKED_MAX = 20_000  #: jobs of one state among which these are chosen, which takes 2 ms
+EACH_MAX = 5  #: maximum number of problems shown per state
+JOBS_MAX = 100  #: maximum number of jobs examined per state
+WALKED_MAX = 20_000  #: jobs per state that are scanned to choose which to examine; the scan takes 2 ms
 LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
 ARCHIVE_S_MAX = 0.5
 
@@ -170,18 +170,19 @@ class OverviewService:
                 page = await list_jobs(state, self._context.archive, request, principal.projects)
         except TimeoutError:
             page = await list_jobs(state, None, request, principal.projects)
-            warning = "archived jobs are missing: the archive is slow"
+            warning = "archived jobs are missing: reading the archive took too long"
         if page.next and self._may_lack_failures(state, now_ms, principal):
             warning = warning or "older failed jobs were not read; list the failed jobs, or acknowledge all failures"
         recent = (job for job in self._failed.jobs() if principal.sees(job.project))
-        # `recent` wins, because it has errors of tasks
+        # `recent` takes precedence, because it includes the errors of tasks
         jobs = sorted([*page.jobs, *recent], key=attrgetter("failed_revision"))
         jobs = [job for job in jobs if now_ms - _end_ms(job) < DAY_MS]
-        newest = {subject_of(problem): problem async for job in in_slices(jobs) if (problem := failure_of(job))}
+        problems = [failure_of(job) async for job in in_slices(jobs)]
+        newest = {subject_of(problem): problem for problem in problems if problem}
         return sorted(newest.values(), key=attrgetter("revision"), reverse=True), warning or page.warning
 
     def _may_lack_failures(self, state: State, now_ms: int, principal: Principal) -> bool:
-        """Whether a failure that `FailedJobs` does not have may still need attention."""
+        """Whether a failure that is missing from `FailedJobs` may still need attention."""
         if now_ms - self._failed.missing_ms >= DAY_MS:
             return False
 
@@ -199,7 +200,8 @@ class OverviewService:
             lists += [uids for level in state.queues.values() for name, uids in level.items() if principal.sees(name)]
         awake = ((uid for uid in uids[:WALKED_MAX] if not _is_suspended(state, uid)) for uids in lists)
         oldest = {uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own))}
-        uids = [*sorted(short := self._without_room(state, principal)), *sorted(oldest - short)]
+        short = self._without_room(state, principal)
+        uids = [*sorted(short), *sorted(oldest - short)]
         jobs = [job_info(state, one) async for uid in in_slices(uids) if (one := state.job_of(uid))]
         reasons = await self._jobs.wait_reasons(jobs)
         problems = list(filter(None, map(failure_of, jobs)))
@@ -229,8 +231,8 @@ class OverviewService:
 
 
 def expiring_tokens(tokens: Sequence[AccessToken], principal: Principal, now_ms: int) -> tuple[ExpiringToken, ...]:
-    """Return the caller's own token if it expires soon, and for an administrator all that have no successor yet.
-    A short-lived token may use three quarters of its life."""
+    """Return the tokens that expire soon: the caller's own token and, for an administrator, every token that has no
+    successor yet. A short-lived token is reported only after three quarters of its lifetime."""
     valid = [token for token in tokens if not token.revoked_at_ms and token.role != JOIN]
     newest = {(token.name, token.role, token.projects): token for token in valid}  # the oldest token comes first
     found = []
@@ -262,9 +264,11 @@ def _is_suspended(state: State, uid: int) -> bool:
 
 
 def _progress_ms(state: State, job: JobInfo) -> int:
-    """Return the time from which the job could start, or of the newest change of a step."""
+    """Return when a step last changed or, if there are no steps, when the job became eligible to start."""
     step = next(reversed(state.steps.of(job.uid).steps.values()), None)
-    return max(step.began_at_ms, step.ended_at_ms) if step else job.start_at_ms or job.submitted_at_ms
+    if step is None:
+        return job.start_at_ms or job.submitted_at_ms
+    return max(step.began_at_ms, step.ended_at_ms)
 
 
 def _end_ms(job: JobInfo) -> int:
@@ -295,7 +299,7 @@ async def _schedules(state: State, principal: Principal, now_ms: int) -> list[Pr
 
 
 def _blocked_revision(schedule: Schedule) -> int:
-    """Return `Problem.revision`. The trouble of a backfill lasts until the backfill continues or is stopped."""
+    """Return `Problem.revision`. A backfill's problem lasts until the backfill continues or is stopped."""
     backfill = schedule.backfill
     if not schedule.is_blocked or (backfill and backfill.pending and backfill.error):
         return 0
@@ -303,12 +307,13 @@ def _blocked_revision(schedule: Schedule) -> int:
 
 
 async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:
-    unhealthy, gone, log_ms = [], {}, leader.term.proposer.now_ms() if leader else 0
+    unhealthy, gone = [], {}
+    log_ms = leader.term.proposer.now_ms() if leader else 0
     async for one in in_slices(list(state.executors.values())):
         failures = state.failures.get(one.name)
         if leader and (reason := trouble_of(state, one, leader.sessions.get(one.uid), log_ms)):
             unhealthy.append(Problem("executor", one.name, "unhealthy", reason))
-        # an executor that was stopped in order has no failure
+        # an executor that shut down cleanly has no failure
         elif failures and one.name not in state.names and now_ms - one.ended_at_ms < GONE_MS:
             gone[one.name] = Problem(
                 "executor", one.name, "gone", failures.reason, one.ended_at_ms, revision=one.mod_revision

@@ -89,7 +89,7 @@ class PoolService:
         return await self._renewed(leader, request.uid)
 
     def _remove_data(self, leader: Leader, uid: int, names: tuple[str, ...]) -> tuple[str, ...]:
-        """Let the executors remove the data of those groups that were dropped, and return the others."""
+        """Tell the executors to remove the data of the groups that were dropped, and return the other groups."""
         groups = self._context.state.groups
         gone = [name for name in names if (uid, name) not in groups]
         if gone and self._context.state.job_of(uid) is not None:
@@ -102,7 +102,7 @@ class PoolService:
         await self._proposer.propose(command)
         if request.force:
             leader.dispatcher.revoke_tasks(request.uid, request.group)
-        # from the state, so that a repeated request gets the same reply
+        # read this from the state, so that a repeated request receives the same reply
         return revoked_ranges(self._context.state, (request.uid, request.group), request.start, request.stop)
 
     async def watch_calls(self, request: api.WatchCalls, caller: Caller) -> AsyncIterator[JobUpdate]:
@@ -117,7 +117,8 @@ class PoolService:
         job = self._context.state.job_of(uid)
         if job is not None:
             return replace(self._pool_info(job), preparing=tuple(preparations(leader.sessions.values(), uid)))
-        if (archived := await self._context.archived("", uid)) is None:
+        archived = await self._context.archived("", uid)
+        if archived is None:
             raise NotFound(f"job with uid {uid} not found: it was deleted")
         (job,) = archived.jobs.values()
         return PoolInfo(archived.job_states[uid], job.failure, ())

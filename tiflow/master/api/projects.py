@@ -1,4 +1,4 @@
-"""The handlers of the requests about projects."""
+"""Request handlers for projects."""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -39,9 +39,8 @@ class ProjectService:
 
     async def list_projects(self, request: api.ListProjects, caller: Caller) -> Sequence[ProjectInfo]:
         state, leader = await self._context.read(), self._context.reading_leader
-        return [
-            one for one in list_projects(state, leader.blobs if leader else None) if caller.principal.sees(one.name)
-        ]
+        blobs = leader.blobs if leader else None
+        return [one for one in list_projects(state, blobs) if caller.principal.sees(one.name)]
 
     async def delete_project(self, request: api.DeleteProject, caller: Caller) -> None:
         name, leader = request.name, self._context.leader
@@ -52,7 +51,7 @@ class ProjectService:
         leader.dispatcher.send_access()
         self._context.authenticator.end_invalid()
         leader.blobs.end_leases(name)
-        # many jobs take longer than the caller waits, so a repeated request joins the deletion
+        # deleting many jobs can outlast the caller's timeout, so a repeated request joins the running deletion
         if name not in self._deletions:
             deletion = self._scope.spawn_contained(self._delete_jobs(name, caller), expected=(TiflowError,))
             deletion.add_done_callback(lambda _: self._deletions.pop(name))
@@ -60,12 +59,12 @@ class ProjectService:
         await asyncio.shield(self._deletions[name])
 
     def _check_no_configured_token(self, project: str) -> None:
-        """No command can change a token in the settings, so it would be valid for the next project with this name."""
+        """Commands cannot change a token in the settings, so it would stay valid for a new project with this name."""
         for token in self._context.identity.configured:
             is_valid = not self._context.authenticator.tokens[token.id].revoked_at_ms
             if is_valid and project in token.projects and project != DEFAULT_PROJECT:
                 raise FailedPrecondition(
-                    f"project {project}: the token {token.name} in the settings of the masters names it; remove the "
+                    f"project {project}: the token {token.name} in the masters' settings refers to it; remove the "
                     f"project from that token, or run `tiflow token revoke {token.id}`"
                 )
 
@@ -123,7 +122,7 @@ def project_info(state: State, name: str, blobs: BlobReplicator | None) -> Proje
 
 
 def list_projects(state: State, blobs: BlobReplicator | None) -> tuple[ProjectInfo, ...]:
-    """Return projects by name: the default one, those that were set, and deleted ones that still have tasks."""
+    """Return the default project, the configured projects, and deleted projects that still have tasks, by name."""
     active = (name for name, usage in state.usage.items() if usage.jobs)
     return tuple(project_info(state, name, blobs) for name in sorted({DEFAULT_PROJECT, *state.projects, *active}))
 

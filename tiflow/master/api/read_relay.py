@@ -15,7 +15,7 @@ from tiflow.rpc.executor_calls import read_error
 from tiflow.rpc.to_peers import Channels
 from tiflow.security.principal import ADMIN, Caller
 
-STREAMS_MAX = 256  #: for each method, so that readers who wait for output cannot block results
+STREAMS_MAX = 256  #: per method, so that readers that wait for output cannot block results
 OUTPUT_STREAMS_MAX = 2_048  #: a pool has up to 64, which are mostly idle
 #: a fixed window: gRPC would let the buffer of a stream grow with the speed of the network
 _OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 256 << 10))
@@ -36,15 +36,18 @@ class ReadRelay:
             raise Unavailable(f"the executor with uid {request.uid[:80]} is gone; see `tiflow executor list`")
         own = method, caller.name
         free = (OUTPUT_STREAMS_MAX if method == "Output" else STREAMS_MAX) - self._streams[method]
-        if free <= (0 if caller.principal.has_role(ADMIN) else self._streams[own]):  # half is left for others
-            raise Unavailable(f"this master already relays {self._streams[method]} calls of {method}; try again")
+        # A caller may use at most half of the streams that others leave free. Administrators may use all of them.
+        reserved = 0 if caller.principal.has_role(ADMIN) else self._streams[own]
+        if free <= reserved:
+            raise Unavailable(f"this master is already relaying {self._streams[method]} calls of {method}; try again")
         call = self.channels.read_executor(executor.address, executor.uid, method, request.request)
         self._streams += Counter((method, own))
         try:
             while (reply := await call.read()) is not grpc.aio.EOF:
                 yield reply
         except grpc.RpcError as failure:
-            if isinstance(error := read_error(failure), Unavailable):
+            error = read_error(failure)
+            if isinstance(error, Unavailable):
                 error = Unavailable(f"the master cannot read from {executor.name} at {executor.address}: {error}")
             raise error from None
         finally:

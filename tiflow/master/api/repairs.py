@@ -1,7 +1,7 @@
-"""Retries and upgrades of workflows: has executors check a plan (`sched.apply.repairs`), and then proposes it.
+"""Retries and upgrades of workflows. Executors check a plan (`sched.apply.repairs`) before the leader proposes it.
 
-A check is a job with the new code, whose process can only read the steps of the run. Its id comes from what it
-compares, so a repeated request finds it again, also with another leader.
+A check is a job that runs the new code, but can only read the steps of the run. Its id is derived from what it
+compares, so a repeated request finds the same check, even after a change of leader.
 """
 
 import time
@@ -60,7 +60,7 @@ class RepairService:
             verdicts = await self._check(plan, request, caller)
             if isinstance(verdicts, JobInfo):
                 return verdicts
-            await self._unarchive_with_children(job)  # the checks may have taken long
+            await self._unarchive_with_children(job)  # the checks may have taken a long time
             judge_retry(self._context.state, plan, verdicts)
         if not request.dry_run:
             await self._jobs.change(command, job.id)
@@ -89,7 +89,7 @@ class RepairService:
             return
         await archive.unarchive(job.id, job.uid)
         uids = [job.uid]
-        for uid in uids:  # it grows
+        for uid in uids:  # the list grows during the loop
             children = [step for step in repeated_steps(self._context.state, uid) if step.child_uid]
             for step in children:
                 with suppress(FailedPrecondition):  # the child has expired, so it begins again
@@ -158,7 +158,7 @@ def verdict_of(state: State, check: Job) -> Verdict:
     """Return the result of a check that has ended."""
     end = state.steps.of(check.uid).end
     if end and end.outcome and isinstance(end.outcome.data, bytes):
-        with suppress(ValueError):  # the user's code has run in the process that wrote it
+        with suppress(ValueError):  # the verdict is untrusted, because user code ran in the process that wrote it
             return msgpack.decode(end.outcome.data, type=Verdict)
     return Verdict(failure=check.failure or "the check was canceled")
 
@@ -171,7 +171,9 @@ def _require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
         if verdict.failure:
             raise FailedPrecondition(f"job {move.job.id} could not be checked against {code}: {verdict.failure}")
         if verdict.difference:
-            raise FailedPrecondition(f"job {move.job.id} does not fit {code}: {verdict.difference}; {remedy}")
+            raise FailedPrecondition(
+                f"job {move.job.id} is not compatible with {code}: {verdict.difference}; {remedy}"
+            )
 
 
 def judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
@@ -197,7 +199,7 @@ def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
     for step in compared_steps(state, job, plan[0].from_step):
         if step.outcome and step.outcome.error == error:
             remedy = (
-                f"the failure of step {step.spec.number}, {step.spec.name}, is kept, because later steps have "
+                f"the failure of step {step.spec.number}, {step.spec.name}, is kept, because later steps "
                 f"reacted to it; `tiflow job retry {names.shown(job.id)} --from {step.spec.number}` repeats them all"
             )
             break
@@ -205,8 +207,8 @@ def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
 
 
 def _repeats_no_step(state: State, plan: Plan) -> bool:
-    """Whether each function has raised an exception or has differed in a replay, and a retry keeps all the outcomes
-    that have led to that."""
+    """Whether every function raised an exception or diverged in a replay, and a retry would keep all the step
+    outcomes that caused it to."""
     for job, _, from_step in plan:
         repeated = [step.spec.kind for step in repeated_steps(state, job.uid, from_step) if not step.child_uid]
         has_failed_itself = not repeated and state.groups[job.uid, MASTER_GROUP].failed
@@ -233,6 +235,6 @@ def _step_number(state: State, job: Job, given: int | str | None) -> int:
         raise InvalidArgument(f"job {job.id} has no step {given!s:.130}; {hint}")
     if len(found) > 1:
         raise InvalidArgument(
-            f"job {job.id} has {len(found)} steps named {given}; give a number, such as {found[0]}; {hint}"
+            f"job {job.id} has {len(found)} steps named {given}; specify a number, such as {found[0]}; {hint}"
         )
     return found[0]

@@ -1,4 +1,4 @@
-"""Builds the grid of the runs of a schedule by their steps.
+"""Builds the grid for a schedule, with one column per run and one row per step.
 
 The id of a run contains its time, so the runs are found by their ids, in the state and in the archive. The column of
 a run is cached until the run changes, because a run can have 50,000 steps.
@@ -35,18 +35,18 @@ from tiflow.views.steps import state_of
 CACHED_MAX = 500  #: columns
 READ_S_MAX = 0.5  #: how long a request waits for runs to be read
 SLICE_STEPS = 500
-GAP_TIMES_MAX = 7  #: more times in a row without a run share one column
+GAP_TIMES_MAX = 7  #: a longer stretch of scheduled times without a run shares one column
 END_OF_TIME_MS = 4_102_444_800_000
 
 PLANNED = "the backfill has yet to start this run"
-EXPIRED = "the run has expired or was deleted; the option keep says how long runs are kept"
+EXPIRED = "the run has expired or was deleted; the `keep` option sets how long runs are kept"
 NOT_STARTED = "no run was started: the schedule was paused, an earlier run had not ended, or there was no leader"
 
 
 class _Run(Struct, frozen=True):
     id: str
     uid: int
-    revision: int  #: of an archived run; 0 if the run is in the state
+    revision: int  #: the revision of an archived run, or 0 if the run is in the state
 
 
 class Grids:
@@ -134,7 +134,7 @@ class Grids:
 
 
 def _times(schedule: Schedule, run_times: list[Millis], before_ms: Millis) -> Iterator[GridColumn]:
-    """Yield a column for each time of the schedule and of a run, the latest first. `run_times` are ascending."""
+    """Yield a column for each scheduled time and each run time, latest first. `run_times` is ascending."""
     since_ms = schedule.cron_since_ms  # the earlier times are unknown
     if not since_ms:
         since_ms = min([schedule.created_at_ms + 1, *(start_ms for start_ms, _, _ in schedule.history[:1])])
@@ -154,7 +154,7 @@ def _times(schedule: Schedule, run_times: list[Millis], before_ms: Millis) -> It
 
 
 def _without_run(schedule: Schedule, at_ms: Millis, since_ms: Millis) -> GridColumn:
-    """Return the column of a time that has no job. No time from `since_ms` up to it has one."""
+    """Return the column for a time without a job. No job exists for any time between `since_ms` and `at_ms`."""
     pending = schedule.backfill.pending if schedule.backfill else ()
     if any(start_ms <= at_ms < stop_ms for start_ms, stop_ms in pending):
         return GridColumn(at_ms, "", "planned", error=PLANNED)
@@ -181,7 +181,7 @@ async def _read_column(state: State, job: Job) -> GridColumn:
     else:
         error = error or first_error(state, job)
         cells = {one.name: _cell({name: getattr(one, name) for name in WORST_FIRST}) for one in info.groups}
-    # one row more than is shown tells that some are left out
+    # read one extra row to find out whether any are left out
     kept = _worst_rows(list(cells), _failed_rows(cells), ROWS_MAX + 1)
     return GridColumn(
         at_ms=0,
@@ -220,7 +220,7 @@ def _cell(counts: dict[str, int]) -> GridCell:
 
 
 def _row_names(columns: list[GridColumn]) -> list[str]:
-    """Merge the rows of the columns. A row that the earlier columns lack follows the row before it in its run."""
+    """Merge the rows of all columns. A new row is inserted after the row that precedes it in its own run."""
     rows: list[str] = []
     for column in columns:
         at = 0
@@ -228,7 +228,7 @@ def _row_names(columns: list[GridColumn]) -> list[str]:
             if name not in rows:
                 rows.insert(at, name)
             at = rows.index(name) + 1
-        if len(rows) > 4 * ROWS_MAX:  # each run has other names
+        if len(rows) > 4 * ROWS_MAX:  # every run uses different step names
             break
     return rows
 

@@ -1,4 +1,4 @@
-"""The handlers of the requests about schedules. The leader fires them in `master.leader.schedules`."""
+"""Request handlers for schedules. The leader fires schedules in `master.leader.schedules`."""
 
 from contextlib import AsyncExitStack
 from itertools import islice, pairwise
@@ -105,7 +105,9 @@ class ScheduleService:
     async def _set_paused(self, name: str, *, paused: bool) -> ScheduleInfo:
         leader = self._context.leader
         schedule = find_schedule(self._context.state, name)
-        next_ms = 0 if paused else next_fire_ms(schedule.cron, schedule.timezone, self._proposer.wall_ms())
+        next_ms = 0
+        if not paused:
+            next_ms = next_fire_ms(schedule.cron, schedule.timezone, self._proposer.wall_ms())
         schedule = await self._proposer.propose(PauseSchedule(name, paused, next_ms))
         leader.wake()
         return schedule_info(self._context.state, schedule)
@@ -121,7 +123,7 @@ class ScheduleService:
             try:
                 items = await stack.enter_async_context(leader.items.read(schedule.spec))
             except Unavailable as error:
-                raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
+                raise FailedPrecondition(f"schedule {name}: cannot read its items: {error}") from None
             job_id = run_id(name, request.token_at_ms)
             token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
             command = TriggerSchedule(
@@ -182,8 +184,8 @@ def backfill_times(schedule: Schedule, request: api.StartBackfill, wall_ms: int)
     unknown = [at_ms for at_ms in times if states[at_ms] == "unknown"]
     if unknown:
         raise FailedPrecondition(
-            f"only: the schedule has forgotten how its runs up to {show_local(unknown[-1], schedule.timezone)} have "
-            "ended; begin later, or run all times"
+            f"only: the outcomes of the runs up to {show_local(unknown[-1], schedule.timezone)} are no longer known; "
+            "choose a later start, or run all times"
         )
     return {at_ms: next_ms for at_ms, next_ms in times.items() if states[at_ms] in request.only}
 

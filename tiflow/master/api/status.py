@@ -27,7 +27,7 @@ class StatusService:
         self._masters = masters
 
     async def get_status(self, request: api.GetStatus, caller: Caller) -> ClusterOverview:
-        # at the same time, because both wait for masters that hang
+        # run both concurrently, because each may have to wait for an unresponsive master
         masters, of_leader = await asyncio.gather(self._masters.ask_masters(), self._ask_leader(caller))
         reads_stale.set(True)
         overview = of_leader
@@ -45,7 +45,8 @@ class StatusService:
 
     async def _ask_leader(self, caller: Caller) -> Overview | None:
         """Return None if this master is the leader, or the leader does not answer."""
-        if (leader := self._raft.leader) is not None and not self._raft.is_leader:
+        leader = self._raft.leader
+        if leader is not None and not self._raft.is_leader:
             with suppress(grpc.RpcError):
                 return await self._channels.ask(
                     leader.address, api.GetOverview(), timeout_s=LEADER_S_MAX, metadata=on_behalf(self._name, caller)

@@ -48,7 +48,7 @@ class StorageService:
         replica = context.replica
         config, raft = replica.config, replica.raft
         if restore and not config.metadata.url:
-            raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
+            raise InvalidArgument("--restore-from-metadata: requires a database; set [metadata] url")
         self.archive: Archive | None = None  #: while this master is the leader
         self.backups = ScheduledBackups(config, lambda: raft.cluster_id, self._backup_parts, replica.clocks)
         self._context = context
@@ -89,7 +89,7 @@ class StorageService:
         return self._copy.missing + self._values.missing
 
     def status(self) -> dict[str, Any]:
-        """Return the fields of `MetadataInfo`; none on a follower."""
+        """Return the fields of `MetadataInfo`, or an empty dict on a follower."""
         if self.archive is None:
             return {}
         status = {
@@ -165,8 +165,9 @@ class StorageService:
     async def _backup_parts(
         self, on_missing: Callable[[str], None] = lambda reason: None, *, state_only: bool = False
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the parts of a backup of the current state; see `backup_file`. Data that is missing does not end the
-        backup, because all the rest still needs one; `on_missing` is told the reason."""
+        """Yield the parts of a backup of the current state; see `backup_file`. Missing data does not abort the
+        backup,
+        because everything else must still be saved. `on_missing` is called with the reason."""
 
         def note_missing(reason: str) -> None:
             log.error("backup_incomplete", throttle="backup", reason=reason)
@@ -176,7 +177,7 @@ class StorageService:
         if self.archive is None:
             raise NotLeader(None)
         async with self.archive.without_expiry():
-            # no await in between: all describe the same state
+            # there is no await between these reads, so they all describe the same state
             state, node, slices = self._machine.state, self._raft.status(), self._machine.snapshot()
             head = backup.head(backup.online(node, self._members))
             if state_only:

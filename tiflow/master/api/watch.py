@@ -42,11 +42,11 @@ class Watch:
         self._request = request
         self._uid = request.uid
         self._row = request.from_row  #: next row to send
-        self._revision = -1  #: of the job, at the last update
+        self._revision = -1  #: the job's revision at the last update
         self._progress: Progress | None = None  #: at the last update
         self._sent_s = float("-inf")
         self._archived: tuple[State, Job] | None = None
-        self._cursors: dict[str, int] = {}  #: as sent, by group
+        self._cursors: dict[str, int] = {}  #: the last cursor sent for each group
 
     async def updates(self) -> AsyncIterator[JobUpdate]:
         """Yield the job now and whenever it changes, with its result rows, until it has ended and all rows were sent.
@@ -130,7 +130,7 @@ class _Sent:
     row: int  #: next row to send
     is_audited: bool = False
     cursors: dict[str, int] = field(default_factory=dict)  #: by group
-    executors: set[str] = field(default_factory=set)  #: uids of those whose address was sent
+    executors: set[str] = field(default_factory=set)  #: uids of the executors whose address was sent
 
 
 class CallsWatch:

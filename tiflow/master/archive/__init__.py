@@ -10,7 +10,7 @@ missing changes from other masters (`peers`). `values` does the same for the fil
 The leader has one `archive.Archive` per term. It reads, deletes and unarchives jobs for requests, and proposes the
 commands that archive and expire jobs. `checkpoints` serves the checkpoint requests through the log. With a metadata
 database, `mirror` reads expired jobs from there, and `mirror_source` tells the projector (`tiflow.meta`) what to
-write. A job expires only after the mirror has confirmed that it has the job. `rows` converts jobs to table rows for
+write. A job expires only after the mirror has confirmed storing the job. `rows` converts jobs to table rows for
 both the archive and the mirror.
 
 There are two ways to recover from the loss of all disks. `backup` writes and restores a file with the state, the

@@ -38,13 +38,13 @@ PRUNE_PAUSE_S = 0.005  #: between two commands, while more jobs are due
 EXPIRE_INTERVAL_S = 5.0
 EXPIRE_PAUSE_S = 0.05
 EXPIRE_MAX = 200  #: jobs per command
-#: Changes that may wait for the disk of the leader. Every read of the archive waits for them, too.
+#: How many changes may wait for the leader's disk. Every read of the archive also waits for these changes.
 BEHIND_MAX = 200
 BEHIND_PAUSE_S = 0.02  #: between two checks whether the disk has caught up
 PINNED_S = 2.0  #: an unarchived job stays in the state at least this long, for the request that needs it
 SHARED_PARTS_MAX, SHARED_BYTES_MAX = 8, 128 << 10  #: a smaller job shares its commits when it is unarchived
-#: Recently read jobs are cached, because a reader sends several requests. Few of them may be large, which means that
-#: they have this many result rows or bytes in memory.
+#: Recently read jobs are cached, because a reader sends several requests. Only a few large jobs are cached. A job is
+#: large if it reaches LARGE_ROWS result rows or LARGE_BYTES in memory.
 CACHED_SMALL_MAX, CACHED_LARGE_MAX, CACHED_S = 32, 4, 30.0
 LARGE_ROWS, LARGE_BYTES = 1_000, 100_000
 
@@ -58,14 +58,14 @@ class Retention(Struct, frozen=True):
     in_state_ms: Millis
     in_archive: Keep
     archive_bytes_max: int
-    trusts_clock: Callable[[], bool]  #: no job expires by a clock that the other masters contradict
+    trusts_clock: Callable[[], bool]  #: no job expires while the other masters disagree with this master's clock
 
 
 class _Cached(Struct, frozen=True):
     """A job that was read from the archive."""
 
     state: State
-    position: int  #: of the archive before the read
+    position: int  #: the archive's position before the read
     until_s: float
     is_large: bool
 
@@ -105,7 +105,7 @@ class Archive:
         #: from the read of the archive until the resulting command is applied, so that the read is still true then.
         self._lock = asyncio.Lock()
         self._changes = Scope("archive changes")
-        self._unarchiving: list[_Unarchiving] = []  #: those that wait for the lock
+        self._unarchiving: list[_Unarchiving] = []  #: the requests that are waiting for the lock
         self._pinned: dict[int, float] = {}  #: by job uid: until when it is not pruned
         self._cached: dict[str, _Cached] = {}  #: by job id, the oldest first
         self._backups = 0  #: the number of backups that are being read
@@ -194,12 +194,12 @@ class Archive:
             del self._cached[alike[0]]
 
     def _is_archived(self, uid: int) -> bool:
-        """Whether rows that were read for this job count: it was not deleted, and is not in the state."""
+        """Whether rows read for this job are still valid: the job was not deleted, and is not in the state."""
         return uid not in self._machine.state.deleted and uid not in self._machine.state.job_ids
 
     async def deleted(self, uids: list[int]) -> list[int]:
-        """Return those of the jobs that this cluster had, and that were deleted or have expired. Executors then
-        remove their data. Raises Unavailable."""
+        """Return the subset of `uids` that belonged to this cluster and were deleted or have expired. Executors then
+        remove the data of these jobs. Raises Unavailable."""
         state = self._machine.state
         left_out = max((history.after for history in state.histories if history.lacks_jobs), default=0)
         had = [uid for uid in uids if left_out < uid <= state.revision or uid in state.deleted]
@@ -231,14 +231,16 @@ class Archive:
     async def events(self, job: Job, after: tuple[int, int], limit: int) -> EventPage:
         """Return the job's events after (revision, seq) in order, wherever they are stored."""
         state = self._machine.state
-        rows = list(event_rows(state.events.get(job.uid)))  # first: they may move to the archive during the query
+        # read the state first, because events may move to the archive during the query
+        rows = list(event_rows(state.events.get(job.uid)))
         query = partial(History.events, uid=job.uid, after=after, limit=limit)
         warning = ""
         try:
             if self.has_jobs:
                 rows += await self.read(query)
             mirror = self.mirror_of_expired
-            if mirror is not None and (job.expired or state.restored_from):  # only it has the events before a restore
+            # only the mirror has the events from before a restore
+            if mirror is not None and (job.expired or state.restored_from):
                 rows += await mirror.read(query)
         except Unavailable as error:
             warning = str(error)
@@ -252,9 +254,10 @@ class Archive:
     # ---- changes for requests
 
     async def delete(self, job_id: str, uid: int = 0) -> int:
-        """Delete a job that is archived or has expired (see `job`). Return its uid; 0: there is no such job. Raises
+        """Delete an archived or expired job (see `job`). Return its uid, or 0 if there is no such job. Raises
         TiflowError."""
-        if deleted := await self._change(lambda: self._delete_archived(job_id, uid)):
+        deleted = await self._change(lambda: self._delete_archived(job_id, uid))
+        if deleted:
             return deleted
         if self.mirror_of_expired is None:
             return 0
@@ -283,7 +286,7 @@ class Archive:
 
     async def unarchive(self, job_id: str, uid: int = 0, then: AnyCommand | None = None) -> None:
         """Return a job to the state if it is archived (see `job`), and keep it there for PINNED_S. Raises
-        TiflowError, also if the job has expired, or if the command that is to follow would be rejected."""
+        TiflowError, for example if the job has expired, or if the command `then` would be rejected."""
         request = _Unarchiving(job_id, uid, then)
         self._unarchiving.append(request)
         try:
@@ -349,7 +352,8 @@ class Archive:
         return await asyncio.to_thread(commands)
 
     async def _change(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run changes in turn, each to its end: the command of a canceled one could follow the next one's read."""
+        """Run changes one at a time, and always to completion. Otherwise the command of a canceled change could be
+        applied after the next change has read the archive."""
         await self._lock.acquire()
         change = self._changes.spawn(work(), expected=(TiflowError,))
         change.add_done_callback(lambda _: self._lock.release())
@@ -357,7 +361,7 @@ class Archive:
 
     @asynccontextmanager
     async def without_expiry(self) -> AsyncIterator[None]:
-        """Let no job expire within the block, so that a backup has all the jobs that its state counts."""
+        """Keep jobs from expiring within the block, so that a backup contains all the jobs that its state counts."""
         async with self._lock:
             self._backups += 1
         try:
@@ -402,7 +406,9 @@ class Archive:
         state = self._machine.state
         if self._copy.error or self._copy.behind > BEHIND_MAX:
             return None
-        persisted = state.revision if self.mirror is None else self.mirror.projector.position.revision
+        persisted = state.revision
+        if self.mirror is not None:
+            persisted = self.mirror.projector.position.revision
         return prunable(state, persisted, self._proposer.wall_ms(), self._retention.in_state_ms, self._pinned)
 
     async def _expire(self) -> None:
@@ -460,14 +466,14 @@ class Archive:
 
 
 def _check_accepted(archived: State, command: AnyCommand) -> None:
-    """Raise the error with which `apply` would reject the command, so that the job is not unarchived in vain."""
+    """Raise the error that `apply` would reject the command with, to avoid unarchiving the job needlessly."""
     try:
         HANDLERS[type(command)](Draft(archived), command)
     except NotFound:
         pass  # the archive does not have the project of the job
     except Rejected:
         raise
-    except Exception as bug:  # as in `apply`: a request that could stop a master would stop each leader in turn
+    except Exception as bug:  # as in `apply`: a request that could crash one master would crash each leader in turn
         raise Internal(f"{type(command).__name__}: {type(bug).__name__}: {bug}") from bug
 
 

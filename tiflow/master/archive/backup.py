@@ -1,14 +1,15 @@
-"""Files of backups. All functions block.
+"""Reads and writes backup files. All functions block.
 
-A backup of the state alone is the file of `raft.backup`. With anything else, it is a ZIP file:
+A backup that contains only the state uses the format of `raft.backup`. Any other backup is a ZIP file:
 
-    state                       that file
+    state                       the state, in the format of `raft.backup`
     authority                   the certificate of the CA, if the masters have created their own; never its key
-    checkpoints/NAME            a value
-    blobs/PROJECT/SHA256/SIZE   a blob. It is missing if it is shorter, because its holders have failed midway
+    checkpoints/NAME            the value of a large checkpoint
+    blobs/PROJECT/SHA256/SIZE   a blob; it counts as missing if it is truncated, because its holders failed midway
     archive/POSITION            msgpack of a `Page`
 
-The leader streams the parts of `raft.backup`, and then the other members, each in parts of PART, name, newline, data.
+The leader first streams the parts of `raft.backup`, and then the other members of the ZIP file. Each part of a member
+consists of PART, the member's name, a newline and the data.
 """
 
 import hashlib
@@ -90,7 +91,7 @@ def _authority_in(data_dir: Path) -> bytes:
 def save(parts: Iterable[bytes], path: Path) -> Backup:
     """Write a streamed backup to a new file, which only its owner can read. Raises AlreadyExists, OSError."""
     if os.path.lexists(path):
-        raise AlreadyExists(f"{path} already exists; use another file")
+        raise AlreadyExists(f"{path} already exists; choose another file")
     with atomic_writer(path) as file:
         return _write(parts, file)
 
@@ -100,7 +101,7 @@ def _write(parts: Iterable[bytes], file: IO[bytes]) -> Backup:
     for is_member, same in groupby(parts, lambda part: part.startswith(PART)):
         file.seek(0)
         file.truncate()
-        if not is_member:  # again if the stream was interrupted and has started over
+        if not is_member:  # this happens again if the stream was interrupted and restarted
             made = backup.joined(same)
             file.write(backup.encode(made))
             continue
@@ -118,13 +119,14 @@ def parts_of_member(data_dir: Path, executors: backup_blobs.Executors) -> Iterat
     """Yield the backup of a stopped master, without damaged data; see `inspect`. Raises FailedPrecondition."""
     directory = data_dir / "raft"
     machine, changes = Machine(), dict[int, ArchiveChange]()
-    machine.on_archived = changes.__setitem__  # not to its file: the last entries may never be committed
+    # do not write to the master's archive: the last entries may never be committed
+    machine.on_archived = changes.__setitem__
     made = backup.read_member(directory, machine)
     yield backup.head(replace(made, state=b""))
     yield made.state
     yield from authority_parts(data_dir)
     with DirectoryLock(directory), closing(ArchiveFile(directory)) as file:
-        for name in machine.state.checkpoints.files:  # another master of the majority has those that are missing
+        for name in machine.state.checkpoints.files:  # any missing file is on another master of the majority
             yield from value_parts(name, ValueFiles(directory).read(name) or b"")
         for key, data in backup_blobs.from_stopped_master(data_dir, machine.state, made.cluster_id, executors):
             yield blob_part(key, data)
@@ -139,7 +141,8 @@ def parts_of_member(data_dir: Path, executors: backup_blobs.Executors) -> Iterat
 def _pages(file: ArchiveFile, until: int) -> Iterator[Page]:
     page = Page(0, 0)
     while page.to < until:
-        yield (page := file.read(page.to, until))
+        page = file.read(page.to, until)
+        yield page
 
 
 class Reader:
@@ -186,7 +189,7 @@ class Reader:
         return value
 
     def blob(self, key: Key) -> Iterator[bytes]:
-        """Yield the parts of one of `blobs`. The last part comes only if the hash is right."""
+        """Yield the parts of a blob in `blobs`. The last part is yielded only if the hash matches."""
         assert self._zip is not None
         digest = hashlib.sha256()
         with self._reading(), self._zip.open(_member_of(key)) as member:
@@ -232,7 +235,8 @@ def _blobs_in(file: zipfile.ZipFile) -> set[Key]:
 class Findings(Struct, frozen=True):
     """What a restore from some backups would lack."""
 
-    lacks: str  #: the checkpoints and archived jobs that the masters had lost or not yet copied; "": none
+    #: describes the checkpoints and archived jobs that the masters had lost or not yet copied; may be empty
+    lacks: str
     problems: list[Problem]
 
     @property
@@ -241,14 +245,14 @@ class Findings(Struct, frozen=True):
 
 
 class WouldLose(FailedPrecondition):
-    """A restore was refused, and has written nothing."""
+    """A restore was refused before it wrote anything."""
 
     findings: Findings
 
 
 def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = ()) -> Findings:
-    """Check the state of `newest`, with the data of `others` too. `keys` are directories like the data directory of a
-    master, in which the keys are; without any, what needs a key is named, but does not count as lost."""
+    """Check the state in `newest` against the data in all the backups. `keys` are directories that hold keys, laid
+    out like a master's data directory. Without `keys`, anything that needs a key is reported, but not as a loss."""
     state, readers = newest.machine.state, (newest, *others)
     checkpoints = {name for reader in readers for name in reader.checkpoints}
     lacks = []
@@ -317,7 +321,7 @@ def restore(
 
 
 def _check_no_loss(path: Path, backups: Sequence[Backup], findings: Findings) -> None:
-    """One refusal names all losses, because --allow-loss accepts all of them."""
+    """Report all losses in a single error, because --allow-loss accepts all of them at once."""
     reasons = []
     try:
         backup.newest(backups)
@@ -325,7 +329,8 @@ def _check_no_loss(path: Path, backups: Sequence[Backup], findings: Findings) ->
         reasons.append(str(error))
     if findings.lacks:
         reasons.append(f"{path}: lacks {findings.lacks}; add the backups of other masters, or use --allow-loss")
-    if losses := [problem for problem in findings.problems if problem.is_loss]:
+    losses = [problem for problem in findings.problems if problem.is_loss]
+    if losses:
         names = ", ".join(f"{one.kind} {one.name}" for one in losses[:3])
         if len(losses) > 3:
             names += " and others"
@@ -352,7 +357,8 @@ def _write_checkpoints_and_archive(newest: Reader, readers: Sequence[Reader], di
     values = ValueFiles(directory)
     values.open()
     for file in newest.machine.state.checkpoints.files:
-        if value := next(filter(None, (reader.value(file) for reader in readers)), None):
+        value = next(filter(None, (reader.value(file) for reader in readers)), None)
+        if value:
             values.write(file, value)
     with closing(ArchiveFile(directory)) as archive:
         try:
@@ -375,7 +381,7 @@ def _write_blobs(readers: Sequence[Reader], data_dir: Path) -> None:
 
 
 def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool) -> None:
-    """Every restore begins a history: a backup does not show whether its cluster has continued afterwards."""
+    """Start a new history. Every restore does, because the cluster may have kept running after the backup."""
     *earlier, last = state.lineage(cluster_id)
     if last.id:
         state.histories = (*earlier, last, History("", state.revision, lacks_jobs))

@@ -38,7 +38,7 @@ class Download:
         request = api.ReadBlobs(route.holder, project, (blob,), self._offset)
         parts = await self._channels.ask_holder(route, request, READ_S_MAX)
         if not parts or (blob.size_bytes and not parts[0].data):
-            raise NotFound(f"{route.address} has sent no data")
+            raise NotFound(f"{route.address} sent no data")
         data, digest = parts[0].data, self._hash.copy()
         digest.update(data)
         offset = self._offset + len(data)
@@ -52,9 +52,9 @@ class Download:
 class Executors(Struct, frozen=True):
     """How the backup of a stopped master reaches the blobs of executors."""
 
-    credentials: Credentials  #: of the master, for the executors that are running
-    stores: Sequence[Path]  #: the directories of blobs of executors that are stopped
-    warn: Callable[[str], None]  #: is told of each executor that cannot be read
+    credentials: Credentials  #: the master's credentials, for calling running executors
+    stores: Sequence[Path]  #: the blob directories of stopped executors
+    warn: Callable[[str], None]  #: called for each executor that cannot be read
 
 
 def from_stopped_master(
@@ -94,6 +94,6 @@ def _from_running_executors(keys: Iterable[Key], state: State, executors: Execut
                     except TiflowError as error:
                         executor = routes.pop(route)  # it would delay every further blob
                         if executor.alive:
-                            executors.warn(f"the data on executor {executor.name} cannot be read: {error}")
+                            executors.warn(f"cannot read the data on executor {executor.name}: {error}")
         finally:
             runner.run(channels.close())

@@ -24,7 +24,7 @@ class Problem(Struct, frozen=True):
     name: str
     reason: str
     remedy: str
-    #: whether a restore loses it, and so needs --allow-loss. Otherwise that depends on something outside the backup
+    #: whether a restore loses it, and so requires --allow-loss; if not, the outcome depends on more than the backup
     is_loss: bool = True
 
     def __str__(self) -> str:
@@ -35,11 +35,11 @@ class Problem(Struct, frozen=True):
 
 
 class Available(Struct, frozen=True):
-    """What a restore has, apart from the state."""
+    """The data and keys that are available to a restore, apart from the state."""
 
     blobs: Container[Key]
     checkpoints: Container[str]  #: names of files
-    key_ids: Container[str] | None  #: of the keys of secrets; None: nobody has said where the keys are
+    key_ids: Container[str] | None  #: ids of the keys that encrypt secrets, or None if no key directory was specified
 
 
 def problems(state: State, available: Available) -> Iterator[Problem]:
@@ -63,8 +63,8 @@ def problems(state: State, available: Available) -> Iterator[Problem]:
 
 
 def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Iterator[Problem]:
-    """Compare the certificates of the CA that the masters had created with those at hand. Empty means that there are
-    none; None means that nobody has said where the keys are."""
+    """Compare the CA certificates that the masters created with the certificates that were found. Empty bytes mean
+    that there are no certificates, and None means that no key directory was specified."""
     own, _, _ = expected.partition(b"-----END")  # during a rotation, the file also has the previous CA
     if own in (found or b""):
         return
@@ -117,11 +117,12 @@ def _secrets(state: State, owner: Job | Schedule | App) -> set[str]:
 
 def _of_job(state: State, job: Job, available: Available) -> Iterator[Problem]:
     saved = state.checkpoints.of(job.uid).values
-    if keys := [key for key, one in saved.items() if one.file and one.file not in available.checkpoints]:
+    keys = [key for key, one in saved.items() if one.file and one.file not in available.checkpoints]
+    if keys:
         reason = f"{len(keys)} of its checkpoints are not in the backup, for example {keys[0]}"
         yield _about(job, reason, "add the backups of other masters, or write or delete these keys after the restore")
     if job.spec.is_pool:
-        reason = "has the calls of a program, and continues only if that program reaches the restored masters"
+        reason = "consists of a program's calls, and continues only if that program reaches the restored masters"
         yield _about(job, reason, "otherwise cancel the job, and run the program again", is_loss=False)
     elif not job.spec.durable and (count := _tasks_with_data_on_executors(state, job)):  # steps are in the state
         reason = f"the large results or output files of {count} finished tasks are only on their executors"

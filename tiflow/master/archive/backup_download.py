@@ -1,4 +1,4 @@
-"""Makes the file of `backup_file` while it is downloaded. Only the encoded state is in memory as a whole."""
+"""Builds a backup file while it is being downloaded. Only the encoded state is held in memory in full."""
 
 import io
 import zipfile

@@ -30,14 +30,14 @@ PAGE_MAX = 1_000
 ATTEMPT_MAX = 2**31 - 1  #: the largest that a database can store
 NAME = re.compile(r"[!-~]{0,255}")
 KEY = re.compile(r"[!-~]{1,255}")
-#: A value is in the log, and so in memory, within these limits: its own size, that of such values of
-#: its job, and of all jobs. Otherwise it is a file.
+#: A value is stored in the log, and so in memory, if it stays within three limits: on its own size, on the total for
+#: its job, and on the total for all jobs. Otherwise it is stored in a file.
 INLINE_BYTES_MAX, JOB_INLINE_BYTES_MAX, ALL_INLINE_BYTES_MAX = 64 << 10, 16 << 20, 64 << 20
 #: A job that writes faster than this for more than BURST_S is slowed down.
 PUTS_PER_S, INLINE_BYTES_PER_S, FILE_BYTES_PER_S, BURST_S = 5_000, 8 << 20, 200 << 20, 1.0
 COMMAND_BYTES, COMMAND_PUTS = 1 << 20, 500
-#: Concurrent small writes wait for a multiple of this time, so that they share an entry and its fsync. gRPC accepts
-#: calls one by one, which would give each its own.
+#: Concurrent small writes wait until the next multiple of this time, so that they share a log entry and its fsync.
+#: gRPC accepts calls one by one, so each write would otherwise need a separate entry.
 GROUP_S = 0.004
 
 
@@ -72,7 +72,8 @@ class ReplicatedCheckpoints:
         self._term = term
         self._queued_bytes = 0
         self._inline_bytes = 0  #: in commands that are not applied yet
-        self._busy_until_s: dict[int, float] = {}  #: by job uid: when its writes so far would end at the highest rate
+        #: by job uid: when the job's writes so far would finish at the maximum rate
+        self._busy_until_s: dict[int, float] = {}
 
     async def put(self, holder: ResolvedOwner, key: str, value: bytes | None) -> None:
         """Write a checkpoint durably; `value` None deletes it. Raises FailedPrecondition if a later attempt has
@@ -146,7 +147,7 @@ class ReplicatedCheckpoints:
         return uid in await self._copy.read(lambda file: file.history.archived_revisions([uid]))
 
     async def _mirror_if_expired(self, uid: int) -> Mirror | None:
-        """Return the mirror if only it can have the job. A job may expire during a read, so ask after the read."""
+        """Return the mirror if the job can only be there. Call this after a read, since the job may expire."""
         if self._mirror is None or await self._is_on_masters(uid) or uid in self._machine.state.deleted:
             return None
         return self._mirror
@@ -185,9 +186,11 @@ class ReplicatedCheckpoints:
         while (wait_s := busy.get(uid, now_s) - now_s - BURST_S) > 0:
             await asyncio.sleep(wait_s + BURST_S / 100)
             now_s = asyncio.get_running_loop().time()
-        cost_s = max(1 / PUTS_PER_S, size / (INLINE_BYTES_PER_S if size <= INLINE_BYTES_MAX else FILE_BYTES_PER_S))
+        bytes_per_s = INLINE_BYTES_PER_S if size <= INLINE_BYTES_MAX else FILE_BYTES_PER_S
+        cost_s = max(1 / PUTS_PER_S, size / bytes_per_s)
         busy[uid] = max(now_s, busy.pop(uid, now_s)) + cost_s
-        if busy[oldest := next(iter(busy))] < now_s:
+        oldest = next(iter(busy))
+        if busy[oldest] < now_s:
             del busy[oldest]
 
     async def _begin_read(self, holder: ResolvedOwner) -> None:
@@ -205,9 +208,11 @@ class ReplicatedCheckpoints:
     def _job(self, holder: ResolvedOwner) -> Job:
         """Return the job of a holder. Raises NotFound, and FailedPrecondition if its attempt was replaced."""
         state = self._machine.state
-        if (job := state.job_of(holder.uid)) is None:
+        job = state.job_of(holder.uid)
+        if job is None:
             raise NotFound(f"job with uid {holder.uid} not found: it was deleted or archived")
-        if (current := state.checkpoints.of(holder.uid).fences.get(holder.name, 0)) > holder.attempt:
+        current = state.checkpoints.of(holder.uid).fences.get(holder.name, 0)
+        if current > holder.attempt:
             raise replaced(holder.name, holder.attempt, current)
         return job
 

@@ -24,11 +24,11 @@ from tiflow.sched.state.snapshot import decode_head
 
 RETRY_S = 0.5
 WAIT_S = 4.0  #: time for which a read waits for the changes that were applied before it
-#: Changes that wait for a disk that fails. Above this, they are fetched again later. A leader stops adding changes
-#: long before, so there is a master that has them.
+#: How many changes are buffered while the disk is failing. Further changes are fetched again later. A leader stops
+#: adding changes long before this limit, so some master always has them.
 QUEUE_MAX = 100_000
-#: A transaction costs as much as dozens of jobs in it. So changes wait this long for further ones, unless there are
-#: this many, one is a deletion, or somebody needs them. The log has them in the meantime.
+#: A transaction costs as much as writing dozens of jobs, so changes are batched for this long. The batch is written
+#: sooner if it reaches this size, contains a deletion, or a reader needs it. Until then, the changes are in the log.
 COLLECT_S, COLLECT_MAX = 1.0, 100
 
 T = TypeVar("T")
@@ -39,7 +39,7 @@ class ArchiveCopy(ExternalState):
     """Methods belong to the event loop's thread. `run` must be active."""
 
     def __init__(self, file: ArchiveFile, machine: Machine, peers: Peers) -> None:
-        self.error = ""  #: why it does not advance
+        self.error = ""  #: why the copy is not advancing
         self.note = ""  #: what was lost
         self._file = file
         self._extent = Extent()
@@ -83,7 +83,9 @@ class ArchiveCopy(ExternalState):
 
     def needed(self, snapshot: bytes | None) -> int:
         try:
-            return self._machine.state.archived if snapshot is None else decode_head(snapshot).archived
+            if snapshot is None:
+                return self._machine.state.archived
+            return decode_head(snapshot).archived
         except ValueError:
             return 0  # `Machine.restore` reports it
 
@@ -102,7 +104,7 @@ class ArchiveCopy(ExternalState):
             self._discard(self._generation)
 
     def _discard(self, generation: int) -> None:
-        """Replace the file by the archive of another master, unless that has begun already."""
+        """Replace the file with another master's archive, unless a replacement has already begun."""
         if generation != self._generation:
             return
         self._is_damaged, self._is_open, self._extent = True, False, Extent()
@@ -136,7 +138,8 @@ class ArchiveCopy(ExternalState):
         """Return the next page for another master. Raises Unavailable."""
         if not self._is_open:
             raise Unavailable(f"the archive is not open: {self.error or 'this master is starting'}")
-        if (until := self.position) <= after:
+        until = self.position
+        if until <= after:
             return ArchiveReply(Page(until, until), self._gap_end() > until)
         return ArchiveReply(await self.read(lambda file: file.read(after, until), until), lacks=False)
 
@@ -149,7 +152,8 @@ class ArchiveCopy(ExternalState):
             try:
                 extent = await self._step()
             except Exception as error:  # noqa: BLE001  the log keeps the changes, and scheduling continues
-                if (text := reason(error)) != self.error:
+                text = reason(error)
+                if text != self.error:
                     log.warning("archive_delayed", throttle="archive", file=str(self._file.path), reason=text)
                 self.error, self._is_open = text, self._is_open and isinstance(error, Unavailable)
                 if is_damage(error):
@@ -182,14 +186,15 @@ class ArchiveCopy(ExternalState):
         return self._queue[0][0] - 1 if self._queue else self.position + self.behind
 
     async def _step(self) -> Extent | None:
-        """Do the next piece of work. Return the new extent; None: there is no work."""
+        """Do the next piece of work. Return the new extent, or None if there is no work."""
         if self._is_damaged:
             log.error("archive_set_aside", file=f"{self._file.path}.damaged", action="fetching it from other masters")
             await asyncio.to_thread(self._file.set_aside)
             self._is_damaged = False
         if not self._is_open:
             return await asyncio.to_thread(self._file.extent)
-        if (end := self._gap_end()) > self.position:
+        end = self._gap_end()
+        if end > self.position:
             generation, extent = self._generation, self._extent
             page = await self._fetch(end)
             if not extent.can_take(page):

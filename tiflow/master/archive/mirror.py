@@ -1,4 +1,4 @@
-"""The metadata database, as a master reads it and, while it is the leader, writes it."""
+"""Access to the metadata database. Every master can read it, and the leader also writes to it."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -36,12 +36,12 @@ class Mirror:
     async def read(self, work: Callable[[History], T]) -> T:
         """Run a query in a thread. Raises Unavailable."""
         if self.projector.error:
-            raise Unavailable(f"the metadata database does not answer: {self.projector.error}")
+            raise Unavailable(f"the metadata database is not responding: {self.projector.error}")
         return await self._reading.run(lambda: work(self._history))
 
     async def confirm(self, jobs: dict[ArchivedJob, int]) -> dict[ArchivedJob, int]:
-        """Return those of the archived jobs that the database has with the given `mod_revision`, and write the other
-        jobs next. The projector's position proves nothing: the database may just have been reverted to a backup.
+        """Return the archived jobs that the database stores at the given `mod_revision`, and queue the other jobs for
+        writing. The projector's position is no proof, because the database may just have been reverted to a backup.
         Raises Unavailable."""
         if not self.projector.contacted:  # the database may belong to another history, with the same uids
             return {}

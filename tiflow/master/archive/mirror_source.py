@@ -33,11 +33,11 @@ from tiflow.sched.state.model import Group, History, Job, JobEvents, Saved
 from tiflow.sched.state.tables import Tables
 
 BATCH_JOBS = 100  #: jobs from the state in one batch; the event loop collects them without a pause
-BATCH_BYTES = 8 << 20  #: approximate size of their specs
-BATCH_RESULT_ROWS = 20_000  #: approximate number of their result rows
+BATCH_BYTES = 8 << 20  #: approximate total size of the specs in one batch
+BATCH_RESULT_ROWS = 20_000  #: approximate number of result rows in one batch
 CHECKPOINT_JOBS, CHECKPOINT_BYTES = 1_000, 32 << 20  #: the same limits for the checkpoints in one batch
 
-#: Builds a version in a thread. It has only frozen values, so the state may change in the meantime.
+#: Builds a version in a thread. A builder holds only frozen values, so the state may change in the meantime.
 _Builder: TypeAlias = Callable[[], JobVersion]
 _Checkpoints: TypeAlias = dict[str, Saved | None]
 
@@ -51,7 +51,7 @@ class MirrorSource:
         self._values = values
         self._changed_keys: dict[int, set[str] | None] = {}  #: of checkpoints, by job uid; None: all keys
         self._jobs_in_flight = 0  #: the jobs whose checkpoints are in the last batch
-        self._files_in_flight: set[str] = set()  #: they must not be deleted while the batch is written
+        self._files_in_flight: set[str] = set()  #: files that must not be deleted while the batch is written
         self._wanted: list[int] = []
 
     @property

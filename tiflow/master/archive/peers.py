@@ -19,14 +19,14 @@ _AS_MASTER = ((FORWARDED, "master"),)
 
 class ArchiveReply(Struct, frozen=True):
     page: Page
-    lacks: bool  #: whether this master needs the next change, too, and cannot get it from its log
+    lacks: bool  #: whether the responding master also needs the next change, and cannot get it from its log
 
 
 class Peers:
     """The other masters. Methods raise Unavailable."""
 
     def __init__(self, addresses: Sequence[str], channels: Channels, cluster_id: Callable[[], str]) -> None:
-        self.addresses = list(addresses)  #: those that have failed last are at the end
+        self.addresses = list(addresses)  #: the masters that failed most recently come last
         self._channels = channels
         self._cluster_id = cluster_id
 

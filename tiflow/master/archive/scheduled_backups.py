@@ -1,6 +1,6 @@
-"""Backups at intervals, which the leader writes to a directory or a URL of fsspec.
+"""Periodic backups, which the leader writes to a directory or an fsspec URL.
 
-The names of the files contain their times, so a new leader knows when the next one is due. The name also shows
+The file names contain timestamps, so a new leader knows when the next backup is due. The name also shows
 whether a backup is incomplete, so that a series of incomplete backups never displaces the last complete one.
 """
 
@@ -46,12 +46,13 @@ class Destination:
         self.is_local = "file" in self.files.protocol
 
     def backups(self, cluster_id: str | None = None) -> list[tuple[int, str]]:
-        """Return time (ms) and path of the scheduled backups of a cluster or of all, the oldest first."""
+        """Return the time (ms) and path of each scheduled backup of one cluster or of all clusters, oldest first."""
         self.files.invalidate_cache()
         found = []
         with suppress(FileNotFoundError):
             for path in self.files.ls(self.path, detail=False):
-                if (name := _NAME.fullmatch(path.rpartition("/")[2])) and cluster_id in (None, name["cluster"]):
+                name = _NAME.fullmatch(path.rpartition("/")[2])
+                if name and cluster_id in (None, name["cluster"]):
                     at = datetime.strptime(name["time"], _TIME).replace(tzinfo=UTC)
                     found.append((int(at.timestamp()) * 1_000, path))
         return sorted(found)
@@ -63,7 +64,8 @@ class Destination:
         draft = f"{self.path}/.{name}.tmp"
         if self.is_local:
             os.makedirs(self.path, 0o700, exist_ok=True)
-            for abandoned in Path(self.path).glob(f".*tiflow-{cluster_id}-*.tmp"):  # also those of `atomic_writer`
+            # includes the temporary files of `atomic_writer`
+            for abandoned in Path(self.path).glob(f".*tiflow-{cluster_id}-*.tmp"):
                 with suppress(OSError):
                     abandoned.unlink()
             backup_file.save(_within_space(parts, self.path), Path(draft))
@@ -76,7 +78,8 @@ class Destination:
                 self.files.put_file(str(scratch / "backup"), draft)
             finally:
                 shutil.rmtree(scratch, ignore_errors=True)
-        path = f"{self.path}/{name}{_INCOMPLETE if missing else '.backup'}"
+        suffix = _INCOMPLETE if missing else ".backup"
+        path = f"{self.path}/{name}{suffix}"
         self.files.mv(draft, path)
         if self.is_local:
             sync_directory(self.path)
@@ -84,7 +87,7 @@ class Destination:
 
 
 class ScheduledBackups:
-    """Writes the backups that `[backup]` asks for. `parts` streams one, and reports missing data to its argument."""
+    """Writes the backups configured in `[backup]`. `parts` streams a backup and reports missing data."""
 
     def __init__(
         self,
@@ -94,7 +97,7 @@ class ScheduledBackups:
         clock: Clock,
     ) -> None:
         self.last_at_ms = 0  #: time of the newest backup; 0: none is known
-        self.error = ""  #: why the last attempt has failed, or that its backup is incomplete
+        self.error = ""  #: why the last attempt failed, or a note that its backup is incomplete
         self._settings = config.backup
         self._scratch = Path(config.data_dir, "backup.tmp")
         self._cluster_id = cluster_id
@@ -109,7 +112,7 @@ class ScheduledBackups:
             try:
                 back_up = partial(self._back_up_if_due, loop, self._clock.now_ms())
                 self.last_at_ms, path = await _in_daemon_thread(back_up)
-            except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
+            except Exception as error:  # noqa: BLE001  fsspec's backends raise their own exception types
                 self.error = redact(str(error), self._settings.to) or type(error).__name__
                 log.error("backup_failed", reason=self.error)
                 await asyncio.sleep(min(RETRY_S, every_s))
@@ -117,7 +120,7 @@ class ScheduledBackups:
                 self.error = ""
                 if path.endswith(_INCOMPLETE):
                     name = path.rpartition("/")[2]  # the directory may contain a login
-                    self.error = f"{name} lacks data; `tiflow cluster backup --verify` names the jobs that need it"
+                    self.error = f"{name} lacks data; `tiflow cluster backup --verify` lists the affected jobs"
                 await asyncio.sleep(max(0.1, every_s - (self._clock.now_ms() - self.last_at_ms) / 1_000))
 
     def _back_up_if_due(self, loop: asyncio.AbstractEventLoop, now_ms: int) -> tuple[int, str]:
@@ -156,7 +159,7 @@ def _from_loop(parts: AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> 
 
 
 async def _in_daemon_thread(work: Callable[[], T]) -> T:
-    """Run `work` in a thread for which the process does not wait at its end: a remote store may hang."""
+    """Run `work` in a daemon thread, so that a remote store that hangs cannot keep the process from exiting."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 

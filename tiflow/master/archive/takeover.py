@@ -64,10 +64,11 @@ class Takeover:
         self._checkpoints = checkpoints
 
     async def run(self, scope: Scope, *, wanted: bool) -> None:
-        """Return when this cluster may accept jobs. It takes over the jobs of a lost cluster if that is `wanted`, if
-        `metadata.on-lost-data` asks for it, or if an earlier leader has begun to. Otherwise a new cluster checks that
-        no jobs are lost. Scheduling must work without the database, so that check continues in `scope` if the
-        database is down."""
+        """Return once this cluster may accept jobs.
+
+        The cluster takes over the jobs of a lost cluster if `wanted` is set, if `metadata.on-lost-data` asks for it,
+        or if an earlier leader began a takeover. Otherwise a new cluster checks that no jobs were lost. Scheduling
+        must work without the database, so that check continues in `scope` if the database is down."""
         state = self._machine.state
         if state.restored_from:
             if not state.persisted:
@@ -143,7 +144,7 @@ class Takeover:
         return True
 
     async def _restore(self, row: JobRow, lost: LostCluster) -> int:
-        """Restore one job, and return its new uid; 0: it cannot be restored, which must not block the other jobs."""
+        """Restore one job and return its new uid. Return 0 if that fails, so that the other jobs can continue."""
         try:
             spec = msgpack.decode(row.spec, type=JobSpec)
         except MsgspecError as error:
@@ -191,7 +192,7 @@ def restore_command(row: JobRow, spec: JobSpec, lost: LostCluster) -> RestoreJob
 
 
 def why_it_cannot_continue(spec: JobSpec) -> str:
-    """Return what a job needs besides its spec and its checkpoints, with the remedy; "": nothing."""
+    """Describe what a job needs besides its spec and checkpoints, with the remedy. Return "" if it needs nothing."""
     groups = list(all_groups(spec))
     reasons = []
     if spec.durable:
@@ -202,7 +203,7 @@ def why_it_cannot_continue(spec: JobSpec) -> str:
     if apps:
         reasons.append(f"its app is lost; deploy {', '.join(sorted(apps))} again before you resume it")
     if any(map(_has_uploads, groups)):
-        reasons.append("its uploaded code or data is lost unless an executor still has it; else submit it again")
+        reasons.append("its uploaded code or data is lost unless an executor still has it; otherwise submit it again")
     secrets = {name for group in groups for name in group.secrets.values() if not name.startswith(SECRET_FILE)}
     if secrets:
         reasons.append(f"its secrets are lost; store {', '.join(sorted(secrets))} again before you resume it")
@@ -221,7 +222,7 @@ def _app_of(group: GroupSpec) -> str:
 
 
 def _has_uploads(group: GroupSpec) -> bool:
-    """Whether a group needs blobs that no deploy brings back. For a call by name, these are its large arguments."""
+    """Whether a group needs blobs that a deploy cannot restore, such as the large arguments of a call by name."""
     if _app_of(group):
         return any(attachment.stop for attachment in group.attachments)
     return bool(group.attachments)
@@ -234,7 +235,8 @@ async def _retry_while_unavailable(work: Callable[[], T], event: str = "restore_
         try:
             return await asyncio.to_thread(work)
         except (sa.exc.SQLAlchemyError, Unavailable, UnknownSchema) as error:
-            if (text := reason(error)) != logged:
+            text = reason(error)
+            if text != logged:
                 logged = text
                 log.warning(event, reason=text)
         await asyncio.sleep(RETRY_S)

@@ -1,4 +1,6 @@
-"""The large values of checkpoints: on a majority of the masters before their commit, and on all of them soon after.
+"""Replicates large checkpoint values as files.
+
+A value is written to a majority of the masters before it is committed, and to the other masters soon afterwards.
 See `sched.apply.checkpoints` for when a file may be deleted."""
 
 import asyncio
@@ -21,8 +23,8 @@ from tiflow.sched.apply.machine import Machine
 ROUND_S = 0.5  #: minimum time between two rounds that delete and fetch files
 IDLE_S = 5.0
 FETCHES_PER_ROUND = 100
-UNWRITTEN_BYTES_MAX = 128 << 20  #: per master; one that is slower fetches further values later
-_OWN = ""  #: as an address
+UNWRITTEN_BYTES_MAX = 128 << 20  #: per master; a master that falls further behind fetches the remaining values later
+_OWN = ""  #: the address that denotes this master
 
 log = structlog.get_logger()
 
@@ -31,13 +33,14 @@ class Values:
     """Methods belong to the event loop's thread. `open` must be called first, and `run` must be active."""
 
     def __init__(self, files: ValueFiles, machine: Machine, peers: Peers) -> None:
-        self._missing = 0  #: in the last round
+        self._missing = 0  #: the number of values that were missing in the last round
         self._files = files
         self._machine = machine
         self._peers = peers
         self._present: set[str] = set()
-        self._unreadable: set[str] = set()  #: those of them that must be fetched again, or deleted like the others
-        self._number = 0  #: of the last file that this master has named as a leader
+        #: present files that must be fetched again, or deleted once they are unused
+        self._unreadable: set[str] = set()
+        self._number = 0  #: the number of the last file that this master named as the leader
         self._uncommitted: set[str] = set()  #: prefixes of the files whose commands may still be proposed
         self._kept: list[Collection[str]] = []
         self._unwritten: Counter[str] = Counter()  #: bytes by address
@@ -79,7 +82,7 @@ class Values:
             self._uncommitted.remove(prefix)
 
     def files_from(self, term: int, own: Collection[str] = ()) -> str:
-        """Return `WriteCheckpoints.files_from` for the next command, which has the files `own`."""
+        """Return `WriteCheckpoints.files_from` for the next command. `own` lists the files of that command."""
         others = (prefix for prefix in self._uncommitted if not any(name.startswith(prefix) for name in own))
         lowest = min(others, default=prefix_of(term, self._number + 1))
         return lowest if lowest > self._machine.state.files_from else ""
@@ -103,7 +106,10 @@ class Values:
             return Unavailable(f"{address or 'the leader'}: writes too slowly")
         self._unwritten[address] += len(value)
         try:
-            await (self._write(name, value) if address == _OWN else self._peers.write_value(address, name, value))
+            if address == _OWN:
+                await self._write(name, value)
+            else:
+                await self._peers.write_value(address, name, value)
         except TiflowError as error:
             return error
         finally:
@@ -113,7 +119,7 @@ class Values:
     async def receive(self, name: str, value: bytes) -> None:
         """Store a value from the leader durably. Raises InvalidArgument, Unavailable."""
         if not await self._threads.run(lambda: matches(name, value)):
-            raise InvalidArgument("value: does not have the hash in its name")
+            raise InvalidArgument("value: does not match the hash in its name")
         await asyncio.shield(self._write(name, value))  # a file must not be written without being listed
 
     async def _write(self, name: str, value: bytes) -> None:
@@ -127,7 +133,8 @@ class Values:
     async def read_own(self, name: str) -> bytes | None:
         """Return a value from this master's disk; None if it is not there, or damaged."""
         with suppress(OSError):
-            if (value := await self._threads.run(lambda: self._files.read(name))) is not None:
+            value = await self._threads.run(lambda: self._files.read(name))
+            if value is not None:
                 return value
         if name in self._present:
             self._unreadable.add(name)
@@ -142,8 +149,9 @@ class Values:
         return value
 
     async def read(self, name: str) -> bytes:
-        """Return a value from any master. Raises Unavailable, also if it has been replaced and deleted."""
-        if (value := await self.find(name)) is None:
+        """Return a value from any master. Raises Unavailable, even if the value was replaced and deleted."""
+        value = await self.find(name)
+        if value is None:
             raise Unavailable(f"no master has the file {name} of a checkpoint; write or delete its key")
         return value
 
@@ -151,16 +159,18 @@ class Values:
         """Like `read`, but return None if the value is lost: all masters answer that they lack it."""
         answers = 0
         with self.kept((name,)):
-            if (value := await self.read_own(name)) is not None:
+            value = await self.read_own(name)
+            if value is not None:
                 return value
         for address in self._peers.addresses:
             with suppress(Unavailable):
-                if (value := await self._peers.read_value(address, name)) is not None:
+                value = await self._peers.read_value(address, name)
+                if value is not None:
                     return value
                 answers += 1
         if answers == len(self._peers.addresses) and name in self._machine.state.checkpoints.files:
             return None
-        raise Unavailable(f"no master that answers has the file {name} of a checkpoint")
+        raise Unavailable(f"no reachable master has the file {name} of a checkpoint")
 
     @contextmanager
     def kept(self, names: Collection[str]) -> Iterator[None]:
@@ -173,7 +183,8 @@ class Values:
 
     async def run(self) -> None:
         """Delete the files that are no longer needed, and fetch the missing ones, until canceled."""
-        waiting: dict[str, None] = {}  # missing since the last round, in which their writes were perhaps in progress
+        # files that were missing in the last round, when their writes may still have been in progress
+        waiting: dict[str, None] = {}
         while True:
             await self._delete_garbage()
             missing = self._machine.state.checkpoints.files.keys() - (self._present - self._unreadable)

@@ -21,10 +21,10 @@ from tiflow.security.audit import LOST, STARTED, STOPPED, UNKNOWN
 from tiflow.security.principal import MASTER, STRANGER, Caller, Principal
 
 GATHER_S = 0.05  #: lines that arrive within this time share a write
-SYNC_S = 5.0  #: minimum interval between two flushes to the disk, which delay those of the Raft log
-WINDOW_S = 60.0  #: equal lines within this time are counted
+SYNC_S = 5.0  #: minimum interval between disk flushes, because they delay the flushes of the Raft log
+WINDOW_S = 60.0  #: identical lines within this time are counted instead of repeated
 KINDS_MAX = 10_000  #: different lines that are counted in a window
-#: different failures in a window, of all strangers and of one caller; further ones lose their details
+#: Distinct failures per window, for all strangers together and for one caller. Further failures lose their details.
 FAILURES_MAX, FAILURES_PER_CALLER_MAX = 2_000, 200
 QUEUE_MAX = 20_000
 RETRY_S = 1.0
@@ -60,8 +60,8 @@ class AuditLog:
         *,
         repeats: bool = False,
     ) -> None:
-        """Add a line. `outcome` is the name of a gRPC status. Failures, and calls with `repeats`, are written once
-        per window, and then with their count."""
+        """Add a line. `outcome` is the name of a gRPC status. A failure, or a call with `repeats`, is written only
+        once per window; a later line gives the number of repetitions."""
         entry = QueuedLine(principal, peer, method[:256], outcome, subject[:256], project[:256])
         has_failed = outcome not in ("OK", UNKNOWN)
         if has_failed and entry not in self._repeats:
@@ -84,7 +84,8 @@ class AuditLog:
                     async with asyncio.timeout(SYNC_S):
                         await self._queued.wait()
                 await asyncio.sleep(GATHER_S)
-                if (now_s := time.monotonic()) - window_s >= WINDOW_S:
+                now_s = time.monotonic()
+                if now_s - window_s >= WINDOW_S:
                     window_s = now_s
                     self._end_window()
                 if self._queue or not is_synced:
@@ -99,7 +100,7 @@ class AuditLog:
                     await self._write(syncs=True)
 
     async def read(self, since_ms: int) -> AsyncIterator[api.AuditPart]:
-        """Yield all lines up to now, from some time before `since_ms` on. Raises Unavailable."""
+        """Yield all lines up to now, starting at or before `since_ms`. Raises Unavailable."""
         self._end_window()
         await self._write(syncs=False)
         run = partial(asyncio.get_running_loop().run_in_executor, self._thread)
@@ -114,10 +115,10 @@ class AuditLog:
                         left -= len(data)
                         yield api.AuditPart(data)
         except OSError as error:
-            raise Unavailable(f"the audit log of {self._own.name} cannot be read: {error}") from None
+            raise Unavailable(f"cannot read the audit log of {self._own.name}: {error}") from None
 
     def _bounded(self, entry: QueuedLine) -> QueuedLine:
-        """Return a new failure, or its summary, so that a flood cannot rotate the log away."""
+        """Return the failure, or a summary if there are too many, so that a flood cannot rotate the log away."""
         who, is_stranger = entry.principal, entry.principal is STRANGER
         source = who.name, entry.peer if is_stranger else ""
         if is_stranger and self._failures["", "*"] >= FAILURES_MAX:
@@ -164,7 +165,7 @@ class AuditLog:
 
 
 class AuditService:
-    """`address` is that of this master, and `masters` are those of all."""
+    """`address` is this master's address, and `masters` lists the addresses of all masters."""
 
     def __init__(self, audit: AuditLog, address: str, masters: Collection[str], channels: Channels) -> None:
         self._audit = audit

@@ -22,7 +22,8 @@ TAIL_BYTES = 32 << 20  #: more than a master writes between two syncs
 UNSYNCED_MAX = timedelta(seconds=15)  #: more than the time between two syncs
 SECTOR_BYTES = 512
 _NUMBER = re.compile(rb'^{"number":(\d{1,18}),', re.MULTILINE)
-_RECOVERED_LINE = re.compile(rf'"method":"{RECOVERED}"[^\n\0]*\n'.encode())  #: not one that is torn itself
+#: does not match a line that is itself torn
+_RECOVERED_LINE = re.compile(rf'"method":"{RECOVERED}"[^\n\0]*\n'.encode())
 _END_OF_TORN_LINE = b"\0\n"  #: the zero lets the next start recognize the line, even after another power cut
 
 log = structlog.get_logger()
@@ -43,12 +44,12 @@ class QueuedLine(Struct, frozen=True, gc=False):
 
 
 class AuditFiles:
-    """For one thread. Methods raise OSError, and leave no partial line."""
+    """Not thread-safe. Methods raise OSError, and never leave a partial line."""
 
     def __init__(self, directory: Path, master: str, config: AuditConfig) -> None:
         self._path, self._master, self._config = directory / "audit.log", master, config
-        self._number, self.head = 0, ""  #: of the last line
-        self._damaged = b""  #: the lines after that one, if a power cut has damaged them and no line says so yet
+        self._number, self.head = 0, ""  #: the number and hash of the last line
+        self._damaged = b""  #: later lines that a power cut damaged, until a new line records the damage
         directory.mkdir(0o700, exist_ok=True)
         paths = self._paths()
         for path in reversed(paths):
@@ -120,7 +121,9 @@ class AuditFiles:
 
 def _text(text: str) -> str:
     text = text[:TEXT_CHARS_MAX]
-    return text if text.isprintable() else escape(text).encode(errors="replace").decode()[:TEXT_CHARS_MAX]
+    if text.isprintable():
+        return text
+    return escape(text).encode(errors="replace").decode()[:TEXT_CHARS_MAX]
 
 
 def _read_tail(path: Path) -> tuple[bytes, bytes]:
@@ -152,7 +155,7 @@ def _is_power_cut(damaged: bytes, offset: int) -> bool:
     """Whether a power cut explains the end of a file from its first damaged line on, which begins at `offset`.
 
     A disk may write later sectors before earlier ones. So intact lines can follow zeros, but only if the zeros end
-    with a sector, and the lines were not synced yet."""
+    at a sector boundary, and the lines were not synced yet."""
     intact, intact_end = [], 0
     for found in re.finditer(rb"[^\n]+", damaged):
         with suppress(ValueError):

@@ -26,18 +26,18 @@ from tiflow.security.principal import (
 )
 from tiflow.spec.model import BY_CHARS_MAX
 
-QUESTIONS_MAX = 64  #: unknown tokens about which the leader is asked at the same time
+QUESTIONS_MAX = 64  #: maximum number of concurrent requests to the leader about unknown tokens
 KNOWN_MAX = 4_096
-STREAMS_MAX = 4_096  #: of one principal
+STREAMS_MAX = 4_096  #: per principal
 NO_PROOF = (
-    "not allowed without a token; set TIFLOW_TOKEN, or send the header `Authorization: Bearer TOKEN`. The first one "
-    "is in the file admin-token in the data directory of a master"
+    "not allowed without a token; set TIFLOW_TOKEN, or send the header `Authorization: Bearer TOKEN`. The first "
+    "token is in the file admin-token in the data directory of a master"
 )
 NO_LEADER_TO_ASK = (
-    "this master does not know the token, and no leader can be asked; try again, or use the token in the file "
+    "this master does not know the token and cannot reach a leader; try again, or use the token in the file "
     "admin-token in its data directory"
 )
-_TASK_ENDED = "the token of a task ends with its attempt; read TIFLOW_TOKEN_FILE again, or use a token of your own"
+_TASK_ENDED = "a task's token expires when its attempt ends; read TIFLOW_TOKEN_FILE again, or use your own token"
 
 
 class EndedToken(Unauthenticated):
@@ -53,7 +53,7 @@ class Authenticator:
 
     #: returns the key of an executor by its uid; b"": it has no session. Raises NotLeader
     key_of: Callable[[str], bytes]
-    ask_leader: Callable[[str], Awaitable[Principal]]  #: for a token that this master does not know, or not yet
+    ask_leader: Callable[[str], Awaitable[Principal]]  #: looks up a token that this master does not know yet
 
     def __init__(self, identity: MasterIdentity, machine: Machine, wall_ms: Callable[[], int]) -> None:
         self._identity = identity
@@ -72,7 +72,7 @@ class Authenticator:
 
     @property
     def tokens(self) -> dict[str, AccessToken]:
-        """By id: those of this master's files, and the replicated ones."""
+        """The tokens in this master's files and the replicated tokens, by id."""
         access, admin = self._machine.state.access, self._identity.admin
         if self._indexed[0] is not access or self._indexed[1] is not admin:
             self._indexed, self._known = (access, admin), {}
@@ -80,12 +80,14 @@ class Authenticator:
         return self._tokens
 
     def known(self, header: str) -> Principal | None:
-        """Return the caller with this `authorization` header, if `remember` has it and it is still valid. The hashes
-        of strings are keyed, so the time of the lookup says nothing about a secret."""
+        """Return the caller with this `authorization` header, if `remember` cached it and it is still valid. Python's
+        string hashes are keyed, so the duration of the lookup reveals nothing about a secret."""
         principal = self._known.get(header)
         if principal is None or self._indexed[0] is not self._machine.state.access:
             return None
-        return None if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms() else principal
+        if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms():
+            return None
+        return principal
 
     def remember(self, header: str, principal: Principal) -> None:
         """Keep a principal that was just checked, until the tokens change."""
@@ -96,9 +98,9 @@ class Authenticator:
         """Return the caller. Also raises Unavailable if only a leader could know its token.
 
         Args:
-            token: Its token; "": none.
-            connected: What its connection proves.
-            name: Its name in an insecure cluster.
+            token: The caller's token, or "" if it sent no token.
+            connected: The identity that the caller's connection proves.
+            name: The caller's name in an insecure cluster.
         """
         if self.is_insecure:
             return Principal(UNVERIFIED, name)
@@ -149,8 +151,8 @@ class Authenticator:
                 del self._streams[principal]
 
     def end_invalid(self, *, all_certificates: bool = False) -> None:
-        """End the streams whose proof is invalid. With `all_certificates`, also end those of all callers with a
-        certificate, who open them again if their CA is still trusted."""
+        """End the streams whose proof is invalid. With `all_certificates`, also end the streams of all callers that
+        use a certificate. These callers reconnect if their CA is still trusted."""
         for principal, streams in self._streams.items():
             if self._refusal(principal) or (all_certificates and principal.proof == "certificate"):
                 for scope in streams:
@@ -178,8 +180,9 @@ class Authenticator:
 
     def _task_runs(self, proof_id: str) -> bool:
         state, (placement, start, stop) = self._machine.state, map(int, proof_id.split("-"))
-        if (row := state.placements.get(placement)) is None:
-            return placement >= state.next_placement  # the leader has seen it, and this master not yet
+        row = state.placements.get(placement)
+        if row is None:
+            return placement >= state.next_placement  # the leader has seen the placement, but this master has not yet
         return _has_any(row, row.left, start, stop)
 
     def _refusal(self, principal: Principal) -> str:

@@ -4,8 +4,8 @@ The founder is the peer whose address sorts first. It creates the CA, and starts
 founder for the CA before it opens its own ports, and trusts the first certificate that it sees there. Raft forms a
 cluster only when all peers are connected, so no peer has to be admitted after that.
 
-The hour belongs to one CA, which the master has created or received here. A CA that somebody has copied into the
-data directory may be that of an old cluster, so it starts no hour, and is never given to anybody.
+The hour of open joining is tied to one CA, which this master created or received during founding. A CA that was
+copied into the data directory may belong to an old cluster, so it never starts the hour and is never handed out.
 """
 
 import os
@@ -40,8 +40,8 @@ log = structlog.get_logger()
 class Founding(Struct, frozen=True):
     """What a master remembers from its first start, so that a restart does not begin the hour again."""
 
-    secret: bytes  #: by which the founder recognizes a repeated request of this master
-    until_ms: int = 0  #: wall clock at which joining closes, by the founder; 0: this master still waits for the CA
+    secret: bytes  #: lets the founder recognize a repeated request from this master
+    until_ms: int = 0  #: when joining closes, by the founder's wall clock; 0 while this master waits for the CA
     authority: bytes = b""  #: the certificate of that CA as PEM; empty if the settings name the CA
     admitted: dict[str, bytes] = {}  #: on the founder: the SHA-256 of each admitted peer's secret, by its address
     has_closed: bool = False  #: keeps joining closed even if this master later loses its log
@@ -84,7 +84,7 @@ def prepare(config: MasterConfig) -> Founding | None:
 
 
 def _begin(config: MasterConfig) -> None:
-    """Do what remains of the first start. A crash at any point lets the next start continue."""
+    """Complete the first start. After a crash at any point, the next start continues from there."""
     founding = _load(config)
     if founding is None:
         # The secret is saved before it is sent, so that a crash cannot use up the single admission.
@@ -163,14 +163,14 @@ def _check_no_peer_runs(config: MasterConfig) -> None:
             continue
         with suppress(OSError):
             shown_authorities(peer)
-            raise FailedPrecondition(f"the master {peer} already has a CA, and this one has none")
+            raise FailedPrecondition(f"the master {peer} already has a CA, but this master does not")
 
 
 def _ask_founder(config: MasterConfig, founder: str, secret: bytes) -> api.Admission:
     with MasterChannel([founder], CALL_S, tls=trust_on_first_use([founder]), anonymous=True) as channel:
         admission = channel.call(api.AdmitMaster(config.advertise_addr, secret))
     if not is_key_of(admission.authority_key, admission.authority):
-        raise FailedPrecondition(f"{founder} has not answered with a valid CA")
+        raise FailedPrecondition(f"{founder} did not return a valid CA")
     return admission
 
 

@@ -1,4 +1,4 @@
-"""The gate of a master's gRPC port: each call gets a `Caller` here."""
+"""The gate of a master's gRPC port, which determines the `Caller` of each call."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -36,7 +36,7 @@ _decode_origin = msgpack.Decoder(tuple[Principal, str]).decode
 
 
 class GrpcGate:
-    """Finds out who makes a call, and records refusals in the audit log."""
+    """Identifies the caller of each call, and records refusals in the audit log."""
 
     is_joining_open: Callable[[], bool]
 
@@ -53,7 +53,7 @@ class GrpcGate:
         self._tls = tls
 
     async def caller(self, method: str, context: Any) -> Caller:
-        """Return the caller, or the one for which a follower calls. Raises TiflowError."""
+        """Return the caller or, for a forwarded call, the original caller. Raises TiflowError."""
         metadata = dict(context.invocation_metadata() or ())
         peer, forwarded = host_of(context.peer()), ""
         principal = self.authenticator.known(metadata.get(AUTHORIZATION, ""))
@@ -112,7 +112,8 @@ class GrpcGate:
             raise
 
     def check_executor(self, context: Any) -> None:
-        """Raise FailedPrecondition if an executor expects a proof from masters that are insecure and have none."""
+        """Raise FailedPrecondition if an executor expects the masters to authenticate, but they run with
+        `insecure`."""
         metadata = dict(context.invocation_metadata() or ())
         if self.authenticator.is_insecure and MARK in metadata.get("user-agent", ""):
             raise FailedPrecondition(

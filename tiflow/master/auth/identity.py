@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from tiflow.security.certificates import Authority, Paths
 
 ADMIN_TOKEN = "admin-token"  #: name of a file in the data directory
-#: validity of what a master signs for itself, enough for a clock that starts at 1970. Less would not be safer,
-#: because the master has the key of the CA
+#: The validity of the certificate that a master signs for itself. It is long enough for a clock that starts at 1970.
+#: A shorter validity would not be safer, because the master holds the CA's key.
 DAYS = 36_500
 
 log = structlog.get_logger()
@@ -32,7 +32,7 @@ log = structlog.get_logger()
 class MasterIdentity:
     """Loads or creates the files. Raises TiflowError and OSError.
 
-    Each master has an administrator's token of its own, which it accepts even before the cluster has formed.
+    Each master has its own admin token, which it accepts even before the cluster has formed.
     """
 
     def __init__(self, config: MasterConfig) -> None:
@@ -51,7 +51,8 @@ class MasterIdentity:
             _read(one.file, "security.tokens.file", one.name, one.role, one.projects) for one in security.tokens
         )
         self.admin = _load_admin_token(self._directory / ADMIN_TOKEN, self.authority_digest())
-        self._saved_stamp = self.tls and self.tls.stamp()  #: of the certificates that the files for clients match
+        #: identifies the certificates that the client files were written for
+        self._saved_stamp = self.tls and self.tls.stamp()
 
     @property
     def auth(self) -> str:
@@ -68,12 +69,13 @@ class MasterIdentity:
         return self.authority.trusted_digest if self.authority else b""
 
     def follow_authority(self) -> None:
-        """Start to use changed files of the CA. Raises FailedPrecondition and OSError, and then changes nothing."""
+        """Reload the CA's files if they changed. Raises FailedPrecondition or OSError without changing anything."""
         if self.tls is None:
             return
         if self.authority and (authority := self.authority.reloaded()) is not self.authority:
             self._switch_to(authority, self.tls)
-        if (stamp := self.tls.stamp()) != self._saved_stamp:
+        stamp = self.tls.stamp()
+        if stamp != self._saved_stamp:
             self.admin = _load_admin_token(self._directory / ADMIN_TOKEN, self.authority_digest())
             self._write_for_clients()
             self._saved_stamp = stamp
@@ -148,7 +150,7 @@ class MasterIdentity:
                 self.authority = Authority(Path(security.ca_path), Path(security.ca_key_path), tls.own()[0])
             return tls
         if not (security.ca_path or (own / "ca.pem").exists()):
-            (own / "ca-key.pem").unlink(missing_ok=True)  # of a start that was interrupted
+            (own / "ca-key.pem").unlink(missing_ok=True)  # left over from an interrupted start
             create_authority(own, DAYS)
         self.authority = Authority(
             Path(security.ca_path or own / "ca.pem"), Path(security.ca_key_path or own / "ca-key.pem")
@@ -156,7 +158,7 @@ class MasterIdentity:
         return Tls.given(*self._issue_own(self.authority), security.cert_allowed_cn)
 
     def _issue_own(self, authority: "Authority") -> "Paths":
-        """Create a new key and its certificate. Anyone who has stolen the key of a CA may have the old key, too."""
+        """Create a new key and its certificate. Anyone who stole the CA's key may also have this master's old key."""
         config = self._config
         hosts = [self._host, "localhost", "127.0.0.1", *config.http.allowed_hosts, *self._listening_hosts()]
         hosts = [host.rstrip(".") for host in hosts if not is_wildcard(host)]
@@ -167,7 +169,7 @@ class MasterIdentity:
 
 
 def _load_admin_token(path: Path, authority: str) -> AccessToken:
-    """Return the master's own token. A missing or damaged one is replaced: it must not keep the master down."""
+    """Return the master's own token. A missing or damaged token is replaced, so that the master can start."""
     token = tokens.new_token()
     if path.exists():
         try:

@@ -1,6 +1,6 @@
 """Limits for each principal, so that one caller cannot slow down the others.
 
-A call above a limit waits. It is refused, and its client repeats it, only if too much is waiting already.
+A call that exceeds a limit waits. It is rejected only if too many calls are already waiting; the client then retries.
 """
 
 import asyncio
@@ -12,9 +12,9 @@ from tiflow.errors import Throttled
 from tiflow.rpc.server import Uploads
 from tiflow.security.principal import TASK, Principal
 
-CALLS_MAX = 64  #: that are processed at the same time
-WAITING_MAX = 1_024  #: calls, including those
-BYTES_MAX = 32 << 20  #: of these calls
+CALLS_MAX = 64  #: calls that are processed concurrently
+WAITING_MAX = 1_024  #: calls that are waiting or being processed
+BYTES_MAX = 32 << 20  #: total size of the calls that are waiting or being processed
 CALLS_PER_S, SUBMISSIONS_PER_S = 20_000, 2_000
 BURST_S = 1.0  #: the rates are averages over this time
 
@@ -25,17 +25,17 @@ class Allowance:
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[None]] = deque()  # a semaphore would cost more than all other checks
         self.uploads = Uploads()
-        self.open_streams = Uploads()  #: that await another request; they must not crowd out new streams
+        self.open_streams = Uploads()  #: streams that await another request; they must not crowd out new streams
         self._calls = self._bytes = 0
         self._call_due_s = self._submission_due_s = 0.0
 
     def enter(self, size_bytes: int, *, submits: bool) -> Awaitable[None] | None:
-        """Count a call, which must end with `leave`. Return what it must await first, if anything; if that is
-        canceled, the call has left. Raises Throttled."""
+        """Count a call, which must end with `leave`. Return an awaitable if the call must wait first. If that wait is
+        canceled, do not call `leave`. Raises Throttled."""
         if self._calls >= WAITING_MAX or self._bytes + size_bytes > BYTES_MAX:
             raise Throttled(
-                f"a caller may have at most {WAITING_MAX} requests with {BYTES_MAX >> 20} MiB under way, and this "
-                f"one has {self._calls} with {self._bytes >> 20} MiB; send fewer at once"
+                f"a caller may have at most {WAITING_MAX} requests with {BYTES_MAX >> 20} MiB in progress, and this "
+                f"caller has {self._calls} with {self._bytes >> 20} MiB; send fewer at once"
             )
         self._calls += 1
         self._bytes += size_bytes

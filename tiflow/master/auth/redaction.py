@@ -1,6 +1,7 @@
-"""What a caller is shown of a job. Viewers do not see its input: environment, items, arguments, config and signals.
+"""Hides the parts of a job that a caller may not see.
 
-They see an exception only as redacted text: its pickle may hold anything, such as a request with its password.
+Viewers do not see a job's input: its environment, items, arguments, config and signals. They see an exception only
+as redacted text, because its pickle may hold anything, such as a request with a password.
 """
 
 from msgspec import msgpack
@@ -44,7 +45,7 @@ def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
 
 
 def _for_viewers(group: GroupSpec) -> GroupSpec:
-    """A variable or the URL of a package may have a password, and the keys of limits are copies of the items."""
+    """A variable or a package URL may contain a password, and the keys of limits are copies of the items."""
     limits = tuple(replace(use, keys=()) for use in group.limits)
     return replace(group, packages=None, env={}, limits=limits)
 
@@ -54,7 +55,9 @@ def shown_job(info: JobInfo, principal: Principal) -> JobInfo:
 
 
 def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:
-    return tasks if principal.has_role(SUBMITTER) else [replace(task, item="") for task in tasks]
+    if principal.has_role(SUBMITTER):
+        return tasks
+    return [replace(task, item="") for task in tasks]
 
 
 def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:
@@ -65,8 +68,10 @@ def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:
 
 
 def shown_steps(steps: tuple[Step, ...], principal: Principal) -> tuple[Step, ...]:
-    """The values of signals are input. So are arguments, which could be guessed from their digest."""
-    return steps if principal.has_role(SUBMITTER) else tuple(map(_without_input, steps))
+    """Hide signal values and arguments from viewers. The digest is hidden too, as it could confirm a guess."""
+    if principal.has_role(SUBMITTER):
+        return steps
+    return tuple(map(_without_input, steps))
 
 
 def _without_input(step: Step) -> Step:
@@ -79,7 +84,7 @@ def _without_input(step: Step) -> Step:
 
 
 def _outline(work: Work) -> Work:
-    """Copy the fields that are shown, so that a new one is hidden."""
+    """Copy only the visible fields, so that a field that is added later is hidden by default."""
     match work:
         case Command():
             return Command(tuple(map(redact, work.argv)), cwd=work.cwd, result=work.result)

@@ -1,4 +1,4 @@
-"""The keys that encrypt the secrets of jobs. They are files beside the log, and in no snapshot or backup."""
+"""The keys that encrypt job secrets. They are stored in files beside the log, and never in a snapshot or backup."""
 
 import asyncio
 import hashlib
@@ -33,13 +33,13 @@ class SecretKeys:
 
     async def shared(self, used: Collection[str], retired: Collection[str]) -> tuple[str, bytes]:
         """Return the id of a key, and the key. A key that secrets already use is preferred, because the operator has
-        a copy of it. The first call in a cluster draws the key. Raises Unavailable."""
+        a copy of it. The first call in a cluster generates the key. Raises Unavailable."""
         usable = self.known.keys() & used or self.known.keys() - retired
         key = self.known[min(usable)] if usable else os.urandom(KEY_BYTES)
         await self.store(key)
         stored = await asyncio.gather(*(self._send(peer, key) for peer in self._peers))
         if 2 * sum(map(bool, stored)) < len(self._peers):
-            raise Unavailable("the key of the secrets cannot be stored on a majority of the masters; try again")
+            raise Unavailable("cannot store the encryption key for secrets on a majority of the masters; try again")
         return _id(key), key
 
     async def store_everywhere(self, key: bytes) -> tuple[str, set[str]]:
@@ -48,10 +48,11 @@ class SecretKeys:
         Raises FailedPrecondition if another master does not store the key, and Unavailable if this one cannot."""
         await self.store(key)
         stored = await asyncio.gather(*(self._send(peer, key) for peer in self._peers))
-        if missing := [peer for peer, ids in zip(self._peers, stored, strict=True) if not ids]:
+        missing = [peer for peer, ids in zip(self._peers, stored, strict=True) if not ids]
+        if missing:
             raise FailedPrecondition(
                 f"the new key cannot be stored on {', '.join(missing)}; check that "
-                "each master runs and can write to its data directory, and try again"
+                "each master is running and can write to its data directory, and try again"
             )
         return _id(key), set(self.known).union(*stored) - {_id(key)}
 
@@ -66,7 +67,7 @@ class SecretKeys:
                 self.known.pop(id, None)
 
     async def _send(self, peer: str, key: bytes) -> tuple[str, ...]:
-        """Return the ids of the peer's keys; none if it has not stored this key."""
+        """Return the ids of the peer's keys, or an empty tuple if the peer did not store this key."""
         try:
             return await self._channels.ask(peer, api.WriteSecretKey(key), timeout_s=PEER_S)
         except (grpc.RpcError, TiflowError):
@@ -74,7 +75,7 @@ class SecretKeys:
 
     async def store(self, key: bytes) -> None:
         """Raises Unavailable."""
-        self.known[_id(key)] = key  # also without a file, a leader needs it for tasks
+        self.known[_id(key)] = key  # a leader needs the key for tasks even if the file cannot be written
         try:
             if _id(key) not in await asyncio.to_thread(self._load):
                 await asyncio.to_thread(write_file, self._directory / _id(key), key)
@@ -91,14 +92,16 @@ class SecretKeys:
 
     async def _ask(self, peer: str, id: str) -> None:
         with suppress(grpc.RpcError, Unavailable):
-            if key := await self._channels.ask(peer, api.ReadSecretKey(id), timeout_s=PEER_S):
+            key = await self._channels.ask(peer, api.ReadSecretKey(id), timeout_s=PEER_S)
+            if key:
                 await self.store(key)
 
     def _load(self) -> dict[str, bytes]:
         keys = {}
         for path in self._directory.glob("[0-9a-f]" * 16):
             with suppress(OSError):
-                if _id(key := path.read_bytes()) == path.name:  # else it is damaged, and is fetched again
+                key = path.read_bytes()
+                if _id(key) == path.name:  # otherwise the file is damaged, and the key is fetched again
                     keys[path.name] = key
         return keys
 

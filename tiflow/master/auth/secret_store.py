@@ -22,7 +22,7 @@ class SecretStore:
 
     def __init__(self, replica: Replica, keys: SecretKeys, audit: AuditLog) -> None:
         self.keys = keys
-        self.key_ids = keys.known.keys()  #: of the keys that this master has, now and later
+        self.key_ids = keys.known.keys()  #: a live view of the ids of this master's keys
         self._replica = replica
         self._audit = audit
 
@@ -42,7 +42,8 @@ class SecretStore:
             raise FailedPrecondition(f"another rotation has retired the key {key_id[:16]}; try again")
         key_id, other_keys = await self.keys.store_everywhere(key)
         remaining = [one for one in self._replica.state.access.secrets.values() if one.key_id != key_id]
-        if lost := [one.name for one in remaining if one.key_id not in self.key_ids]:
+        lost = [one.name for one in remaining if one.key_id not in self.key_ids]
+        if lost:
             raise FailedPrecondition(
                 f"secret {lost[0]}: no master has its key, so it cannot be encrypted again; store or delete each "
                 "secret that `tiflow secret list` shows with `key lost`"
@@ -54,7 +55,7 @@ class SecretStore:
         return ResealSecrets(key_id, sealed, tuple(sorted(other_keys)))
 
     def reveal(self, job: Job, sources: dict[str, str], executor: Caller) -> dict[str, str]:
-        """Return the values of a job's stored secrets by variable, if none is `missing_secret`. Raises Rejected."""
+        """Return a job's stored secrets by variable name. Check `missing_secret` first. Raises Rejected."""
         project = job.spec.project
         values = {one.name: self._open(one) for one in secrets_of(self._replica.state, project, sources.values())}
         for source in sources.values():

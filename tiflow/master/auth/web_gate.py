@@ -1,4 +1,4 @@
-"""The gate of a master's HTTP ports: each request gets a `Caller` here, before its body is read."""
+"""The gate of a master's HTTP ports, which determines the `Caller` of each request before its body is read."""
 
 from functools import partial
 
@@ -28,7 +28,10 @@ class WebGate:
 
     async def serve(self, pattern: str, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the route with this pattern, if the table of rights allows it."""
-        row = f"{'GET' if scope['method'] == 'HEAD' else scope['method']} {pattern}"
+        method = scope["method"]
+        if method == "HEAD":
+            method = "GET"
+        row = f"{method} {pattern}"
         if self._is_open(row):
             await app(scope, receive, send)
             return
@@ -68,7 +71,8 @@ class WebGate:
             if isinstance(error, Unauthenticated | PermissionDenied | Throttled):
                 refused = error.principal if isinstance(error, EndedToken) else principal
                 self._audit.record(refused, peer, row, error.code, *about)
-            await (_break_off if status else error_response(error))(scope, receive, send)
+            respond = _break_off if status else error_response(error)
+            await respond(scope, receive, send)
         finally:
             if leave:
                 leave()

@@ -9,7 +9,7 @@ Where the copies are is not replicated: each holder reports its blobs to every n
     copies.py       chooses the holders for new copies, so that they are on different machines
     census.py       counts the blobs that are lost or have too few copies, for the status and the metrics
     for_backup.py   reads the blobs that a backup needs
-    replicator.py   the leader's loop: orders copies, and lets holders remove the blobs that nobody needs
+    replicator.py   the leader's loop: orders copies, and tells holders to remove unused blobs
 
 The requests of clients and holders are handled in `tiflow.master.api.blobs`.
 """

@@ -2,8 +2,8 @@
 
 Each sweep sets the `Use` of every blob from the leases, the state and the archive. A blob is *needed* while a lease,
 a schedule or an unfinished job refers to it, or while it is a recent result of a job. Needed blobs count for the
-quota of their project. The other blobs of ended jobs give way to needed blobs of their own project; if they are
-spare, they also give way on a full disk.
+quota of their project. The other blobs of ended jobs are evicted to make room for needed blobs of the same project.
+Spare blobs are also evicted when a disk is full.
 """
 
 from collections import Counter
@@ -26,11 +26,11 @@ class Entry(Struct, gc=False):
     touched_s: float  #: when it was last leased, released or used
     holders: set[str] = field(default_factory=set)
     leases: int = 0
-    #: it may be too high, never too low. A blob that no sweep has seen yet is safe from removal
+    #: This may overestimate the use, but never underestimates it. A blob that no sweep has seen yet is not removed.
     use: Use = Use.RETRY
     is_scheduled: bool = False  #: whether a schedule needs it
     was_stored: bool = False  #: whether a holder has ever reported it
-    was_evicted: bool = False  #: whether a full disk has given up a spare copy, which must not be made again
+    was_evicted: bool = False  #: whether a spare copy was evicted from a full disk; it must not be copied again
 
     @property
     def is_needed(self) -> bool:
@@ -58,10 +58,12 @@ class Lease(Struct):
     project: str
     keys: Sequence[Key]
     until_s: float
-    placement: int = 0  #: if not 0, the lease keeps the result of this placement, and ends with it instead
+    placement: int = 0  #: if not 0, the lease protects this placement's result, and ends when the placement ends
 
     def has_ended(self, now_s: float, placements: Collection[int]) -> bool:
-        return self.placement not in placements if self.placement else self.until_s < now_s
+        if self.placement:
+            return self.placement not in placements
+        return self.until_s < now_s
 
 
 class Catalog:
@@ -84,8 +86,8 @@ class Catalog:
             return
         if self._leased[project] + max(1, len(keys)) > LEASED_MAX:
             raise ResourceExhausted(
-                f"the clients of project {project} may keep at most {LEASED_MAX} values in the cluster; put fewer "
-                "and larger ones"
+                f"the clients of project {project} may keep at most {LEASED_MAX} values in the cluster; store fewer, "
+                "larger values"
             )
         self.leases[id] = Lease(project, keys, until_s)
         self._leased[project] += max(1, len(keys))
@@ -96,18 +98,20 @@ class Catalog:
             self.set_use(key, entry, Use.ACTIVE)
 
     def end_lease(self, id: str, now_s: float) -> None:
-        if (lease := self.leases.pop(id, None)) is not None:
+        lease = self.leases.pop(id, None)
+        if lease is not None:
             self._leased[lease.project] -= max(1, len(lease.keys))
             for key in lease.keys:
                 entry = self.entries[key]
                 entry.leases, entry.touched_s = entry.leases - 1, now_s
-                if not (entry.leases or entry.was_stored):  # or a client could fill the memory with mere names
+                # otherwise a client could fill the leader's memory with blobs that it never sends
+                if not (entry.leases or entry.was_stored):
                     self.set_use(key, entry, Use.NONE)
                     del self.entries[key]
 
     def check_quota(self, state: Tables, project: str, keys: Iterable[Key]) -> None:
-        """Raise QuotaExceeded if the project may not need these blobs, too. A blob that is leased but not stored yet
-        is checked again, because a lease that is taken up after a change of the leader has passed no check."""
+        """Raise QuotaExceeded if these blobs would exceed the project's quota. A blob that is leased but not yet
+        stored is checked again, because a lease that is resumed after a change of leader skips the check."""
         new_bytes, used_bytes = 0, self.needed_bytes[project]
         for key in set(keys):
             entry = self.entries.get(key)
@@ -147,7 +151,8 @@ class Catalog:
         return inventory
 
     def forget_inventory(self, holder: str) -> None:
-        if (inventory := self.inventories.pop(holder, None)) is not None:
+        inventory = self.inventories.pop(holder, None)
+        if inventory is not None:
             for key in inventory.keys:
                 self.entries[key].holders.discard(holder)
 
@@ -160,14 +165,15 @@ class Catalog:
             inventory.size_bytes += key.blob.size_bytes
 
     def remove_copy(self, holder: str, key: Key) -> None:
-        if key in (inventory := self.inventories[holder]).keys:
+        inventory = self.inventories[holder]
+        if key in inventory.keys:
             inventory.keys.remove(key)
             inventory.size_bytes -= key.blob.size_bytes
             self.entries[key].holders.remove(holder)
 
     def take_removals(self, holder: str, lacks_bytes: int, is_surplus: Callable[[Key], bool]) -> list[Key]:
-        """Return what a holder must remove, which no longer counts as a copy: garbage and, to free `lacks_bytes`,
-        spare blobs, the oldest first, and then surplus copies."""
+        """Return the blobs that a holder must remove, and stop counting them as copies. Garbage comes first. To free
+        `lacks_bytes`, spare blobs follow (oldest first), and then surplus copies."""
         inventory, keys = self.inventories[holder], list[Key]()
         while inventory.to_remove and len(keys) < BLOBS_PER_REQUEST:
             key = inventory.to_remove.pop()

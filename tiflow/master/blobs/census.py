@@ -1,4 +1,4 @@
-"""What the leader shows about blobs: the data of projects, and needed blobs that lack copies. No I/O."""
+"""Statistics about blobs: how much data each project has, and which needed blobs lack copies. No I/O."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
@@ -36,7 +36,7 @@ class Census:
         self.overdue: list[Risk] = []
         self._spare = 0  #: blobs of ended jobs
         self._found: dict[tuple[str, str], Risk] = {}  #: the next `overdue`, by project and state
-        self._since_s: dict[Key, float] = {}  #: of the blobs that lack copies
+        self._since_s: dict[Key, float] = {}  #: since when each blob has lacked copies
 
     def note_reports(self, *, are_leases_known: bool) -> None:
         """Note that the holders have had the time to report. A blob without a known use may still have a lease."""
@@ -71,7 +71,7 @@ class Census:
         counts, overdue = Counter(dict.fromkeys(RISKS, 0)), dict[tuple[str, str], set[Key]]()
         async for key in in_slices({*unsafe, *used.difference(entries)}):
             entry = entries.get(key, absent)
-            if entry.was_stored or key in used:  # else a client is still sending it
+            if entry.was_stored or key in used:  # otherwise a client is still sending it
                 state = "lost" if entry.holders.isdisjoint(live) else "degraded"
                 counts[state] += 1
                 since_s[key] = self._since_s.get(key, now_s)
@@ -83,8 +83,12 @@ class Census:
 
     async def name_jobs(self, state: State, jobs: Mapping[int, Collection[Key]]) -> None:
         """Publish the overdue blobs. `jobs`: the blobs of jobs, by uid."""
-        async for uid, keys in in_slices(list(jobs.items()) if self._found else ()):
-            if (job := state.job_of(uid)) is not None and not job.ended_at_ms:
+        if not self._found:
+            self.overdue = []
+            return
+        async for uid, keys in in_slices(list(jobs.items())):
+            job = state.job_of(uid)
+            if job is not None and not job.ended_at_ms:
                 for risk in filter(None, (self._found.get((job.spec.project, name)) for name in RISKS)):
                     if len(risk.jobs) < JOBS_MAX and not risk.keys.isdisjoint(keys):
                         risk.jobs.append(job.id)

@@ -29,15 +29,16 @@ class Places:
         return [self.all[holder] for holder in holders if holder in self.all and holder in self.live]
 
     def is_safe(self, entry: Entry, without: str = "") -> bool:
-        """Whether a blob survives the loss of any machine, as far as the cluster has several. That of a schedule must
-        also survive the loss of all executors."""
+        """Whether a blob would survive the loss of any one machine, provided that the cluster has several. A
+        schedule's
+        blob must also survive the loss of all executors."""
         copies = self.of(entry.holders - {without})
         if entry.is_scheduled and not any(place.is_master for place in copies):
             return False
         return len(copies) >= self._copies and len({place.machine for place in copies}) >= self._machines
 
     def candidates(self, entry: Entry) -> list[Place]:
-        """Return the places whose copy would make a blob safer, the best first: executors, and the emptiest."""
+        """Return the places where a copy would make a blob safer. Executors and emptier places come first."""
         copies = self.of(entry.holders)
         used = {place.machine for place in copies} if self._machines > 1 else set()
         found = [place for place in self.all.values() if place not in copies]

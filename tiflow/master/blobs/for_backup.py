@@ -1,4 +1,4 @@
-"""Chooses the blobs for the backup of a running cluster, keeps them meanwhile, and reads them from their holders."""
+"""Chooses the blobs for a backup of a running cluster, protects them from removal, and reads them from holders."""
 
 import asyncio
 import math
@@ -60,7 +60,7 @@ def leased(catalog: Catalog, keys: Iterable[Key]) -> Iterator[None]:
 async def from_cluster(
     key: Key, replicator: Callable[[], BlobReplicator], channels: Channels
 ) -> AsyncGenerator[bytes, None]:
-    """Yield the parts of a blob. Raises NotFound if no holder has it, and NotLeader, which `replicator` raises."""
+    """Yield the parts of a blob. Raises NotFound if no holder has it; `replicator` may raise NotLeader."""
     download, failed = Download(key, channels), set[str]()
     while not download.is_complete:
         blobs = replicator()

@@ -49,7 +49,7 @@ async def find_references(replica: Replica, archive: Archive) -> References:
             found.add(key, use, ended_at_ms)
 
     ended_after_ms = 0
-    if replica.clocks.is_trusted():  # no data expires by a clock that the other masters contradict
+    if replica.clocks.is_trusted():  # no data expires while the other masters disagree with this master's clock
         ended_after_ms = replica.proposer.wall_ms() - replica.config.data.keep.ms
     try:
         archived = await archive.blobs(ended_after_ms)
@@ -59,7 +59,8 @@ async def find_references(replica: Replica, archive: Archive) -> References:
     result_bytes = Counter[str]()  # by project
     async for key, use, ended_at_ms in in_slices(sorted(archived, key=itemgetter(2), reverse=True)):
         if use == Use.RESULT:
-            # Older results are kept like the data of failed jobs. Otherwise its history would stop a busy project.
+            # Older results are kept like the data of failed jobs. Otherwise a busy project's history would fill its
+            # quota.
             is_recent = result_bytes[key.project] < data_quota(replica.state, key.project) // 2
             result_bytes[key.project] += key.blob.size_bytes
             found.add(key, Use.RESULT if is_recent else Use.RETRY, ended_at_ms)

@@ -1,4 +1,4 @@
-"""The work of the leader in one term: keeps needed blobs on two machines, and lets holders remove the others."""
+"""The leader's loop that keeps needed blobs on two machines, and tells holders to remove the other blobs."""
 
 import asyncio
 import math
@@ -36,23 +36,23 @@ from tiflow.spec.model import Blob
 from tiflow.store.holder import machine
 
 SWEEP_S = 1.0
-SWEEP_SHARE = 0.05  #: of the leader's time
-LINGER_S = 1.0  #: a blob is not removed sooner after its last use: a submission may still be on its way into the log
-REPORTS_PER_S = 100  #: of all holders together, if nothing changes
+SWEEP_SHARE = 0.05  #: the share of the leader's time that sweeps may use
+LINGER_S = 1.0  #: how long a blob is kept after its last use, because a submission may still be on its way to the log
+REPORTS_PER_S = 100  #: total report rate of all holders while nothing changes
 SILENT_S = 5.0  #: the copies of a holder do not count when its report is this late
 FORGET_S = 60.0
 INVENTORY_MAX = 1_000_000  #: blobs of one holder
-START_S = 2.0  #: in which executors find a new leader
+START_S = 2.0  #: how long executors take to find a new leader
 BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
-NO_SPACE_S = 1.0  #: the same after it had no room
+NO_SPACE_S = 1.0  #: the backoff after a holder has run out of space
 FAILING_S = 10.0  #: copies count as failing for this long after the end of a backoff
-REPAIRS_MAX = 4  #: requests to copy that are under way; more would take the network from tasks
+REPAIRS_MAX = 4  #: concurrent copy requests; more would take bandwidth away from tasks
 
 log = structlog.get_logger()
 
 
 class BlobReplicator:
-    """`sessions` are the leader's, by executor uid."""
+    """`sessions` holds the leader's sessions, by executor uid."""
 
     def __init__(self, replica: Replica, sessions: Mapping[str, Session], archive: Archive) -> None:
         self.catalog = Catalog()
@@ -70,9 +70,9 @@ class BlobReplicator:
         #: the executors of earlier leaders, by uid: until when they may have results that this leader does not know
         self._returning = dict.fromkeys(replica.state.names.values(), math.inf)
         self._due_s = monotonic()  #: when the next sweep should begin
-        self._has_references = True  #: whether the last sweep has found any
+        self._has_references = True  #: whether the last sweep found any references
         self._unsafe: list[Key] = []  #: the blobs that lack copies and can be copied, the most important first
-        self._unsafe_at_s = 0.0  #: when the sweep began that has found them; 0: the holders were not known yet
+        self._unsafe_at_s = 0.0  #: when the sweep that found `_unsafe` began; 0 if the holders were not known yet
         self._copying: set[Key] = set()
         self._calls = Scope("blob copies")
         #: by holder: until when it gets no copies of at least some size, and why
@@ -107,7 +107,7 @@ class BlobReplicator:
 
     @property
     def knows_leases(self) -> bool:
-        """Whether all clients have had the time to take up their leases with this leader."""
+        """Whether all clients have had time to resume their leases with this leader."""
         return monotonic() > self._settled_s
 
     @property
@@ -142,7 +142,7 @@ class BlobReplicator:
         return Places(places, live)
 
     def _is_down(self, address: str) -> bool:
-        """Whether a follower does not answer. Nothing waits for its copies then, because the log does not either."""
+        """Whether a follower is unresponsive. Like the log, blob replication does not wait for such a follower."""
         names = [member.name for member in self._replica.other_members if member.address == address]
         peers = self._replica.raft.status().peers if names else ()
         silences_ms = (peer.last_contact_ms for peer in peers if peer.name in names)
@@ -182,10 +182,12 @@ class BlobReplicator:
         return Orders(True, int(self._interval_s * 1e3), tuple(remove), awaited)
 
     def awaited_copies(self, holder: str) -> int:
-        """Return how many blobs need further copies before an executor may go, or before another master than this
-        one may be replaced. It is 1 while the leader does not know yet.
+        """Return how many blobs need more copies before an executor may leave or, if `holder` is a master, before
+        another master may be replaced. Return 1 while the leader does not know yet.
 
-        While copies fail, nobody waits for spare blobs, and an executor waits only for its last copies."""
+        While copying is failing, spare blobs are not counted, and an executor waits only for the blobs whose last
+        copy
+        it holds."""
         catalog, places = self.catalog, self.places()
         inventory = catalog.inventories.get(holder)
         if not (catalog.entries or self._has_references):
@@ -217,7 +219,7 @@ class BlobReplicator:
         self._changed = asyncio.Event()
 
     def choose(self, places: Places, entry: Entry, size_bytes: int, avoid: Collection[str] = ()) -> str:
-        """Return the holder for the next copy. Raises the errors of the candidates if all have failed just now."""
+        """Return the holder for the next copy. If all candidates have failed recently, raise their errors."""
         errors: list[TiflowError] = []
         for place in places.candidates(entry):
             until_s, from_bytes, error = self._failures.get(place.holder, (0.0, 0, None))
@@ -231,14 +233,15 @@ class BlobReplicator:
     def note_failure(self, holder: str, size_bytes: int, error: TiflowError) -> None:
         if not isinstance(error, NoSpace):
             size_bytes, error = 0, NotFound(f"{self.name(holder)}: {error}")
-        self._failures[holder] = monotonic() + (NO_SPACE_S if size_bytes else BACKOFF_S), size_bytes, error
+        backoff_s = NO_SPACE_S if size_bytes else BACKOFF_S
+        self._failures[holder] = monotonic() + backoff_s, size_bytes, error
         log.warning("blobs_not_stored", throttle="blobs_not_stored", reason=str(error))
 
     def is_copying(self, key: Key) -> bool:
         return key in self._copying
 
     def replicate(self, places: Places, keys: Iterable[Key]) -> None:
-        """Begin to copy blobs that are not safe. Raises the errors of `choose`, after it has begun the others."""
+        """Start copying the blobs that are not safe. Errors from `choose` are raised after the other copies start."""
         alike: dict[tuple[str, Use, bool, frozenset[str]], list[Key]] = {}
         for key in keys:
             entry = self.catalog.entries.get(key)
@@ -341,8 +344,9 @@ class BlobReplicator:
                 self.census.note_reports(are_leases_known=began_s > self._settled_s)
 
     def _note_returns(self, now_s: float) -> None:
-        """An executor may hold back the report of a result whose lease has ended with the previous leader. It has as
-        long to send that report as a client has for its leases, but counted from the start of its session."""
+        """Give each returning executor time to report its results. It may be holding back a result whose lease ended
+        with the previous leader. It has as long as a client has for its leases, counted from the start of its
+        session."""
         for uid, until_s in list(self._returning.items()):
             if until_s < now_s or not self._replica.state.on_executor.get(uid):
                 del self._returning[uid]
@@ -391,7 +395,7 @@ class BlobReplicator:
             use, entry.touched_s, entry.was_evicted = Use.ACTIVE, began_s, False
         elif entry.touched_s >= began_s:  # a job that is newer than `found` may refer to it
             return
-        elif not entry.holders:  # it is forgotten, so that a holder that returns does not find it marked as garbage
+        elif not entry.holders:  # forget the blob, so that a returning holder does not find it marked as garbage
             self.catalog.discard(key, entry)
             return
         was_garbage = entry.use == Use.NONE
@@ -401,8 +405,8 @@ class BlobReplicator:
             self.catalog.discard(key, entry)
 
     async def _limit_spare(self, found: References, began_s: float) -> None:
-        """Discard blobs of ended jobs in the projects that exceed their quota with them: first the spare blobs, and
-        among equals the oldest."""
+        """Discard blobs of ended jobs where they push a project over its quota. Spare blobs go first, and older blobs
+        go before newer ones."""
         entries, size_bytes = self.catalog.entries, Counter(self.catalog.needed_bytes)
         kept = [key async for key, entry in in_slices(list(entries.items())) if Use.NONE < entry.use < Use.RESULT]
         kept.sort(key=lambda key: found.uses.get(key, (Use.RETRY, 0)), reverse=True)

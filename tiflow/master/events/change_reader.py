@@ -1,4 +1,4 @@
-"""Makes a message of the event stream: the current value of everything that has changed since a revision."""
+"""Builds a message for the event stream, with the current value of everything that changed since a revision."""
 
 import asyncio
 import gzip
@@ -27,7 +27,7 @@ CACHE_BYTES_MAX = 2 << 20
 PASSES_MAX = 20
 TOO_FAR_BEHIND = f"more than {BEHIND_BYTES_MAX >> 10} KiB have changed"
 
-#: revision (negative: of a deletion), kind, id of the job or uid of the executor, group, chunk
+#: the revision (negative for a deletion), kind, job id or executor uid, group and chunk
 _Key: TypeAlias = tuple[int, str, str, str, int]
 _Archived: TypeAlias = dict[tuple[str, int], State]  #: jobs that were read from the archive, by id and revision
 
@@ -53,10 +53,10 @@ class ChangeReader:
         self._cache_bytes = 0
 
     async def read(self, topics: frozenset[str], after: int, principal: Principal) -> tuple[int, list[bytes]]:
-        """Return the current revision, and the events that lead there, of the projects that the principal sees.
+        """Return the current revision and the events that lead up to it, limited to the principal's projects.
         Raises Reset, and errors of the archive."""
         archived: _Archived = {}
-        # A long pass pauses, and the state may change. The next one finds most events in the cache.
+        # A long pass yields to the event loop, so the state may change. The next pass finds most events in the cache.
         for _ in range(PASSES_MAX):
             await self._turns.wait()
             if after < self.changes.known_after:
@@ -116,7 +116,8 @@ class ChangeReader:
                 await self._turns.wait()
                 until_s = perf_counter() + 2 * SLICE_S
             events.append(self._cache.get((key, current)) or await self._encode(key, archived, current))
-            if (size := size + len(events[-1])) > BEHIND_BYTES_MAX:
+            size += len(events[-1])
+            if size > BEHIND_BYTES_MAX:
                 raise Reset(TOO_FAR_BEHIND)
         return [event for event in events if event != b"null"]
 
@@ -141,7 +142,8 @@ class ChangeReader:
         if job_id in self._machine.state.jobs:
             return self._machine.state
         key = (job_id, self.changes.of_job(0, job_id))
-        if (state := archived.get(key) or await self._archived(job_id)) is None:
+        state = archived.get(key) or await self._archived(job_id)
+        if state is None:
             raise _NotInArchive(f"job {job_id} is not in the archive of this master")
         return archived.setdefault(key, state)
 
@@ -153,7 +155,9 @@ def _event(state: State, key: _Key, current: str) -> dict[str, Any] | None:
     executor = state.executors.get(id)
     job, shown_id = state.jobs.get(id), names.shown(id, current)
     if kind == "jobs":
-        return {"job": job_view(replace(job_info(state, job), id=shown_id))} if job else {"deleted_job": shown_id}
+        if job:
+            return {"job": job_view(replace(job_info(state, job), id=shown_id))}
+        return {"deleted_job": shown_id}
     if kind == "grid":
         group = state.groups.get((job.uid, name)) if job else None
         cells = gzip.compress(next(grid(state, group, range(chunk, chunk + 1))) if group else b"", 1, mtime=0)

@@ -1,4 +1,4 @@
-"""The revision at which each job, executor and chunk of tasks has last changed. Their values are in the state."""
+"""Records the revision at which each job, executor and chunk of tasks last changed. The values are in the state."""
 
 from collections import deque
 from collections.abc import Iterator, Sized
@@ -13,7 +13,7 @@ from tiflow.sched.state.tables import GroupKey
 
 CHANGES_MAX, KEPT_S = 100_000, 900.0
 PERIOD_CHANGES, PERIOD_S = 5_000, 30.0
-WHOLE = -1  #: instead of the number of a chunk: all chunks
+WHOLE = -1  #: a special chunk number that means all chunks
 
 
 class _Period(Struct):
@@ -24,7 +24,7 @@ class _Period(Struct):
     size: int = 0
     jobs: dict[str, int] = {}  #: by id, the newest last; negative: the job was deleted
     executors: dict[str, int] = {}  #: by uid, the newest last
-    loads: dict[str, int] = {}  #: the same for the number of their tasks
+    loads: dict[str, int] = {}  #: like `executors`, for changes in the number of an executor's tasks
     grids: dict[GroupKey, dict[int, int]] = {}  #: by chunk; for a small group, `mod_revision` counts too
 
 
@@ -100,8 +100,10 @@ class Changes:
                 jobs.pop(job_id, 0)
                 jobs[job_id] = revision
         for id, placement in draft.placements.items():
-            if row := placement or state.placements.get(id):
-                if has_new_counts := (row.uid, row.group) in groups:
+            row = placement or state.placements.get(id)
+            if row:
+                has_new_counts = (row.uid, row.group) in groups
+                if has_new_counts:
                     loads.pop(row.executor, 0)
                     loads[row.executor] = revision
                 if has_large or not has_new_counts:

@@ -1,4 +1,4 @@
-"""The recent events of the cluster, for `tiflow events`. Unlike `feed`, it has each change, and no counters."""
+"""The cluster's recent events, for `tiflow events`. Unlike `feed`, this log keeps every change, but no counters."""
 
 import asyncio
 from collections import deque
@@ -79,7 +79,7 @@ class EventLog:
         if type(command) in _CLUSTER_COMMANDS and (event := _cluster_event(draft, command)):
             self._append(event)
         if type(command) is DeleteProject and command.name in draft.access.deleting_projects:
-            # the next project with this name must not see them
+            # a later project with the same name must not see these events
             self._events = deque(event for event in self._events if event.project != command.name)
         if draft.new_events:
             for job in draft.jobs.values():
@@ -94,7 +94,7 @@ class EventLog:
             if event.revision != draft.state.revision:
                 continue
             if event.kind in ("failing", "failures") and job.ended_at_ms:
-                continue  # the event of its end has the error
+                continue  # the event for the job's end carries the error
             change, message = _describe(draft, job, event)
             self._append(
                 ClusterEvent(event.at_ms, "job", job.id, change, message, job.spec.project, event.by, event.revision)

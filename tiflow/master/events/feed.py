@@ -22,7 +22,7 @@ CATCH_UP_S = 10.0  #: a revision that a master with a leader does not reach in t
 
 
 class Status(Struct, frozen=True):
-    """What no log entry says."""
+    """The status that is not recorded in the log."""
 
     leader: str  #: "": none
     loop_lag_ms: int
@@ -30,7 +30,7 @@ class Status(Struct, frozen=True):
 
 
 class Feed:
-    """Has no queues: a subscriber is only a revision, so a slow one costs no memory."""
+    """The feed needs no queues: it stores only a revision per subscriber, so a slow subscriber costs no memory."""
 
     def __init__(
         self, machine: Machine, archived: Callable[[str], Awaitable[State | None]], status: Callable[[], Status]
@@ -55,7 +55,7 @@ class Feed:
     async def subscribe(
         self, topics: frozenset[str], after: int | None, principal: Principal
     ) -> AsyncGenerator[bytes, None]:
-        """Yield a part per tick in which there is something to say. `after` None: from now on."""
+        """Yield one part for each tick that has something to send. If `after` is None, start from now."""
         cursor = self._machine.state.revision if after is None else after
         snapshots, told, comment_s, plausible_s = self.changes.snapshots, None, 0.0, monotonic()
         self.subscribers += 1
@@ -90,7 +90,9 @@ class Feed:
                 revision, events = await self._reader.read(topics, after, principal)
         except (Reset, TiflowError, TimeoutError) as error:
             return self._reset(str(error) or f"the changes could not be read within {READ_S_MAX:.0f} s")
-        return revision, b"event: changes\nid: %d\ndata: [%b]\n\n" % (revision, b",".join(events)) if events else b""
+        if not events:
+            return revision, b""
+        return revision, b"event: changes\nid: %d\ndata: [%b]\n\n" % (revision, b",".join(events))
 
     def _reset(self, reason: str) -> tuple[int, bytes]:
         self.resets += 1

@@ -1,4 +1,4 @@
-"""Executors that have no room for the data or the packages of a group get no more of its tasks for a while."""
+"""Temporarily avoids executors that have no room for a group's data or packages."""
 
 from collections.abc import Iterable
 
@@ -9,17 +9,20 @@ from tiflow.sched.state.tables import GroupKey
 from tiflow.spec.selectors import matches
 
 AVOIDED_S = 30.0
-REMEMBERED_S = 7_200.0  #: that an executor has refused; each of the others may need a long build to find that out
+#: how long a refusal is remembered; each other executor may need a long build before it also refuses
+REMEMBERED_S = 7_200.0
 
 
 class AvoidedExecutors:
     def __init__(self) -> None:
         self._until_s: dict[GroupKey, dict[str, float]] = {}  #: by group and executor uid
-        self._refused: dict[GroupKey, tuple[float, set[str]]] = {}  #: when the last one has refused, and all of them
+        #: the time of the last refusal, and all executors that refused
+        self._refused: dict[GroupKey, tuple[float, set[str]]] = {}
 
     def add(self, state: State, key: GroupKey, executor: str, targets: Iterable[str], now_s: float) -> bool:
-        """Avoid an executor. Return False instead if no other one of `targets` is left for the group, so that its
-        tasks fail and do not wait forever."""
+        """Avoid an executor for a group. Return False instead if no other executor in `targets` can take the group,
+        so
+        that its tasks fail rather than wait forever."""
         job, group = state.job_of(key[0]), state.groups.get(key)
         if job is None or group is None:
             return False

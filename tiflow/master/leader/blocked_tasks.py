@@ -1,4 +1,4 @@
-"""Tracks tasks that wait for other jobs or for room: in the leader's memory, in monotonic time.
+"""Tracks tasks that wait for other jobs or for room. The leader keeps this in memory and uses monotonic time.
 
 A client that runs in a task sends the identity of the task when it follows a job or adds calls to a pool. While it
 does so and the job has unfinished tasks, the waiting task is blocked: it holds no slot, so that the tasks it waits
@@ -31,7 +31,7 @@ from tiflow.views.records import Explanation
 #: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
 WAIT_TTL_S = 7.0
 STALL_TTL_S = 15.0  #: the same for a stalled task, from the end of its pause
-STALL_PAUSE_S_MIN, STALL_PAUSE_S_MAX = 1.0, 10.0  #: between two of its tries
+STALL_PAUSE_S_MIN, STALL_PAUSE_S_MAX = 1.0, 10.0  #: the pause between two tries of a stalled task
 BLOCK_DELAY_S = 0.05  #: a task must wait this long before it is blocked, in seconds
 
 #: job uid, group, index and attempt of the waiting task; uid of the job that it waits for
@@ -48,7 +48,7 @@ class _Wait(Struct):
 
 
 class _Stall(Struct):
-    uid: int  #: of its job
+    uid: int  #: the uid of the task's job
     reason: str
     since_s: float
     until_s: float
@@ -153,7 +153,9 @@ class Waits:
         """Return the spec with at least the priority of the job whose task submits it. Otherwise more tasks of the
         submitting job would start first, and wait as well."""
         job = state.job_of(task.job_uid) if task.cluster_id == self._cluster_id else None
-        return replace(spec, priority=max(spec.priority, job.spec.priority)) if job is not None else spec
+        if job is not None:
+            return replace(spec, priority=max(spec.priority, job.spec.priority))
+        return spec
 
     def changes(self, state: State) -> list[BlockTasks]:
         """Return the commands that block exactly the tasks that wait. O(waits + running tasks on executors with
@@ -219,7 +221,7 @@ def _check_limits(state: State, wait: _Wait) -> None:
 
 
 def _has_unfinished_tasks(state: State, uid: int) -> bool:
-    """Whether the job has unfinished tasks. An open pool may have none at the moment."""
+    """Whether the job has unfinished tasks. An open pool may temporarily be empty."""
     job = state.job_of(uid)
     if job is None or job.ended_at_ms:
         return False

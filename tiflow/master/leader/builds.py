@@ -1,4 +1,4 @@
-"""Adds the builds of environments, of which heartbeats tell, to the events of their jobs."""
+"""Records the environment builds that heartbeats report as events of their jobs."""
 
 from contextlib import suppress
 
@@ -9,12 +9,12 @@ from tiflow.sched.state.commands import NoteBuild
 from tiflow.sched.state.commit import State
 from tiflow.spec.packages import BUILDING
 
-EXECUTORS_MAX = 10  #: events of one job in one term; further ones would tell nothing new
+EXECUTORS_MAX = 10  #: maximum number of build events per job and term; more would add no information
 JOBS_MAX = 10_000
 
 
 class Builds:
-    """The builds that this leader has noted. The next leader notes those again that still run."""
+    """The builds that this leader has recorded. A new leader records the running builds again."""
 
     def __init__(self, proposer: Proposer) -> None:
         self._proposer = proposer

@@ -64,7 +64,8 @@ class Dispatcher:
         self._executors_of: dict[int, set[str]] = {}  #: by uid of an unfinished job: executors that got its tasks
         #: executors that got tasks of a version, by the key of the app and the version
         self._executors_of_version: dict[tuple[str, str], set[str]] = {}
-        self._dropped: dict[int, list[str]] = {}  #: groups of which executors do not know yet, by job uid
+        #: dropped groups that executors have not been told about, by job uid
+        self._dropped: dict[int, list[str]] = {}
         self._revoked: set[int] = set()  #: uids of closed jobs whose tasks were revoked
         self._recalled: set[int] = set()  #: ids of placements that drained executors were told to stop
         self._interrupted: set[int] = set()  #: ids of placements that were revoked because of `interruption`
@@ -109,7 +110,7 @@ class Dispatcher:
         return pb.Access(revoked_revision=revision, authorities=self._identity.signing_digest)
 
     def send_access(self) -> None:
-        """Tell executors of a revocation, which ends their tickets, and of a change of the CA."""
+        """Notify executors of a revocation, which invalidates tickets, or of a change of the CA."""
         access = self.access()
         if access != self._sent_access:
             self._sent_access = access
@@ -154,8 +155,8 @@ class Dispatcher:
             send(session, pb.LeaderMessage(deleted=deleted))
 
     def drop_groups(self, uid: int, groups: list[str]) -> None:
-        """Tell executors soon to remove the data of some groups. An executor that misses the message keeps it until
-        the job is deleted."""
+        """Tell executors, after a short delay, to remove the data of some groups. An executor that misses the message
+        keeps the data until the job is deleted."""
         if not self._dropped:
             self._term.spawn(self._send_dropped())
         self._dropped.setdefault(uid, []).extend(groups)
@@ -190,8 +191,8 @@ class Dispatcher:
             self._send_revoke(executor, placements=sorted(placements))
 
     def revoke_outdated(self, uids: Iterable[int]) -> None:
-        """Ask executors for the unstarted tasks of jobs that have moved to another version of their app. Later
-        sessions receive this when they open."""
+        """Ask executors to return the unstarted tasks of jobs that have moved to another version of their app. Later
+        sessions receive this request when they open."""
         for uid in uids:
             for placement in self._machine.state.placements_of(uid):
                 if placement.spec is not None:
@@ -208,7 +209,8 @@ class Dispatcher:
             if not (job.paused or job.outdated_below or uid in broken):
                 continue
             for placement in state.placements_of(uid):
-                if not (reason := interruption(state, job, placement)):
+                reason = interruption(state, job, placement)
+                if not reason:
                     continue
                 interrupted.add(placement.id)
                 if placement.id not in self._interrupted:
@@ -267,7 +269,7 @@ def predates_restore(state: State, placement: Placement) -> bool:
 
 
 def interruption(state: State, job: Job, placement: Placement) -> str:
-    """Return why a member of a framework job or of a gang, or a task of a workflow, must stop; "": it need not."""
+    """Return why a framework member, a gang member or a workflow's task must stop, or "" if it may continue."""
     round = state.rounds.get((placement.uid, placement.group))
     if round is not None and round.is_broken:
         return GANG_BROKEN
@@ -275,7 +277,9 @@ def interruption(state: State, job: Job, placement: Placement) -> str:
         return CANCELED
     if job.paused and job.spec.framework:
         return PAUSED
-    return UPDATED if placement.id < job.outdated_below and placement.group == MASTER_GROUP else ""
+    if placement.id < job.outdated_below and placement.group == MASTER_GROUP:
+        return UPDATED
+    return ""
 
 
 def assignment(
@@ -286,11 +290,11 @@ def assignment(
     if placement.spec is not None:
         spec = replace(placement.spec, items=spec.items)
     if job.spec.framework:
-        master = job.spec.groups[0]  # workers have its files
+        master = job.spec.groups[0]  # workers use the job master's files
         spec = replace(spec, secrets=secret_sources(job, group), files=master.files, attachments=master.attachments)
     if group.steps:
         spec = _with_code_and_inputs(state, job, group, placement)
-    elif job.spec.durable:  # its `grace` is for cleaning up; the steps in its process have the default of tasks
+    elif job.spec.durable:  # a workflow's `grace` is for cleanup; the steps in its process use the default for tasks
         spec = replace(spec, grace_ms=min(spec.grace_ms, GRACE_MS))
     if spec.attachments:
         needed = tuple(one for one in spec.attachments if one.is_for(placement.start, placement.stop))
@@ -322,7 +326,7 @@ def assignment(
 
 
 def _with_code_and_inputs(state: State, job: Job, group: Group, placement: Placement) -> GroupSpec:
-    """Steps have the code of their job master, and their executor fetches the large outcomes that they need."""
+    """Steps use their job master's code, and their executor fetches the large outcomes that they need."""
     spec, master, steps = group_spec(job, group), job.spec.groups[0].work, state.steps.of(job.uid)
     assert isinstance(spec.work, Python)
     assert isinstance(master, Python)

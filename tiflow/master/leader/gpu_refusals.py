@@ -1,7 +1,7 @@
-"""Keeps tasks away from executors whose GPUs have no room for them, although the amounts add up.
+"""Keeps tasks away from executors whose GPUs have no room for them, even though enough capacity seems to be free.
 
-That happens if the free parts are on different devices, or if blocked tasks have the devices: the planner does not
-count their resources. The executor names the tasks that are in the way, and is avoided until one of them has ended.
+This happens if the free fractions are on different devices, or if blocked tasks hold the devices, because the planner
+does not count their resources. The executor reports the tasks that are in the way, and is avoided until one ends.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -20,13 +20,13 @@ from tiflow.spec.selectors import matches
 from tiflow.views.records import Explanation
 
 Task: TypeAlias = tuple[int, int]  #: placement and index
-#: A cycle through other jobs must last this long, in seconds. One look at a job counts as a wait for 7 s.
+#: How long a cycle through other jobs must last, in seconds. Reading a job once counts as a wait of 7 s.
 INDIRECT_DEADLOCK_S = 15.0
 
 
 class Refusal(NamedTuple):
     holders: tuple[Task, ...]
-    is_blocked: bool  #: whether all of them were waiting for other jobs
+    is_blocked: bool  #: whether all the tasks in the way were waiting for other jobs
     room: int = 0  #: how many members of a gang fit beside these blocked tasks
 
 
@@ -39,8 +39,9 @@ class GpuRefusals:
         return bool(self._refusals)
 
     def add(self, state: State, row: Placement, refusal: Refusal, targets: Collection[str]) -> bool:
-        """Return whether the tasks of a placement should leave their executor, and avoid it if so. Unless they must,
-        they leave only if `targets` have room for them now. Otherwise they keep their turn where they are."""
+        """Return whether a placement's tasks should leave their executor, and avoid the executor if so. Unless the
+        tasks
+        must leave, they do so only if `targets` have room now. Otherwise they keep their place in the queue."""
         self._prune(state)
         key, spec = (row.uid, row.group), state.placed_spec(row)
         refused, needs = {row.executor, *self._refusals.get(key, ())}, tuple(spec.resources.items())
@@ -57,10 +58,10 @@ class GpuRefusals:
     def avoided(self, state: State) -> dict[GroupKey, tuple[str | Cap, ...]]:
         """Return the uids of the avoided executors, and the executors that take only a part of a gang."""
         self._prune(state)
-        return {
-            key: tuple(Cap(uid, refusal.room) if refusal.room else uid for uid, refusal in refusals.items())
-            for key, refusals in self._refusals.items()
-        }
+        found = {}
+        for key, refusals in self._refusals.items():
+            found[key] = tuple(Cap(uid, refusal.room) if refusal.room else uid for uid, refusal in refusals.items())
+        return found
 
     def explained(self, state: State, uid: int, explanations: Iterable[Explanation]) -> Iterator[Explanation]:
         """Correct the explanations of the groups of a job for which only avoided executors seem to have room."""
@@ -74,9 +75,11 @@ class GpuRefusals:
             yield one
 
     def check_deadlock(self, state: State, task: Task, awaited: Mapping[Task, set[int]], now_s: float) -> None:
-        """Raise FailedPrecondition if tasks wait, directly or through other jobs, for jobs that can only run on the
-        devices of these tasks, and if `task` is the youngest of them. `awaited` has the uids of the jobs that each
-        blocked task waits for, and `now_s` is monotonic time."""
+        """Raise FailedPrecondition if `task` is the youngest task in a GPU deadlock.
+
+        Tasks are deadlocked if they wait, directly or through other jobs, for jobs that can only run on the devices
+        that these tasks hold. `awaited` maps each blocked task to the uids of the jobs that it waits for, and `now_s`
+        is monotonic time."""
         self._prune(state)
         since_s = self._in_cycle_since_s.pop(task, now_s)
         stuck = {key: holders for key in self._refusals if (holders := self._in_way(state, key))}
@@ -104,7 +107,7 @@ class GpuRefusals:
             )
 
     def _in_way(self, state: State, key: GroupKey) -> set[Task]:
-        """Return the blocked tasks of which one must end before a waiting group can start anywhere."""
+        """Return the blocked tasks that are in a waiting group's way. One must end before the group can start."""
         blocked = {uid: one for uid, one in self._refusals.get(key, {}).items() if one.is_blocked}
         if not (blocked and state.groups[key].waiting):
             return set()
@@ -114,7 +117,8 @@ class GpuRefusals:
             fitting = room_when_idle(executor, tuple(spec.resources.items()))
             fitting = min(fitting, spec.placement.max_per_executor or fitting)
             room_without_holders += fitting
-            if (refusal := blocked.get(executor.uid)) is not None:
+            refusal = blocked.get(executor.uid)
+            if refusal is not None:
                 fitting = min(fitting, refusal.room)
                 holders.update(refusal.holders)
             room += fitting
@@ -135,8 +139,8 @@ class GpuRefusals:
 
 
 def _needed_jobs(state: State, tasks: set[Task], awaited: Mapping[Task, set[int]]) -> dict[Task, set[int]]:
-    """Return the uids of the jobs that each task waits for, also through their tasks and their child workflows.
-    A job with a task that still works is not followed, because that task may produce all that is awaited."""
+    """Return the uids of the jobs that each task waits for, directly or through those jobs' tasks and children.
+    A job with an active task is not followed further, because that task may produce everything that is awaited."""
     by_job: dict[int, set[int]] = {}
     for task, uids in awaited.items():
         if _is_placed(state, task):

@@ -20,11 +20,11 @@ READ_TIMEOUT_S = 10.0
 RUN_TIMEOUT_S = 60.0  #: for all groups of a run together
 EXECUTORS_MAX = 3  #: maximum number of executors that are asked for the items of a group
 RUNS_MAX = 12  #: runs whose items are being read or logged; more wait
-PROJECT_RUNS_MAX = 3  #: the same for one project; fewer than the threads with which an executor reads
+PROJECT_RUNS_MAX = 3  #: the limit per project, which is below the number of an executor's reader threads
 
 
 class ItemReader:
-    """Reads items through executors. `sessions` are the uids of the connected ones."""
+    """Reads items through executors. `sessions` holds the uids of the connected executors."""
 
     def __init__(self, machine: Machine, sessions: Iterable[str], channels: Channels) -> None:
         self._machine = machine
@@ -72,7 +72,7 @@ class ItemReader:
     async def _ask(self, group: GroupSpec) -> pb.ReadItemsReply:
         executors = (self._machine.state.executors.get(uid) for uid in self._sessions)
         fitting = [one for one in executors if one and one.alive and matches(group.selectors, one.labels)]
-        reason = f"no executor that group {group.name} may run on is connected to read {group.items_from}"
+        reason = f"cannot read {group.items_from}: no executor that group {group.name} may run on is connected"
         request = pb.ReadItemsRequest(glob=group.items_glob, file=group.items_file)
         for executor in fitting[:EXECUTORS_MAX]:
             try:

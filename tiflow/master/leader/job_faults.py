@@ -29,8 +29,8 @@ class JobFaults:
             await self._proposer.propose_internal(CloseGroups(uid, _text(error)))
 
     async def fail_tasks(self, placement: Placement, error: Exception) -> None:
-        """Report tasks as failed that cannot be sent to their executor."""
-        if isinstance(error, PermissionDenied):  # about a secret
+        """Fail tasks that cannot be sent to their executor."""
+        if isinstance(error, PermissionDenied):  # access to a secret was denied
             text = str(error)
         else:
             log.error("task_assignment_failed", job=placement.job_id, group=placement.group, exc_info=error)
@@ -44,7 +44,7 @@ class JobFaults:
         await self._report(placement, event)
 
     async def release_tasks(self, placement: Placement) -> None:
-        """Let tasks wait again that cannot be sent to their executor yet."""
+        """Requeue tasks that cannot be sent to their executor yet."""
         await self._report(placement, TaskEvent(placement.id, placement.start, placement.stop, "released"))
 
     async def _report(self, placement: Placement, event: TaskEvent) -> None:

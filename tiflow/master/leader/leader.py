@@ -157,15 +157,18 @@ class Leader:
                 await self.waits.added.wait()
             await asyncio.sleep(BLOCK_INTERVAL_S)
             state = self._machine.state
-            if not (changes := self.waits.changes(state)):
+            changes = self.waits.changes(state)
+            if not changes:
                 continue
-            executors = {row.executor: None for one in changes if (row := state.placements.get(one.placement))}
+            rows = (state.placements.get(one.placement) for one in changes)
+            executors = {row.executor: None for row in rows if row}
             try:
                 await asyncio.gather(*map(self._proposer.propose_internal, changes))
             except (NoSpace, Rejected) as error:
                 log.warning("tasks_not_blocked", reason=str(error))
                 await asyncio.sleep(NO_SPACE_PAUSE_S)
             for uid in executors:
-                if (session := self.sessions.get(uid)) is not None:
+                session = self.sessions.get(uid)
+                if session is not None:
                     self.dispatcher.send_blocked(session)
             self.wake()

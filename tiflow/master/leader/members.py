@@ -63,8 +63,8 @@ class _Sent(Struct):
 
 
 class MemberTracker:
-    """Tracks the members of all jobs during one term. `sessions` are the leader's, by executor uid; `fail` is called
-    for a job whose members cannot be handled."""
+    """Tracks the members of all jobs during one term. `sessions` holds the leader's sessions by executor uid. `fail`
+    is called for a job whose members cannot be handled."""
 
     def __init__(
         self,
@@ -162,7 +162,7 @@ class MemberTracker:
         return sorted(found, key=_display_order)
 
     def explain(self, uid: int) -> Iterator[Explanation]:
-        """Yield what the running job master of a job says that it waits for."""
+        """Yield the reason for waiting that a job's running job master has reported."""
         for text in self._master_status(uid).waiting:
             yield Explanation(
                 MASTER_GROUP,
@@ -205,7 +205,8 @@ class MemberTracker:
             if uid not in state.framework:
                 del self._sent[uid]
         for uid in list(state.framework):
-            if uid not in (state := self._machine.state).framework:
+            state = self._machine.state
+            if uid not in state.framework:
                 continue
             job = state.job_of(uid)
             assert job is not None, f"job {uid} is in an index but does not exist"

@@ -48,11 +48,11 @@ from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.records import Explanation
 
 TASKS_PER_PLAN_MAX = 10_000
-FIRST_CALLS_MAX = 256  #: in a new group that may fill backlogs without a plan
-PLACES_PER_ENTRY_MAX = 32  #: in a large cluster, where each place needs a message of its own
+FIRST_CALLS_MAX = 256  #: a new group with at most this many calls may fill backlogs without a plan
+PLACES_PER_ENTRY_MAX = 32  #: applies in a large cluster, where each place needs a separate message
 #: in a large cluster, a plan over all executors is followed by a pause of this many times its duration
 PAUSE_FACTOR, PAUSE_S_MAX = 9, 0.25
-PLAN_SECONDS = Histogram()  #: of all terms of this process
+PLAN_SECONDS = Histogram()  #: covers all terms of this process
 
 log = structlog.get_logger()
 
@@ -88,8 +88,8 @@ class Placer:
 
     def targets(self) -> dict[str, int]:
         """Return the executors that can take tasks now, and how many tasks each may have in total. Executors that are
-        disconnected, draining, unhealthy or slow to read their messages are left out. So are those that keep failing,
-        unless all do."""
+        disconnected, draining, unhealthy or slow to read their messages are left out. Executors that keep failing are
+        also left out, unless all executors are failing."""
         state = self._machine.state
         executors = state.executors
         able = {
@@ -103,8 +103,8 @@ class Placer:
         return {uid: room for uid, room in able.items() if not state.excluded_ms(executors[uid], now_ms)} or able
 
     def _full_executors(self) -> dict[str, tuple[str, ...]]:
-        """Return by project the uids of the executors on which its files take too much of the disk. The only project
-        of a cluster may fill the disks."""
+        """Return, for each project, the uids of the executors where its files use too much of the disk. If a cluster
+        has only one project, that project may fill the disks."""
         found: dict[str, tuple[str, ...]] = {}
         if any(name != DEFAULT_PROJECT for name in self._machine.state.projects):
             for uid, session in self._sessions.items():
@@ -139,9 +139,10 @@ class Placer:
         if self._is_large and not (self._scans.limits.open or reservations.held):
             tasks = tasks_for_sample(state)
         keys, holders, avoided = self._dispatcher.keys, self.holders, self._avoided()
-        if tasks and (
-            sample := self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
-        ):
+        sample: dict[str, int] = {}
+        if tasks:
+            sample = self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
+        if sample:
             share = min(len(sample) * ceil(tasks / len(self._sessions)), TASKS_PER_PLAN_MAX)
             if places := plan(
                 state,
@@ -177,7 +178,8 @@ class Placer:
 
     async def place(self, now_ms: int) -> bool:
         """Place all tasks that can be placed now. Return whether to plan again immediately."""
-        if (pause_s := self._paused_until_s - monotonic()) > 0:
+        pause_s = self._paused_until_s - monotonic()
+        if pause_s > 0:
             await asyncio.sleep(pause_s)
             now_ms = self._proposer.now_ms()
         async with self._lock:
@@ -209,7 +211,7 @@ class Placer:
         return True
 
     def next_start_ms(self) -> int | None:
-        """Return the log time at which a rate or a review may next let a task start; None: there is no such time."""
+        """Return the next log time at which a rate limit or a review may let a task start, or None."""
         if self._is_paused():
             return None
         times_ms = (self._scans.limits.next_ms(), self._reserver.next_ms)
@@ -243,7 +245,8 @@ class Placer:
         except Exception:
             state = self._machine.state
             queued = {*state.waiting, *(uid for uid, _ in state.limit_index.queued)}
-            broken = {uid: error for uid in sorted(queued) if (error := self._planning_error(uid))}
+            errors = {uid: self._planning_error(uid) for uid in sorted(queued)}
+            broken = {uid: error for uid, error in errors.items() if error}
             if not broken:
                 raise
             for uid, error in broken.items():
@@ -265,7 +268,8 @@ class Placer:
         """Commit a plan and dispatch its tasks. Return whether any task was placed."""
         if not command.places:
             return False
-        if not self._first_id:  # not before it is needed, because the clocks are compared when a term begins
+        # choose it as late as possible, because the clocks are still being compared when a term begins
+        if not self._first_id:
             self._first_id = first_fence(self._proposer.wall_ms())
         if self._machine.state.next_placement < self._first_id:
             command = replace(command, first_id=self._first_id)
@@ -344,7 +348,8 @@ class Placer:
 
         def following() -> PlaceTasks:
             state = self._machine.state
-            if not (count := reusable_slots(state, ended)):
+            count = reusable_slots(state, ended)
+            if not count:
                 return PlaceTasks(())
             # the next plan fills the backlogs: a client that sees a result may want to cancel tasks that have not
             # started
@@ -365,7 +370,7 @@ class Placer:
 
         if self._reserver.reservations.held:
             return
-        if self._machine.state.waiting and not self._is_large:  # there, one plan serves many reports
+        if self._machine.state.waiting and not self._is_large:  # in a large cluster, one plan serves many reports
             self._place_with(following)
 
     def _place_with(self, make: Callable[[], PlaceTasks]) -> None:

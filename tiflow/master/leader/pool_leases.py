@@ -1,4 +1,4 @@
-"""The leases of clients that keep a pool open, as the leader tracks them: in memory, in monotonic time.
+"""The leases of clients that keep a pool open. The leader tracks them in memory, in monotonic time.
 
 Only the result is logged: if a lease expires, the pool's job fails (CloseGroups). A new leader grants each client a
 full TTL.

@@ -20,13 +20,13 @@ from tiflow.sched.state.model import Job
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.records import Progress, TaskInfo
 
-REPORTS_MAX = 100_000  #: above it, the reports of the jobs that have been silent for longest are dropped
-PRUNE_EVERY_MIN = 1_000  #: new reports between two searches for those of ended attempts
+REPORTS_MAX = 100_000  #: above this limit, the reports of the jobs that have been silent the longest are dropped
+PRUNE_EVERY_MIN = 1_000  #: minimum number of new reports between two searches for the reports of ended attempts
 
 
 class _Report(Struct, frozen=True, gc=False):
     placement: int
-    retry_token: str  #: of the job at that time
+    retry_token: str  #: the job's retry token at the time of the report
     progress: Progress
 
 

@@ -15,9 +15,9 @@ from tiflow.sched.plan.rebalance import members_per_executor, search_worker_to_m
 from tiflow.sched.state.model import Placement
 from tiflow.spec.model import Millis
 
-ROUND_S = 1.0  #: time between two moves, at least
+ROUND_S = 1.0  #: minimum time between two moves
 SETTLE_MS = 10_000  #: how long an executor must be available before workers move to it; it may crash again
-WINDOW_MS = 3_600_000  #: for how long after that they do
+WINDOW_MS = 3_600_000  #: how long workers keep moving to an executor after it has settled
 STOP_ROUNDS_MAX = 60  #: how long the next move waits for a worker to stop
 
 log = structlog.get_logger()
@@ -34,7 +34,7 @@ class Rebalancing:
         self._drained_at_ms: dict[str, Millis] = {}  #: by name: when the executor was last seen drained
 
     def note_undrain(self, name: str) -> None:
-        """The last round may have been before the workers were placed elsewhere, or before the drain."""
+        """Record the drain now, because the last round may predate the drain or the move of the workers."""
         self._drained_at_ms[name] = self._proposer.wall_ms()
 
     async def run(self) -> NoReturn:
@@ -51,7 +51,10 @@ class Rebalancing:
 
     async def _find(self) -> Placement | None:
         state = self._machine.state
-        if not state.framework or not (arrivals := self._arrivals()):
+        if not state.framework:
+            return None
+        arrivals = self._arrivals()
+        if not arrivals:
             return None
         members, targets = members_per_executor(state), self._placer.targets()
         for uid in list(state.framework):

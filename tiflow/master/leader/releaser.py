@@ -1,4 +1,4 @@
-"""Releases deferred jobs when they are due and near to running."""
+"""Releases deferred jobs when they are due and will soon be able to run."""
 
 import asyncio
 from contextlib import aclosing
@@ -15,7 +15,7 @@ from tiflow.sched.plan.release import RELEASE_MAX, Cursors, releases
 from tiflow.sched.state.commands import ReleaseJobs
 
 CHECK_S = 0.5  #: longest time between two checks; the wall clock may be corrected meanwhile
-IDLE_S = 60.0  #: the same without deferred jobs; each round of the scheduling loop calls `wake`
+IDLE_S = 60.0  #: the longest time without deferred jobs; each round of the scheduling loop calls `wake`
 #: A search that finds nothing is followed by a pause of this many times its duration. It visits each lane that is
 #: due, and there may be thousands.
 PAUSE_FACTOR, PAUSE_S_MIN, PAUSE_S_MAX = 9, 0.005, 1.0
@@ -24,7 +24,7 @@ log = structlog.get_logger()
 
 
 class Releaser:
-    """Runs beside the scheduling loop, so that a long search delays no placement."""
+    """Runs beside the scheduling loop, so that a long search does not delay placement."""
 
     def __init__(self, term: Term) -> None:
         self._term = term
@@ -51,9 +51,9 @@ class Releaser:
                 await self._wakeup.wait(self._wait_s())
 
     async def _search(self) -> bool:
-        """Give each lane one turn, so that a busy lane delays no other. Return whether any job was found."""
+        """Give each lane one turn, so that a busy lane cannot delay the others. Return whether any job was found."""
         state = self._term.machine.state
-        # no delay ends by a clock that the other masters contradict
+        # no delay ends while the other masters disagree with this master's clock
         self._searched_ms = self._term.proposer.wall_ms() if self._term.clocks.is_trusted() else 0
         search = releases(state, self._term.proposer.now_ms(), self._searched_ms, self._cursors)
         uids, has_found = [], False

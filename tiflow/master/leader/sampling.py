@@ -27,7 +27,8 @@ class Sampler:
         found: dict[str, int] = {}
         wanted = min(tasks + SPARE, SAMPLE_MAX)
         for _ in range(len(self._sessions)):
-            if (uid := next(self._round, None)) is None:
+            uid = next(self._round, None)
+            if uid is None:
                 self._round = iter(list(self._sessions))
                 uid = next(self._round)
             if room := self._room(state, uid, now_ms):
@@ -47,8 +48,9 @@ class Sampler:
 
 
 def near_data(holders: Holders, groups: Iterable[tuple[Job, Group]]) -> Iterator[str]:
-    """Yield the uids of executors that have the data of the next new tasks of the first of these groups."""
-    with_data = ((job, group, spec) for job, group in groups if (spec := group_spec(job, group)).attachments)
+    """Yield the uids of the executors that hold the data for the next new tasks of the first few groups."""
+    with_specs = ((job, group, group_spec(job, group)) for job, group in groups)
+    with_data = ((job, group, spec) for job, group, spec in with_specs if spec.attachments)
     for job, group, spec in islice(with_data, SAMPLE_MAX):
         tasks = range(group.cursor, group.count)[:SAMPLE_MAX]
         yield from preferred(preferences(holders, job.spec.project, spec.attachments, [tasks]))
@@ -60,7 +62,7 @@ def waiting_groups(state: State) -> Iterator[tuple[Job, Group]]:
 
 
 def run_anywhere(specs: Iterable[GroupSpec]) -> bool:
-    """Whether no group needs special executors, or has a policy that compares all of them."""
+    """Whether every group can run on any executor, and no group's policy compares all executors."""
     return not any(
         spec.selectors
         or spec.calls_per_worker > 1

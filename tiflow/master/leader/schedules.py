@@ -38,12 +38,14 @@ class ScheduleRunner:
         self._proposer = term.proposer
         self._items = items
         self._reading: set[str] = set()  #: names of due schedules whose items are being read
-        self._lead_ms = float("inf")  #: wall clock minus log time; that of an earlier leader may have been anything
+        self._lead_ms = float("inf")  #: wall clock minus log time; the value under an earlier leader is unknown
 
     def next_in_ms(self) -> Millis | None:
         """Return the time until `fire_due` should be called again; None: there is no schedule."""
         wait_ms = next_fire_in_ms(self._machine.state, self._proposer.wall_ms(), self._reading)
-        return UNTRUSTED_WAIT_MS if wait_ms == 0 and not self._term.clocks.is_trusted() else wait_ms
+        if wait_ms == 0 and not self._term.clocks.is_trusted():
+            return UNTRUSTED_WAIT_MS
+        return wait_ms
 
     async def fire_due(self) -> None:
         """Fire due schedules in one log entry, except those whose items must be read, or checked in a thread."""
@@ -78,7 +80,7 @@ class ScheduleRunner:
         instead. A new leader starts over."""
         give_up_s = asyncio.get_running_loop().time() + READ_ITEMS_TIMEOUT_S
         try:
-            while not await self._try_to_fire(command, spec, give_up_s):  # noqa: ASYNC110 - no event tells of files
+            while not await self._try_to_fire(command, spec, give_up_s):  # noqa: ASYNC110 - files must be polled
                 await asyncio.sleep(READ_ITEMS_PAUSE_S)
         except TiflowError as error:
             log.info("schedule_delayed", schedule=command.name, reason=str(error))
@@ -87,7 +89,7 @@ class ScheduleRunner:
             self._term.wake()
 
     async def _try_to_fire(self, command: FireSchedule, spec: JobSpec, give_up_s: float) -> bool:
-        """Fire a schedule with its items, or with the reason why it has none. Return False to try again."""
+        """Fire a schedule with its items, or with the error from reading them. Return False to try again."""
         async with AsyncExitStack() as stack:
             try:
                 command = replace(command, items=await stack.enter_async_context(self._items.read(spec)))
@@ -95,14 +97,14 @@ class ScheduleRunner:
                 if isinstance(error, Unavailable) and asyncio.get_running_loop().time() < give_up_s:
                     return False
                 command = replace(command, failure=str(error)[:ERROR_CHARS_MAX])
-            except Exception as bug:  # the file of one user must not stop each leader in turn
+            except Exception as bug:  # one user's file must not crash each leader in turn
                 log.exception("schedule_items_failed", schedule=command.name)
                 command = replace(command, failure=describe(bug)[:ERROR_CHARS_MAX])
             await self._fire(command)
         return True
 
     async def _rewind_all(self) -> None:
-        """Continue the schedules that a clock which was ahead has moved into the future."""
+        """Rewind the schedules that were moved into the future by a clock that was ahead."""
         try:
             for schedule in list(self._machine.state.schedules.values()):
                 command = rewind(schedule, self._proposer.wall_ms())
@@ -145,14 +147,16 @@ def due_backfills(state: State, now_ms: Millis, exclude: Collection[str] = ()) -
 
 
 def rewind(schedule: Schedule, wall_ms: Millis) -> RewindSchedule | None:
-    """Return the command for a schedule that has skipped times which are still to come; None: it has not."""
+    """Return the command that rewinds a schedule if it has skipped future times, or None otherwise."""
     if schedule.paused or schedule.next_at_ms <= wall_ms or not schedule.handled_ms:
         return None
     try:
         next_ms = first_unhandled(schedule, next_fire_ms(schedule.cron, schedule.timezone, wall_ms))
     except InvalidArgument:  # see `_with_times`
         return None
-    return RewindSchedule(schedule.name, schedule.next_at_ms, next_ms) if next_ms < schedule.next_at_ms else None
+    if next_ms < schedule.next_at_ms:
+        return RewindSchedule(schedule.name, schedule.next_at_ms, next_ms)
+    return None
 
 
 def next_fire_in_ms(state: State, wall_ms: Millis, exclude: Collection[str] = ()) -> Millis | None:

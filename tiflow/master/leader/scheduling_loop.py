@@ -40,7 +40,7 @@ from tiflow.sched.state.commit import State
 
 WAIT_MIN_S = 0.005
 NO_SPACE_PAUSE_S = 1.0
-WAKE_EVERY_S = 0.5  #: interval at which the needs of the jobs that wait for room are checked, in seconds
+WAKE_EVERY_S = 0.5  #: how often the jobs that wait for room are checked, in seconds
 LIMITS_EVERY_S = 2.0  #: interval at which limits are checked for idle keys and for deadlocks, in seconds
 MARK_EVERY_S = 10.0  #: interval between marks at which masters compare their states, in seconds
 
@@ -87,12 +87,14 @@ class SchedulingLoop:
     async def _schedule(self) -> NoReturn:
         loop = asyncio.get_running_loop()
         while True:
-            if progress := self._leases.hold.progress(self._machine.state, loop.time()):
+            progress = self._leases.hold.progress(self._machine.state, loop.time())
+            if progress:
                 await self._proposer.propose_internal(progress)
             state = self._machine.state
             now_ms = self._proposer.now_ms()
             duties = due(state, self._leases.expired(), now_ms, self._pool_leases.expired(state))
-            if expired := [command for command in duties if isinstance(command, ExpireJob)]:
+            expired = [command for command in duties if isinstance(command, ExpireJob)]
+            if expired:
                 await asyncio.gather(*map(self._try_duty, expired))  # they share a log entry
             for command in duties[len(expired) :]:
                 await self._try_duty(command)
@@ -160,13 +162,15 @@ class SchedulingLoop:
         now_ms = self._proposer.now_ms()
         times_ms = (next_due_ms(self._machine.state, now_ms), self._placer.next_start_ms())
         waits += [(at_ms - now_ms) / 1_000 for at_ms in times_ms if at_ms is not None]
-        if (fire_ms := self._schedules.next_in_ms()) is not None:
+        fire_ms = self._schedules.next_in_ms()
+        if fire_ms is not None:
             waits.append(fire_ms / 1_000)
         if (timers := self._machine.state.steps.timers) and self._term.clocks.is_trusted():
             waits.append((timers[0][0] - self._proposer.wall_ms()) / 1_000)
         if self._machine.state.orphans or any(self._machine.state.deadlines.between((), (now_ms + 1,))):
             waits.append(0.0)
-        if (delay_ms := restore_delay_ms(self._machine.state, self._leases, now_ms)) > 0:
+        delay_ms = restore_delay_ms(self._machine.state, self._leases, now_ms)
+        if delay_ms > 0:
             waits.append(delay_ms / 1_000)
         await self._term.wakeup.wait(max(min(waits), WAIT_MIN_S))
 

@@ -106,11 +106,12 @@ class StepRequests:
             self._active.discard((session, call.placement, call.index))
 
     async def _wait_for_quota(self, session: Session, placement: Placement, index: int, error: QuotaExceeded) -> bool:
-        """Keep a task waiting until its outcome fits, without a command for each try. Return whether it goes on."""
+        """Keep a task waiting until its outcome fits, without a command per try. Return whether it may continue."""
         while not (session.closed or self._is_over(placement, index)):
             state = self._machine.state
             project = state.jobs[placement.job_id].spec.project
-            if not (reason := shortage(state, project, error.need, error.level)):
+            reason = shortage(state, project, error.need, error.level)
+            if not reason:
                 return True
             await self._stall(placement, index, reason)
         return session.closed  # then the executor repeats the request
@@ -135,10 +136,11 @@ class StepRequests:
             return StepReply(must_exit=self._is_over(placement, call.index))
         if not self._machine.state.jobs[placement.job_id].spec.durable:
             raise InvalidArgument(f"job {placement.job_id} is not a workflow")
-        if checked := self._machine.state.jobs[placement.job_id].spec.groups[0].checks:
+        checked = self._machine.state.jobs[placement.job_id].spec.groups[0].checks
+        if checked:
             return await self._answer_check(placement, checked, request)
         if placement.group == MASTER_GROUP and request.after > self._machine.state.steps.of(uid).order:
-            return _EXIT  # the process has outlasted a restore that has lost some of its steps
+            return _EXIT  # the process has outlived a restore that lost some of its steps
         if request.child is not None:
             child_id = names.new_key("id", request.child.id, names.project_in(placement.job_id))
             request = replace(request, child=replace(request.child, id=child_id))
@@ -149,7 +151,9 @@ class StepRequests:
         if (request.begin or request.outcome) and not await self._record(placement, call.index, request):
             return _EXIT
         if placement.group != MASTER_GROUP:
-            return StepReply() if request.outcome else self._inputs(placement, call.index, request.after)
+            if request.outcome:
+                return StepReply()
+            return self._inputs(placement, call.index, request.after)
         if predates_restore(self._machine.state, placement):
             return _EXIT  # what the process knows may differ from the restored steps
         if request.awaits and not await self._linger(placement, request):
@@ -187,11 +191,11 @@ class StepRequests:
             state = await self._archive.job(checked.id, checked.uid) or state
         job = state.job_of(checked.uid)
         if job is None or job.spec.project != project:
-            raise FailedPrecondition("the job that it checks was deleted")
+            raise FailedPrecondition("the job being checked was deleted")
         return _page([step for step in compared_steps(state, job, checked.from_step) if step.order > request.after])
 
     async def _record(self, placement: Placement, index: int, request: StepRequest) -> bool:
-        """Commit the steps of a request, and return whether the process goes on. The same log entry places the new
+        """Commit the steps of a request, and return whether the process continues. The same log entry places the new
         tasks, or suspends the job if it waits for one of them and no slot is free; see `_linger`."""
         command = await self._proposer.admit(self._command(placement, index, request))
         propose, is_suspended = self._proposer.propose_internal, False
@@ -251,13 +255,13 @@ class StepRequests:
         )
 
     def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:
-        """A child has the code of its parent."""
+        """A child uses its parent's code."""
         child = named_child(self._machine.state, child, parent)
         version = {key: value for key, value in parent.labels.items() if key == "version"}
         return with_retry_policy(replace(child, labels=version | child.labels), DEFAULT_RETRY)
 
     async def _linger(self, placement: Placement, request: StepRequest) -> bool:
-        """Wait for the end of a step for a while, and then suspend the job. Return whether it goes on."""
+        """Wait briefly for a step to end, and otherwise suspend the job. Return whether the process continues."""
         awaits, after = request.awaits, request.after
 
         def is_over() -> bool:
@@ -304,7 +308,7 @@ def _decode(data: bytes) -> StepRequest:
     try:
         request: StepRequest = decoder(StepRequest)(data)
     except (ValueError, RecursionError) as error:
-        raise InvalidArgument(f"the request cannot be read: {str(error)[:500]}") from None
+        raise InvalidArgument(f"cannot read the request: {str(error)[:500]}") from None
     return request
 
 

@@ -24,7 +24,7 @@ _Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: job uid, group or pick
 
 
 def is_small(spec: GroupSpec) -> bool:
-    """Whether the run time of a group is estimated from those of other jobs."""
+    """Whether a group's run time is estimated from the run times of other jobs."""
     return spec.count == 1 and type(spec.work) in (Python, Command) and not spec.is_attached
 
 
@@ -39,7 +39,8 @@ class TaskTimes:
     def record(self, state: State, events: Iterable[pb.TaskEvent]) -> None:
         """Learn from events that are not applied yet."""
         for event in events:
-            if (placement := state.placements.get(event.placement)) is None:
+            placement = state.placements.get(event.placement)
+            if placement is None:
                 continue
             spec = state.spec_of(state.groups[placement.uid, placement.group])
             if is_small(spec):
@@ -69,7 +70,8 @@ class TaskTimes:
         if spec.calls_per_worker > 1:
             return 0
         if is_small(spec):
-            if state.jobs[state.job_ids[uid]].queue_deadline_at_ms:  # which a placement would end
+            # placing the job in a backlog would cancel its queue deadline
+            if state.jobs[state.job_ids[uid]].queue_deadline_at_ms:
                 return 0
             runs, mean_us, at_ms = self._streaks.get(_code(spec), (0, 0, 0))
             # an executor returns only a first attempt if the estimate was wrong; see `Assignment.tentative`

@@ -33,7 +33,8 @@ class Trace:
     outcome: str = "unknown"
     error: str = ""
     id: int = field(default_factory=lambda: random.randrange(1, 1 << 128))
-    run_id: int = field(default_factory=lambda: random.randrange(1, 1 << 64))  #: of the parent of the task's spans
+    #: the span id that the task's spans use as their parent
+    run_id: int = field(default_factory=lambda: random.randrange(1, 1 << 64))
 
 
 class Traces:
@@ -69,14 +70,17 @@ class Traces:
         return {index: f"00-{trace.id:032x}-{trace.run_id:016x}-01" for index, trace in traces.items()}
 
     def _gap(self) -> int:
-        """Return the number of tasks before the next sampled one, so that the others cost nothing."""
-        return 0 if self._share == 1 else int(min(random.expovariate(-math.log1p(-self._share)), 2**32))
+        """Return how many tasks to skip before the next sample, so that unsampled tasks cost nothing."""
+        if self._share == 1:
+            return 0
+        return int(min(random.expovariate(-math.log1p(-self._share)), 2**32))
 
     def _begin(self, placement: Placement, index: int) -> None:
         state = self._machine.state
         job = state.jobs[placement.job_id]
         steps: list[tuple[str, float]] = [("place", placement.placed_at_ms), ("start", self._wall_ms())]
-        if placement.attempt == 1 and not job.spec.open:  # others have not waited since the submission
+        # retries and the calls of pools have not been waiting since the submission
+        if placement.attempt == 1 and not job.spec.open:
             steps.insert(0, ("wait", job.submitted_at_ms))
         trace = Trace(placement, index, state.executors[placement.executor].name, steps)
         self._open.setdefault(placement.id, {})[index] = trace
@@ -86,7 +90,10 @@ class Traces:
         """Return the traces that these events end. Pass them to `end` after the commit."""
         ended = []
         for event in events:
-            if event.kind == "started" or not (traces := self._open.get(event.placement)):
+            if event.kind == "started":
+                continue
+            traces = self._open.get(event.placement)
+            if not traces:
                 continue
             now_ms = self._wall_ms()
             indexes = range(event.start, event.stop)
@@ -108,7 +115,7 @@ class Traces:
             self._export(trace)
 
     async def run(self) -> NoReturn:
-        """End the traces of lost attempts, and all others when this is canceled."""
+        """End the traces of lost attempts. When canceled, end all remaining traces."""
         try:
             while True:
                 await asyncio.sleep(SWEEP_S)

@@ -73,7 +73,7 @@ class Activity:
         self._calls_kept = 0
 
     def note_snapshot(self) -> None:
-        """The commands before the next one are unknown."""
+        """Note that a snapshot was installed, so the commands before the next command are unknown."""
         self._has_gap = True
         self.stop_calls()
 
@@ -83,7 +83,7 @@ class Activity:
             self._calls_since_ms = wall_ms
 
     def stop_calls(self) -> None:
-        """Note that this master misses calls."""
+        """Note that this master no longer sees all calls."""
         if self._calls_since_ms is not None:
             self._calls_since_ms = None
             for period in self._periods.values():
@@ -128,7 +128,7 @@ class Activity:
             calls.queued = max(calls.queued, queued)
 
     def call_stats(self, function: str, from_ms: int, to_ms: int) -> CallStats | None:
-        """Sum up the known part of the time from the start of a period until `to_ms`. None: no part is known."""
+        """Sum the calls from the start of a period until `to_ms`. Return None if no part of that time is known."""
         if self._calls_since_ms is None or self._calls_since_ms > to_ms:
             return None
         from_ms = max(from_ms, self._calls_since_ms)
@@ -151,7 +151,7 @@ class Activity:
         return self._failed_on
 
     def throughput(self, wall_ms: int) -> Throughput:
-        """The last period is still going on."""
+        """The last period is still in progress."""
         self._period(wall_ms)
         numbers, idle = range(wall_ms // PERIOD_MS + 1 - SHOWN, wall_ms // PERIOD_MS + 1), _Period()
         periods = [self._periods.get(number, idle) if number >= self._known_from else None for number in numbers]
@@ -168,7 +168,8 @@ class Activity:
         number = wall_ms // PERIOD_MS
         if self._has_gap:
             self._known_from, self._has_gap = number, False
-        if (period := self._periods.get(number)) is None:
+        period = self._periods.get(number)
+        if period is None:
             self._forget(number)
             period = self._periods[number] = _Period()
         return period

@@ -1,4 +1,4 @@
-"""The metrics that are read from Raft and from the state at each scrape. Only those of executor groups visit jobs."""
+"""Metrics that are read from Raft and the state at each scrape. Only the executor group metrics iterate over jobs."""
 
 from collections.abc import Mapping, Sequence
 from heapq import nlargest
@@ -143,7 +143,7 @@ def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict
 async def write_executor_groups(
     page: MetricsPage, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup], wall_ms: int
 ) -> None:
-    """`sessions` is empty on followers, which therefore take all executors to be healthy."""
+    """`sessions` is empty on followers, which therefore assume that all executors are healthy."""
     demands = Demands(state, groups, wall_ms)
     async for uid in in_slices(demands.jobs()):
         demands.add(uid)
@@ -167,7 +167,8 @@ def write_data(page: MetricsPage, state: State, blobs: BlobReplicator) -> None:
     sizes = {
         ("master", address): inventories[address].size_bytes for address in blobs.masters if address in inventories
     }
-    executors = (one for uid in inventories if (one := state.executors.get(uid)) and one.alive)
+    known = filter(None, map(state.executors.get, inventories))
+    executors = (one for one in known if one.alive)
     for executor in nlargest(HOLDERS_SHOWN_MAX, executors, key=lambda one: inventories[one.uid].size_bytes):
         sizes["executor", executor.name] = inventories[executor.uid].size_bytes
     page.gauge("tiflow_data_holder_bytes", "Data in the store of a master or an executor", sizes, "kind", "holder")

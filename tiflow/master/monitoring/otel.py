@@ -15,8 +15,8 @@ from opentelemetry.trace import StatusCode, set_span_in_context
 from tiflow.master.leader.traces import OPEN_MAX, Trace
 
 SPANS_PER_TRACE = 8
-SPANS_PER_REQUEST = 128  #: encoding them competes with the event loop
-CLOSE_S = 2.0  #: a collector that is down must not delay the stop of a master for longer
+SPANS_PER_REQUEST = 128  #: kept small, because encoding spans competes with the event loop
+CLOSE_S = 2.0  #: the longest time for which an unreachable collector may delay a master's shutdown
 
 
 class _Ids(RandomIdGenerator):

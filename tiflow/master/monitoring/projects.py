@@ -82,9 +82,7 @@ class ProjectMetrics:
     def write_quotas(self, page: MetricsPage, state: Tables, needed_bytes: Mapping[str, int]) -> None:
         memory = {name: state.usage_of(name).memory_bytes for name in self._labeled}
         memory[OTHER] = state.memory_bytes - sum(memory.values())
-        page.gauge(
-            "tiflow_memory_bytes", "Memory of the masters that the records of a project take", memory, "project"
-        )
+        page.gauge("tiflow_memory_bytes", "Memory that a project's records use on the masters", memory, "project")
         quotas = {name: memory_quota(state, name) for name in self._labeled}
         page.gauge("tiflow_memory_quota_bytes", "Quota of memory", quotas, "project")
         sizes = {name: needed_bytes.get(name, 0) + state.usage_of(name).file_bytes for name in self._labeled}

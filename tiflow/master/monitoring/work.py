@@ -33,7 +33,7 @@ class WorkMetrics:
         self._revision = 0
         self.projects = ProjectMetrics()
         self.activity = Activity()
-        self._ready_at_ms: dict[GroupKey, int] = {}  #: of waiting groups that became ready after their submission
+        self._ready_at_ms: dict[GroupKey, int] = {}  #: for waiting groups that became ready after their submission
         self._placed = 0
         self._attempts = dict.fromkeys(("succeeded", "failed", "canceled", "released", "preempted", "lost"), 0)
         self._lost = dict.fromkeys(("expired", "restarted", "shutdown"), 0)
@@ -68,7 +68,8 @@ class WorkMetrics:
             if kind is commands.PlaceTasks:
                 self._count_placements(draft)
                 return
-            if (handler := self._by_command.get(kind)) is not None:
+            handler = self._by_command.get(kind)
+            if handler is not None:
                 handler(draft, command)
             for key, group in draft.groups.items():
                 self._count_group(draft, key, group)
@@ -83,7 +84,8 @@ class WorkMetrics:
             assert placement is not None
             job, tasks = state.jobs[placement.job_id], placement.left.bit_count()
             self._placed += tasks
-            if (wait_ms := self._wait_ms(state, job, placement)) is not None:
+            wait_ms = self._wait_ms(state, job, placement)
+            if wait_ms is not None:
                 self.projects.of(job.spec.project, state.now_ms).wait.observe(wait_ms / 1_000, tasks)
                 self.activity.count_wait(state.wall_ms, wait_ms, tasks)
                 if state.app_jobs and (calls := self._calls_of(state, job, placement.group)):
@@ -117,9 +119,13 @@ class WorkMetrics:
         key = placement.uid, placement.group
         if placement.attempt > 1 or (job.spec.durable and placement.group != MASTER_GROUP):
             retry = state.retries.get(key, {}).get(placement.start)
-            woken_at_ms = self._ready_at_ms.get(key, 0) if job.spec.durable else 0  # a sleep is no waiting time
-            return None if retry is None else state.now_ms - max(retry.due_at_ms, woken_at_ms)
-        if (ready_at_ms := self._ready_at_ms.get(key)) is not None:
+            # sleeping does not count as waiting
+            woken_at_ms = self._ready_at_ms.get(key, 0) if job.spec.durable else 0
+            if retry is None:
+                return None
+            return state.now_ms - max(retry.due_at_ms, woken_at_ms)
+        ready_at_ms = self._ready_at_ms.get(key)
+        if ready_at_ms is not None:
             return state.now_ms - ready_at_ms
         group = state.groups[key]
         if group.spec is not None or group_spec(job, group).after:  # it became ready under an earlier leader
@@ -129,7 +135,8 @@ class WorkMetrics:
     def _count_events(self, draft: Draft, command: commands.TaskEvents) -> None:
         state = draft.state
         for step in draft.attempt_events:
-            if (outcome := step.details[0]) in self._attempts:
+            outcome = step.details[0]
+            if outcome in self._attempts:
                 self._attempts[outcome] += step.stop - step.start
         for event in command.events:
             if event.placement not in draft.placements:
@@ -181,8 +188,10 @@ class WorkMetrics:
             calls.failed += max(0, new.failed - old.failed)
         tasks = self.projects.of(job.spec.project, state.now_ms).tasks
         only_successes = not (new.failed or new.closed or new.revoked or new.was_skipped)
-        for outcome in ("succeeded",) if only_successes else OUTCOMES:
-            if (more := getattr(new, outcome) - getattr(old, outcome)) > 0:  # a retry of the job lowers the numbers
+        outcomes = ("succeeded",) if only_successes else OUTCOMES
+        for outcome in outcomes:
+            more = getattr(new, outcome) - getattr(old, outcome)
+            if more > 0:  # a retry of the job lowers the numbers
                 tasks[outcome] += more
 
     def _count_job(self, draft: Draft, new: Job) -> None:

@@ -1,4 +1,4 @@
-"""What every master runs around its copy of the replicated state, whether it leads or follows.
+"""The parts that every master runs around its copy of the replicated state, whether it leads or follows.
 
 `replica.Replica` holds the Raft node, the state machine and the parts below, and the higher layers receive it as one
 argument.

@@ -1,7 +1,7 @@
-"""Compares the wall clock of this master with those of the others.
+"""Compares this master's wall clock with the clocks of the other masters.
 
-The time of another master is remembered relative to the monotonic clock of this one. So a step of this master's wall
-clock shows at once, before anything is decided by it.
+Another master's time is stored relative to this master's monotonic clock. So a jump of this master's wall clock is
+detected at once, before any decision depends on it.
 
 Source: Cristian, "Probabilistic clock synchronization" (1989): the round trip bounds the error of a reading.
 """
@@ -25,7 +25,7 @@ from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
 
 INTERVAL_S = 2.0
-SETTLED_INTERVAL_S = 10.0  #: while all clocks agree; a new leader compares them at once
+SETTLED_INTERVAL_S = 10.0  #: the interval while all clocks agree; a new leader compares them at once
 ANSWER_S = 1.0
 RESIGN_PAUSE_S = 60.0  #: a transfer that fails blocks the log for seconds
 DRIFT = 1e-4  #: by how much the rates of two clocks may differ; the error of a reading grows with its age
@@ -34,7 +34,7 @@ log = structlog.get_logger()
 
 
 class _Reading(Struct, frozen=True):
-    """The wall clock of another master, at some time between two monotonic times of this one."""
+    """Another master's wall clock, read at some point between two monotonic times of this master."""
 
     wall_ms: int
     asked_s: float
@@ -71,8 +71,8 @@ def check_clock_for_restore(config: MasterConfig, now_ms: int, restored_ms: int)
 
 
 class Clocks:
-    """The clocks of all masters. As a `Clock` it is this master's own, or that of the majority if that differs.
-    `others` are addresses."""
+    """The clocks of all masters. As a `Clock`, it returns this master's time, or the majority's time if the two
+    differ. `others` lists the addresses of the other masters."""
 
     def __init__(self, own: Clock, raft: RaftNode, others: Sequence[str], channels: Channels) -> None:
         self.own = own
@@ -126,7 +126,7 @@ class Clocks:
         return agreeing == len(self._others) and not self._differing
 
     async def compare(self) -> None:
-        """Read all clocks, and give up the leadership if this one is wrong."""
+        """Read all clocks, and give up the leadership if this master's clock is wrong."""
         term = self._raft.term
         answered = [address for address in await asyncio.gather(*map(self._read, self._others)) if address]
         self._compared_term, self._corrected = term, None

@@ -39,8 +39,8 @@ class Difference(Struct, frozen=True):
 
     def __str__(self) -> str:
         if self.majority:
-            return f"its state differs from that of the majority since revision {self.revision}"
-        return f"the states of the masters differ since revision {self.revision}, and none has a majority"
+            return f"its state has differed from the majority since revision {self.revision}"
+        return f"the states of the masters have differed since revision {self.revision}, and none has a majority"
 
 
 def compare(own: str, marks: Mapping[str, Marks], members: int) -> Difference | None:

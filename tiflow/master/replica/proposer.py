@@ -24,7 +24,8 @@ from tiflow.spec.model import GroupSpec, JobSpec, Millis
 #: maximum number of entries that are proposed but not applied yet. An entry costs the masters more than a command
 #: does, and with four of them in flight, concurrent starts needed three times as many entries
 ENTRIES_IN_FLIGHT_MAX = 1
-FULL_ENTRIES_IN_FLIGHT_MAX = 64  #: the same if more commands wait than fit into one, so that slow disks keep up
+#: the limit when more commands are waiting than fit into one entry, so that slow disks keep up
+FULL_ENTRIES_IN_FLIGHT_MAX = 64
 COMMANDS_PER_ENTRY_MAX = 40  #: an entry is applied without a pause, and a command takes about 0.1 ms
 #: An entry waits for further submissions at most this many times as long as the last entry with submissions took. So
 #: a leader that has time to spare hardly waits.
@@ -59,15 +60,16 @@ class LogTime:
 class Submitters:
     """Lets concurrent submissions of jobs share an entry, and so also a plan and the messages to executors.
 
-    Clients that were answered together send their next requests one by one, and each would get an entry. So an entry
-    with a submission waits until it has as many as were recently pending at once. A single client never waits.
+    Clients that were answered together send their next requests one by one, and each request would need its own
+    entry. So an entry waits until it holds as many submissions as were recently pending at once. A single client
+    never waits.
     """
 
     def __init__(self) -> None:
         self._pending = 0  #: submissions that are queued or in flight
         self._queued = 0
         self._expected = 0  #: the highest `_pending` since the last entry with submissions began
-        self._began_s = self._took_s = 0.0  #: of that entry
+        self._began_s = self._took_s = 0.0  #: when that entry began, and how long it took
         self._arrived = asyncio.Event()
 
     @property
@@ -125,7 +127,9 @@ class Proposer:
 
     def now_ms(self) -> Millis:
         """Return the log time on the leader; 0 before the first term of this process."""
-        return self._time.now_ms(asyncio.get_running_loop().time()) if self._time else 0
+        if not self._time:
+            return 0
+        return self._time.now_ms(asyncio.get_running_loop().time())
 
     def log_time_ms(self, wall_at_ms: Millis) -> Millis:
         """Convert a time of the wall clock. Log time never goes back, so it stays ahead of corrected clocks."""
@@ -263,7 +267,7 @@ def _fail(batch: list[_Pending], error: TiflowError) -> None:
 
 
 def is_expensive(spec: JobSpec | GroupSpec) -> bool:
-    """Whether the spec is checked in the thread, where it may have to wait for those of clients."""
+    """Whether the spec is checked in a thread, where it may have to wait behind the specs of clients."""
     groups = all_groups(spec) if isinstance(spec, JobSpec) else (spec,)
     return len(msgpack.encode(spec)) > INLINE_BYTES_MAX or any(
         selector.op == "regex" for group in groups for selector in group.selectors

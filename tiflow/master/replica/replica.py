@@ -17,7 +17,7 @@ class Replica:
     """One master's copy of the replicated state, and the means to change it and to call the other processes."""
 
     config: MasterConfig
-    name: str  #: the name of this master in Raft: that in `peers`, or `config.name` if there are no peers
+    name: str  #: this master's name in Raft: its name in `peers`, or `config.name` if there are no peers
     members: tuple[Member, ...]  #: all masters, including this one
     raft: RaftNode
     machine: Machine

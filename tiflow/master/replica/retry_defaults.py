@@ -1,5 +1,5 @@
-"""Completes the retry policies of a job before it is proposed. The log then has the whole policy, so masters with
-different settings still apply it alike."""
+"""Completes a job's retry policies before the job is proposed. The log then contains the whole policy, so masters
+with different settings still apply the job in the same way."""
 
 from msgspec.structs import replace
 

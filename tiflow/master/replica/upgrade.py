@@ -33,8 +33,8 @@ log = structlog.get_logger()
 
 
 class UpgradeTimer:
-    """The time since which this master has run this release. Create it before the journal in `directory` is opened,
-    and call `update` after that. `finalize_after` None means never."""
+    """Tracks how long this master has been running this release. Create the timer before the journal in `directory`
+    is opened, and call `update` afterwards. If `finalize_after` is None, finalizing is always manual."""
 
     def __init__(self, directory: Path, machine: Machine, clock: Clock, finalize_after: Duration | None) -> None:
         self._path = directory / TIMER_FILE
@@ -97,7 +97,8 @@ class Upgrade:
             if not self._raft.is_leader:
                 raise NotLeader(None)
             reason = "a new cluster needs all its masters; start the missing ones"
-            if (format := self._raft.format_of_all) is not None:
+            format = self._raft.format_of_all
+            if format is not None:
                 try:
                     await self._proposer.propose_internal(SetFormat(format, self._raft.cluster_id))
                 except NoSpace as error:
@@ -110,7 +111,8 @@ class Upgrade:
     async def finalize(self, by: str) -> int:
         """Finalize a pending upgrade, and return the format. Raises FailedPrecondition if a master is old or down."""
         await self._raft.barrier()
-        if upgrade := pending_upgrade(self._machine.state.format, await self._ask_masters()):
+        upgrade = pending_upgrade(self._machine.state.format, await self._ask_masters())
+        if upgrade:
             check_ready(upgrade)
             await self._set_format(upgrade.format, by)
         return self._machine.state.format

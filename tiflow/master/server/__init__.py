@@ -2,7 +2,7 @@
 
 `servers.py` starts one gRPC server and up to two HTTP servers. The gRPC port carries three kinds of traffic: Raft
 between the masters, the sessions of executors, and the requests of clients. `grpc_server.py` serves the last two, and
-`tiflow.web` and `public.py` turn HTTP calls and those of the public gRPC API into the same requests.
+`tiflow.web` and `public.py` turn HTTP calls and public gRPC API calls into the same requests.
 
 `requests.RequestRouter` is the only way to a handler. It checks the caller's rights and rate limits, decodes the
 request, calls the handler in `tiflow.master.api`, and writes the audit log. A follower forwards the request to the

@@ -25,7 +25,7 @@ async def watch_callers(context: Context, requests: RequestRouter) -> None:
 
 
 async def end_old_connections(context: Context) -> None:
-    """Let all callers show their certificates again whenever a CA is retired. Runs until it is canceled."""
+    """Make all callers present their certificates again whenever a CA is retired. Runs until it is canceled."""
     if context.identity.tls is None:
         return
     async for _ in context.identity.tls.retirements():

@@ -58,7 +58,8 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
 
     def service(self, call: Any) -> Any:
-        if (handler := self._handlers.get(call.method)) is not None:
+        handler = self._handlers.get(call.method)
+        if handler is not None:
             return handler
         service, _, name = call.method.removeprefix("/").partition("/")
         return self._handler(name) if service == SERVICE else None
@@ -79,7 +80,7 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
                     return
 
         async def answer_one(context: Any, request: bytes | None = None) -> tuple[bytes, Caller]:
-            """Each request of a stream is authenticated, because its token may have ended since the last one."""
+            """Each request of a stream is authenticated, because its token may have expired or been revoked."""
             code = "CANCELLED"
             try:
                 caller = await self._gate.caller(name if kind else "other", context)
@@ -114,7 +115,7 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             finally:
                 self._counts.requests[name, code] += 1
 
-        # as streams, because gRPC would buffer the request of a unary method before its caller is known
+        # serve all methods as streams, because gRPC would buffer a unary request before its caller is known
         if kind is not None and kind.streams:
             return grpc.stream_stream_rpc_method_handler(answers)
         if kind is not None and kind.is_frequent:
@@ -144,8 +145,8 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 
 
 class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
-    """Serves the sessions of executors. Only the leader has sessions; followers redirect executors to it, or relay
-    for those that cannot reach it."""
+    """Serves the sessions of executors. Only the leader has sessions. A follower redirects executors to the leader,
+    or relays their sessions if they cannot reach it."""
 
     def __init__(self, master: Context, relay: Relay, gate: GrpcGate, counts: ServerCounts) -> None:
         self._counts = counts
@@ -159,7 +160,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         if first is None or first.WhichOneof("body") != "hello":
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message of a session must be Hello")
             return
-        await self._turns.wait()  # all executors come at once after an election
+        await self._turns.wait()  # all executors reconnect at once after an election
         caller = await self._gate.caller("Sessions/Session", context)
         try:
             leader = self._master.leader

@@ -89,10 +89,12 @@ class Monitoring:
     async def _sample_refusals(self) -> None:
         while True:
             await next_round(refusals.INTERVAL_S)
-            if (leader := self._leader()) is None:
+            leader = self._leader()
+            if leader is None:
                 continue
             try:
-                if name := await refusals.sample_refusal(self._machine.state, leader.placer):
+                name = await refusals.sample_refusal(self._machine.state, leader.placer)
+                if name:
                     self._refusals[name] += 1
             except Exception:  # a job that cannot be explained must not stop the master
                 log.exception("metrics_failed", throttle="metrics")
@@ -110,7 +112,7 @@ class Monitoring:
         return self._storage.status() or {"state": "not leading"}
 
     def readiness(self) -> dict[str, Any]:
-        """A master is ready if it knows a leader and has caught up. Strangers can read this, so it names nothing."""
+        """A master is ready if it knows a leader and has caught up. The reply is public, so it contains no names."""
         node, metadata, problem = self._raft.status(), self._metadata(), ""
         if node.leader is None:
             problem = "no leader is known"
@@ -128,7 +130,7 @@ class Monitoring:
         page.gauge("tiflow_format", "Format of the log; rises when an upgrade is finalized", state.format)
         page.gauge(
             "tiflow_state_differs",
-            "1 if the state differs from that of other masters",
+            "1 if this master's state differs from the state of other masters",
             self._context.comparison.difference is not None,
         )
         page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
@@ -137,7 +139,7 @@ class Monitoring:
         self._work.write(page, state)
         page.histogram("tiflow_placement_cycle_seconds", "Time to compute a plan", PLAN_SECONDS)
         page.counter("tiflow_placement_refusals_total", "Samples of why a job waits", self._refusals, "filter")
-        if leader is not None:  # the state of a follower may have any age
+        if leader is not None:  # a follower's state may be arbitrarily old
             self._work.projects.write_gauges(page, state)
             gauges.write_limits(page, state)
             gauges.write_jobs(page, state, self._context.proposer.wall_ms())
@@ -157,7 +159,8 @@ class Monitoring:
         expiry.write_metrics(page, self._tls)
         if leader is not None:
             gauges.write_task_usage(page, await usage.by_project(state, leader.sessions))
-        # Followers, too, so that an autoscaler can ask any master. An old state would make it stop busy executors.
+        # Followers report this too, so that an autoscaler can ask any master. A stale state would make the autoscaler
+        # stop busy executors.
         if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:
             sessions = leader.sessions if leader is not None else {}
             await gauges.write_executor_groups(page, state, sessions, self._executor_groups, self._clocks.now_ms())

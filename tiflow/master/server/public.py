@@ -133,13 +133,14 @@ class PublicServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         async with self._answering("Health/Watch", context):
             service, sent = await self._health_request(context), None
             if self._health_watches >= HEALTH_WATCHES_MAX:
-                raise Throttled(f"{HEALTH_WATCHES_MAX} callers watch the health of this master already; use Check")
+                raise Throttled(f"{HEALTH_WATCHES_MAX} callers are already watching this master's health; use Check")
             self._health_watches += 1
             try:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(GRPC_AGE_S):  # strangers must not keep a connection open forever
                         while True:
-                            if (health := self._health(service)) != sent:
+                            health = self._health(service)
+                            if health != sent:
                                 sent = health
                                 await context.write(health)
                             await asyncio.sleep(HEALTH_POLL_S)
@@ -211,7 +212,7 @@ async def _list_jobs(call: Call, request: v1.ListJobsRequest) -> AsyncGenerator[
 
 async def _watch_job(call: Call, request: v1.WatchJobRequest) -> AsyncGenerator[v1.Job, None]:
     job, sent = await call.ask(api.GetJob(request.id)), None
-    while not job.ended:  # again if it is retried at once
+    while not job.ended:  # wait again if the job is retried immediately
         async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, jobs.NO_ROWS), call.by)) as updates:
             async for update in updates:
                 message = _job(update.job)

@@ -101,7 +101,7 @@ class RequestRouter:
     async def _admit(
         self, kind: type[Request[Any]], data: bytes, caller: Caller, *, waits: bool = True
     ) -> Allowance | None:
-        """Check what is known before the request is decoded, and wait for the turn of its caller."""
+        """Run the checks that are possible before the request is decoded, and wait for the caller's turn."""
         principal = caller.principal
         current_caller.set(principal.name)
         names.current_project.set(caller.current_project)
@@ -153,7 +153,7 @@ class RequestRouter:
             is_routine = principal.kind == MASTER and not right.role
             if (about and not is_routine) or outcome == PermissionDenied.code:
                 subject, project = about or subject_of(self._context.state, right, request)
-                project = getattr(reply, "project", project)  # also of an archived job
+                project = getattr(reply, "project", project)  # this also works for an archived job
                 if isinstance(request, CloneJob | StartCall) and outcome != PermissionDenied.code:
                     subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
                 if getattr(request, "dry_run", False):
@@ -167,7 +167,8 @@ class RequestRouter:
             raise InvalidArgument(
                 f"{kind.__name__}: must have at most {STREAM_REQUEST_BYTES_MAX} bytes, got {len(data)}"
             )
-        if (allowance := await self._admit(kind, data, caller)) is not None:
+        allowance = await self._admit(kind, data, caller)
+        if allowance is not None:
             allowance.leave(len(data))  # open streams have a limit of their own
         parts: AsyncGenerator[Any, None] | None = None
 
@@ -177,7 +178,9 @@ class RequestRouter:
                 self._check_leader(kind)
                 parts = await self._handle(with_keys(await _decode(kind, data), caller), caller)
             part = await anext(parts, None)
-            return None if part is None else encode(with_names(part, caller.current_project))
+            if part is None:
+                return None
+            return encode(with_names(part, caller.current_project))
 
         try:
             while (answer := await _guarded(kind, work)) is not None:
@@ -255,5 +258,5 @@ def _forward_error(failure: grpc.RpcError, leader: str, kind: type[Request[Any]]
     error = from_rpc_error(failure, write=not kind.reads)
     if is_ours(failure) or not isinstance(error, Unavailable | OutcomeUnknown):
         return error
-    text = f"the leader {leader} does not answer; a majority of the masters must be running to elect a new one"
+    text = f"the leader {leader} is not responding; a majority of the masters must be running to elect a new one"
     return Unavailable(text) if kind.reads else OutcomeUnknown(text)

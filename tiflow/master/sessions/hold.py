@@ -1,9 +1,10 @@
-"""A hold, as the leader tracks it: executors get long leases, so that their tasks survive a stop of all masters.
+"""The leader's timer for a hold, which gives executors long leases so that tasks survive a stop of all masters.
 
-The state has the time that is left, not a deadline, because masters share no clock that can be trusted. Each leader
-counts this time on its monotonic clock from the moment at which it sees the committed hold. Until then it expires no
-lease, and all long leases that it grants end earlier. It logs its progress, so that its successor waits only for the
-rest. Time without a leader is not counted: the hold never ends earlier for a new leader than for the old one.
+The state stores the remaining time instead of a deadline, because the masters share no trusted clock. Each leader
+counts this time down on its monotonic clock, starting when it sees the committed hold. Until the time is up, the
+leader expires no lease, and every long lease that it grants ends before then. The leader logs its progress, so that
+its successor waits only for the rest. Time without a leader is not counted, so the hold never ends earlier for a new
+leader than for the old one.
 """
 
 from collections.abc import Mapping

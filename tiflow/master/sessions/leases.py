@@ -1,12 +1,13 @@
-"""The leases of executors, as the leader tracks them: in memory, in monotonic time, and never in the log.
+"""The leases of executors. The leader tracks them in memory, in monotonic time, and never writes them to the log.
 
 The leader's lease lasts longer than the executor's: the executor counts its TTL from sending a heartbeat that was
 acknowledged, the leader counts the TTL plus a margin from receiving it. So when the leader expires a lease, the
 executor has already stopped its tasks.
 
-In a large cluster, a *stretch* is added to the interval of heartbeats, so that their rate stays the same, and a
-multiple of it to the TTL. It follows from the replicated state, so a new leader knows the longest lease that an
-earlier one can have granted. For that, a release may raise the stretch only with a new format.
+In a large cluster, a *stretch* is added to the heartbeat interval, so that the total heartbeat rate stays constant.
+A multiple of the stretch is added to the TTL. The stretch is computed from the replicated state, so a new leader
+knows the longest lease that an earlier leader can have granted. To keep this true, a release may raise the stretch
+only together with a new log format.
 
 Source: Gray & Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache consistency", 1989.
 """
@@ -20,7 +21,7 @@ from tiflow.config.settings import TTL_PER_STRETCH
 from tiflow.sched.state.commit import State
 
 SMALL_CLUSTER = 100  #: number of executors up to which nothing is stretched or sampled
-STRETCH_MS = 6  #: per further executor
+STRETCH_MS = 6  #: the stretch for each executor beyond SMALL_CLUSTER
 DRIFT, KILL_S = 0.1, 0.5  #: see `margin_s`
 
 
@@ -66,9 +67,11 @@ class Leases:
         return ttl_s + margin_s(ttl_s)
 
     def begin_term(self, state: State, now_s: float) -> None:
-        """Assume that each executor has just got the longest possible lease. All executors that were counted for its
-        stretch are alive, or have ended since it registered. The state remembers more dead ones than the largest
-        stretch needs."""
+        """Assume that each executor has just been granted the longest possible lease.
+
+        Every executor that counted towards the stretch of that lease is either alive, or ended after the lease's
+        holder
+        registered. The state remembers more dead executors than the largest stretch needs."""
         ends = [state.executors[uid].mod_revision for uid in state.dead]
         for uid in state.names.values():
             incarnation = state.executors[uid].incarnation

@@ -1,5 +1,5 @@
 """Limits on the messages of executors. Repeated fields are counted before a message is parsed, because the parser
-holds the GIL, and needs a hundred bytes for each entry of two bytes."""
+holds the GIL, and can allocate a hundred bytes for each two-byte entry."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -115,7 +115,9 @@ def _parts_with_repeated_fields(kind: Any) -> dict[int, Any]:
 
 def _is_repeated(field: Any) -> bool:
     # older releases of protobuf have only `label`, and newer ones only `is_repeated`
-    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
+    if hasattr(field, "is_repeated"):
+        return bool(field.is_repeated)
+    return bool(field.label == field.LABEL_REPEATED)
 
 
 def _varint(data: memoryview, at: int) -> tuple[int, int]:
@@ -125,4 +127,4 @@ def _varint(data: memoryview, at: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
             return value, at + index + 1
-    raise DecodeError("a number has no end")
+    raise DecodeError("unterminated varint")

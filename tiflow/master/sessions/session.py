@@ -20,7 +20,7 @@ UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor
 CLOCK_WARNING_S = 3_600.0  #: time between two warnings about an executor's clock
 DELAY_S = 0.01  #: time for which a message that is not urgent waits for another one
 FULL_PROJECTS_MAX = 100  #: per heartbeat
-PREPARING_MAX, ACTIVITY_CHARS_MAX = 100, 200  #: of `Heartbeat.preparing`
+PREPARING_MAX, ACTIVITY_CHARS_MAX = 100, 200  #: limits for `Heartbeat.preparing`
 MERGED_BYTES_MAX = 1 << 20  #: waiting messages are sent as one if they are smaller than this together
 
 log = structlog.get_logger()
@@ -45,9 +45,9 @@ class Session:
         self.full_projects: list[str] = []  #: see `exec.data.shares`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
-        self.usage = Sample()  #: the newest one
+        self.usage = Sample()  #: the newest sample
         self.relay = ""  #: name of the master that relays the session; "": none
-        self.caller = Caller(STRANGER)  #: the executor, as far as it is proven
+        self.caller = Caller(STRANGER)  #: the executor's authenticated identity
         self.key = b""  #: see `security.signed`
         self.machine = ""  #: see `store.holder.machine`
         self.merges = False  #: whether the executor reads `LeaderMessage.more`

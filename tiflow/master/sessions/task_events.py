@@ -1,4 +1,4 @@
-"""Conversion of task events from executors to log commands: validated and limited in size, whatever was received."""
+"""Converts task events from executors to log commands. The events are validated and limited in size."""
 
 from msgspec import convert, msgpack
 
@@ -25,7 +25,7 @@ _decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 
 
 def task_event(event: pb.TaskEvent) -> TaskEvent:
-    """Convert an event. Tasks with unreadable results have failed, since another attempt may succeed elsewhere."""
+    """Convert an event. Unreadable results count as a failure, since another attempt may succeed elsewhere."""
     if event.results and (problem := _results_problem(event)):
         error = f"its executor reported results that cannot be read: {problem}"
         return TaskEvent(
@@ -56,7 +56,8 @@ def task_event(event: pb.TaskEvent) -> TaskEvent:
 def _results_problem(event: pb.TaskEvent) -> str:
     """Return what is wrong with the results of an event; "" if they are valid."""
     tasks = event.stop - event.start
-    if (results := array_length(event.results)) > BOUNDS.placement_tasks_max:  # too expensive to decode
+    results = array_length(event.results)
+    if results > BOUNDS.placement_tasks_max:  # too expensive to decode
         return f"{results} results for at most {BOUNDS.placement_tasks_max} tasks"
     try:
         results = len(_decode_batch(event.results)) if results > 1 else _count_single(event.results)

@@ -49,7 +49,7 @@ class _Part(NamedTuple):
     """Something that a version declares."""
 
     text: str  #: its description for people
-    content: Any  #: what is compared. The names of the entries of a dict that differ are shown instead of `text`
+    content: Any  #: the value to compare; for a dict, the names of the differing entries are shown instead of `text`
 
 
 def changes(app: str, old: AppVersion | None, new: AppVersion) -> tuple[Change, ...]:

@@ -1,6 +1,6 @@
 """Merges the attempts in the attempt log of a job with those that executors have measured. Pure functions.
 
-The attempt log decides how an attempt has ended: an executor may have finished one that was already counted as lost.
+The attempt log decides how an attempt ended, because an executor may finish an attempt that already counts as lost.
 """
 
 from bisect import bisect_left
@@ -57,7 +57,8 @@ def replicated(state: State, job: Job, task: tuple[str, int] | None = None) -> l
         ]
 
     def at_ms(index: _Index, one: Attempt) -> int | None:
-        return step.ended_at_ms if (step := index.find(one)) else None
+        step = index.find(one)
+        return step.ended_at_ms if step else None
 
     return [
         replace(a, placed_at_ms=a.placed_at_ms or at_ms(placed, a), started_at_ms=at_ms(started, a)) for a in found
@@ -90,12 +91,14 @@ def with_measurements(
                     duration_ms=one.duration_ms,
                     exit_code=one.exit_code,
                 )
-    return [
-        replace(task, missing=missing.get(task.executor, "no executor that answered has a record of it"))
-        if task.duration_ms is None and has_run(task)
-        else task
-        for task in tasks.values()
-    ]
+    completed = []
+    for task in tasks.values():
+        if task.duration_ms is None and has_run(task):
+            reason = missing.get(task.executor, "no executor that answered has a record of it")
+            completed.append(replace(task, missing=reason))
+        else:
+            completed.append(task)
+    return completed
 
 
 def has_run(task: TaskInfo) -> bool:
@@ -107,7 +110,7 @@ def begin_ms(one: Attempt) -> int:
 
 
 def bars(known: Sequence[Attempt], measured: Sequence[Attempt], limit: int) -> list[Attempt]:
-    """Return all attempts. Those of an executor with the same outcome are merged until `limit` are left."""
+    """Return at most `limit` bars, by merging attempts with the same executor and outcome as needed."""
     index, dense = _Index(measured), {one.executor for one in measured if not one.attempt}
     others = [one for one in known if one.outcome not in ENDED or not (one.executor in dense or index.find(one))]
     found, width_ms = sorted([*measured, *others], key=begin_ms), 1
@@ -116,7 +119,8 @@ def bars(known: Sequence[Attempt], measured: Sequence[Attempt], limit: int) -> l
         cells: dict[tuple[str, str, int], list[Attempt]] = {}
         for one in found:
             cells.setdefault((one.executor, one.outcome, begin_ms(one) // width_ms), []).append(one)
-        found, width_ms = [_merged(cell) if cell[1:] else cell[0] for cell in cells.values()], width_ms * 2
+        found = [_merged(cell) if len(cell) > 1 else cell[0] for cell in cells.values()]
+        width_ms *= 2
     return found
 
 

@@ -14,7 +14,7 @@ from tiflow.sched.state.model import AttemptLog, Job, ResultRow, progress
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.attempts import ErrorGroup, JobErrors
 
-ROWS_MAX = 50_000  #: about a second
+ROWS_MAX = 50_000  #: grouping this many rows takes about a second
 MESSAGES_MAX, SHOWN_MAX, EXECUTORS_MAX = 1_000, 100, 20
 
 _WORDS = re.compile(r"((?:^|^worker ended with )exit code \d+|[\w./~%+@-]+)")
@@ -28,7 +28,7 @@ class Similar:
         self.first = first
         self.words = words
         self.executors: Counter[str] = Counter()
-        self.positions: list[int] = []  #: of its rows among all rows
+        self.positions: list[int] = []  #: the positions of this group's rows among all rows
 
 
 def job_errors(state: State, job: Job) -> JobErrors:
@@ -38,17 +38,19 @@ def job_errors(state: State, job: Job) -> JobErrors:
     )
     failed = list(islice(rows, ROWS_MAX))
     total = progress(groups).failed + job.dropped_failed
-    # a workflow that has only passed on the exception of a step is not a further failure
+    # a workflow that only re-raised the exception of a step does not count as another failure
     if job.spec.durable and any(
         failed[0].group == MASTER_GROUP and row.error == failed[0].error for row in failed[1:]
     ):
         failed, total = failed[1:], total - 1
     names = {uid: one.name for uid, one in state.executors.items()}
-    if forgotten := {(row.group, row.start): row.executor for row in failed if row.executor not in names}:
+    forgotten = {(row.group, row.start): row.executor for row in failed if row.executor not in names}
+    if forgotten:
         steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), forgotten)
         names |= {forgotten[task]: step.executor for task, step in steps.items()}
     errors = grouped(failed, names, state.bounds.error_chars_later)
-    if gangs := {one.name for one in groups if one.failed and state.spec_of(one).gang}:
+    gangs = {one.name for one in groups if one.failed and state.spec_of(one).gang}
+    if gangs:
         # The first row of a gang belongs to the member that has broken it. The other members only repeat its error.
         causes = {row.group: row.start for row in reversed(failed) if row.group in gangs}
         errors = tuple(sorted(errors, key=lambda one: causes.get(one.group) != one.index))
@@ -73,11 +75,12 @@ def grouped(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) ->
 
 
 def similar_rows(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) -> list[Similar]:
-    """`names`: of executors, by uid. `cut_chars`: the length to which the state cuts all but the first errors."""
+    """`names` maps executor uids to names. The state truncates all but the first errors to `cut_chars`."""
     found: dict[str, Similar] = {}
     for position, row in enumerate(rows):
         words = _WORDS.split(row.error.strip())
-        if is_cut := len(row.error) == cut_chars and len(words) > 3:
+        is_cut = len(row.error) == cut_chars and len(words) > 3
+        if is_cut:
             del words[-2:]
         key = "".join(["…" if _VARIES.search(word) and "exit code" not in word else word for word in words])
         if is_cut and key not in found:

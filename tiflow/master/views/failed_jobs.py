@@ -1,4 +1,4 @@
-"""The jobs that have failed last. The archive has them only in the order of their submission."""
+"""The most recently failed jobs. The archive can list jobs only in the order of their submission."""
 
 from msgspec.structs import replace
 
@@ -14,8 +14,8 @@ KEPT_MAX = 100
 
 
 class FailedJobs:
-    """Follows a state machine. Of a schedule it keeps only one run and one delivery, so that they cannot hide other
-    jobs."""
+    """Follows a state machine. It keeps only one run and one delivery per schedule, so that a failing schedule cannot
+    hide other jobs."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
@@ -39,7 +39,10 @@ class FailedJobs:
         known = self._by_id
         for job in draft.jobs.values():
             known.pop(job.id, None)
-            if job.ended_at_ms and job_state(job, groups := tuple(draft.groups_of(job))) is JobState.FAILED:
+            if not job.ended_at_ms:
+                continue
+            groups = tuple(draft.groups_of(job))
+            if job_state(job, groups) is JobState.FAILED:
                 info = info_of(job, groups)
                 if info.total == 1:
                     info = replace(info, error=error_of(draft, job))

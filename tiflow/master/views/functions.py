@@ -145,7 +145,7 @@ class Retried(NamedTuple):
     """The job that must be retried, so that a failed job continues."""
 
     root: JobFailures
-    serial: str = ""  #: the name of its schedule, if that has one run at a time
+    serial: str = ""  #: the name of the job's schedule, if that schedule allows only one run at a time
     is_blocked: bool = False  #: whether that schedule has a run now
 
 
@@ -197,12 +197,14 @@ def _retry_offer(retries: list[Retried], left_out: int) -> tuple[tuple[str, ...]
         runs.sort(key=lambda one: one.root.job.id)  # by their times
         if runs[0].is_blocked:
             notes.append(
-                f"Schedule {name} has one run at a time, so no run can be retried until its current run ends."
+                f"Schedule {name} allows one run at a time, so no run can be retried until its current run ends."
             )
             continue
         ids.append(runs[0].root.job.id)
         if len(runs) > 1:
-            notes.append(f"Schedule {name} has one run at a time, so only the oldest of {len(runs)} runs is retried.")
+            notes.append(
+                f"Schedule {name} allows one run at a time, so only the oldest of {len(runs)} runs is retried."
+            )
         times = [one.root.job.scheduled_at for one in runs if one.root.at_ms]
         if len(times) > 1:
             command = f"tiflow backfill {name} --from {times[0]} --to {times[-1]} --only failed"

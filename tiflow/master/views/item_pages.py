@@ -55,7 +55,8 @@ class Pages:
         key, count = Key(project, page.blob), page.stop - page.start
         if page.blob.size_bytes > PART_BYTES:
             return []
-        if (items := self._cache.get((key, count))) is None:
+        items = self._cache.get((key, count))
+        if items is None:
             data = await self._read(key)
             items = self._cache[key, count] = await offload(lambda: decode_page(data, count))
             if len(self._cache) > CACHED:

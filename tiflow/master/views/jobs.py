@@ -67,7 +67,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
 
 
 def data_bytes(job: Job, groups: Iterable[Group]) -> int:
-    """Return the size of the blobs of a job. Of a pool, only the calls that it still has count."""
+    """Return the size of a job's blobs. For a pool, only the calls that have not been dropped count."""
     specs = (*job.spec.groups, *(group.spec for group in groups if group.spec))
     return sum(blob.size_bytes for blob in {one.blob for spec in specs for one in spec.attachments})
 
@@ -139,10 +139,12 @@ def first_error(state: Tables, job: Job) -> str:
 
 
 def last_failure(state: Tables, job: Job) -> str:
-    """Describe the newest attempt of a running job that has failed; "" if there is none among its recent steps."""
+    """Describe the newest failed attempt of a running job, or return "" if no recent attempt has failed."""
     story = state.attempt_logs.get(job.uid) or AttemptLog(job.uid)
     failed = [step for step in steps_of(replace(story, blocks=story.blocks[-1:])) if step.kind == "failed"]
-    return f"attempt {failed[-1].attempt} failed: {failed[-1].reason}" if failed else ""
+    if not failed:
+        return ""
+    return f"attempt {failed[-1].attempt} failed: {failed[-1].reason}"
 
 
 def ended_info(state: Tables, number: int, row: ResultRow) -> Ended:
@@ -210,7 +212,10 @@ def executor_info(state: Tables, executor: Executor, session: Session | None, no
     if failures is not None and state.are_forgotten(failures):
         failures = None
     requested = requested_of(state, executor.uid)
-    return ExecutorInfo(
+    drain_left_ms = None
+    if drain is not None and drain.deadline_at_ms:
+        drain_left_ms = max(0, drain.deadline_at_ms - now_ms)
+    info = ExecutorInfo(
         uid=executor.uid,
         name=executor.name,
         address=executor.address,
@@ -224,19 +229,24 @@ def executor_info(state: Tables, executor: Executor, session: Session | None, no
         version=executor.version,
         capacity=dict(sorted(executor.capacity.items())),
         drain=drain is not None,
-        drain_left_ms=max(0, drain.deadline_at_ms - now_ms) if drain is not None and drain.deadline_at_ms else None,
-        unhealthy=session.unhealthy if session is not None else "",
-        stuck=session.stuck if session is not None else "",
-        failures=failures.count if failures is not None else 0,
-        failure=failures.reason if failures is not None else "",
+        drain_left_ms=drain_left_ms,
         excluded_ms=state.excluded_ms(executor, now_ms),
-        clock_offset_ms=session.clock_offset_ms if session is not None else 0,
-        relay=session.relay if session is not None else "",
         requested=requested,
         trouble=trouble_of(state, executor, session, now_ms),
         gone_at_ms=None if executor.alive else executor.ended_at_ms,
-        usage=session.usage.of_executor(requested, state.running(executor.uid)) if session is not None else None,
-        gpus=session.usage.gpus() if session is not None else None,
+    )
+    if failures is not None:
+        info = replace(info, failures=failures.count, failure=failures.reason)
+    if session is None:
+        return info
+    return replace(
+        info,
+        unhealthy=session.unhealthy,
+        stuck=session.stuck,
+        clock_offset_ms=session.clock_offset_ms,
+        relay=session.relay,
+        usage=session.usage.of_executor(requested, info.running),
+        gpus=session.usage.gpus(),
     )
 
 
@@ -261,4 +271,6 @@ def executor_state(state: Tables, executor: Executor, session: Session | None) -
     drained = executor.name in state.drains
     if drained and not state.running(executor.uid):
         return "drained"
-    return "draining" if drained or (session is not None and session.draining) else "alive"
+    if drained or (session is not None and session.draining):
+        return "draining"
+    return "alive"

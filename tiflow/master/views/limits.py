@@ -35,7 +35,7 @@ ROWS_MAX = 10  #: keys and callers of one limit
 class _Waiting(NamedTuple):
     """Calls of one function or command that wait for nothing but limits and executors."""
 
-    job: Job  #: of the first call
+    job: Job  #: the job of the first call
     spec: GroupSpec
     calls: int
     since_ms: Millis | None
@@ -47,7 +47,7 @@ class _Queue:
     """What is known about the queue of one limit."""
 
     def __init__(self, reads: int) -> None:
-        self.reads = reads  #: how many more are allowed
+        self.reads = reads  #: how many more reads are allowed
         self.by_key = Counter[str]()
         self.callers: dict[str, LimitCaller] = {}
 
@@ -62,7 +62,7 @@ class _Queue:
 
 
 class LimitViews:
-    """Describes limits at one time. `now_ms` is log time, and `wall_ms` is the wall clock at that time."""
+    """Describes limits at one point in time, which is `now_ms` in log time and `wall_ms` by the wall clock."""
 
     def __init__(self, state: State, now_ms: Millis, wall_ms: Millis) -> None:
         self._state = state
@@ -100,7 +100,7 @@ class LimitViews:
                     yield
 
     def _all_waiting(self, ids: set[str]) -> Iterator[_Waiting | None]:
-        """Yield the calls that may need one of these limits, and None after other work."""
+        """Yield the calls that may need one of these limits. Yield None for each entry that is skipped."""
         state = self._state
         for key in list(state.limit_index.queued):
             limited = state.limit_index.groups.get(key)

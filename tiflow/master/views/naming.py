@@ -83,7 +83,8 @@ def with_keys(request: Any, caller: Caller) -> Any:
             current = names.project_in(name, "") or _own_project(caller.principal, current)
         request = _with(request, "spec.project", current)
         request = _with(request, path, names.new_key(path.removeprefix("spec."), name, current))
-    if path := right.job or right.schedule or right.app:
+    path = right.job or right.schedule or right.app
+    if path:
         key = names.resolve(attrgetter(path)(request), current)
         request = _with(request, path, key)
         if hasattr(request, "new_id"):
@@ -97,7 +98,7 @@ def _own_project(principal: Principal, project: str) -> str:
     if project != DEFAULT_PROJECT:
         return project
     if not principal.default_project:
-        raise InvalidArgument(f"project: is missing; set it to one of {', '.join(principal.projects)}")
+        raise InvalidArgument(f"project: is required; specify one of {', '.join(principal.projects)}")
     return principal.default_project
 
 
@@ -110,7 +111,7 @@ def _with(record: Any, path: str, value: str) -> Any:
 
 
 def with_names(reply: T, current: str) -> T:
-    """Return a reply with the names that a caller with this current project uses for its keys."""
+    """Return the reply with its keys converted to names, as seen from the caller's current project."""
     if current in (DEFAULT_PROJECT, ""):  # a caller without a current project cannot see the default one
         return reply
     converted: T = _convert(reply, current)

@@ -1,4 +1,4 @@
-"""What takes the room of an executor: its placed tasks, and the reservations for tasks that wait."""
+"""What occupies an executor: its placed tasks, and the reservations for waiting tasks."""
 
 from collections import defaultdict
 from collections.abc import Iterator

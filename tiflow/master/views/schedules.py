@@ -65,7 +65,7 @@ def _backfill_info(state: State, schedule: Schedule) -> BackfillInfo | None:
 
 
 async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...]:
-    """Return the uids of the active runs of a deleted schedule. `overlap` of its successor must see them."""
+    """Return the uids of a deleted schedule's active runs, which count for the `overlap` of its successor."""
     if name in state.schedules or project not in state.summary_of:
         return ()
     jobs = in_slices(list(state.jobs.values()))  # runs are not deferred

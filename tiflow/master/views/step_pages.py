@@ -1,7 +1,7 @@
 """Pages of the steps of a workflow, for clients: selected by a filter, and folded where many steps are alike.
 
-A series is all steps with the same kind and name that one line of the function has begun, such as the calls of a
-`map` or of a loop. In a folded page, the first step of a long series stands for the whole series.
+A series consists of all steps with the same kind and name that one line of the function started, such as the calls
+of a `map` or of a loop. In a folded page, the first step of a long series represents the whole series.
 """
 
 import re
@@ -22,7 +22,7 @@ from tiflow.views.schedule_grid import row_of
 from tiflow.views.steps import state_of
 
 SIGNAL_NAMES_MAX = 100
-LINKS_MAX = 200  #: of one entry of a folded page
+LINKS_MAX = 200  #: per entry of a folded page
 
 _ONLY_FUTURE = re.compile(r"(\w+=)?<step \d+>")
 
@@ -35,7 +35,7 @@ def step_page(
     table = state.steps.of(job.uid)
     steps = [table.steps[number] for number in sorted(table.steps)]
     unused = _unused_timeouts(job, steps)
-    if wanted != StepFilter():  # only the complete list has the records that are of use just for a replay
+    if wanted != StepFilter():  # only the complete list includes the records that exist solely for replay
         steps = [as_at_end(job, step) for step in steps if _is_work(step, unused)]
     pending = open_steps(state, job, steps)
     states = {step.spec.number: state_of(step, pending) for step in steps}
@@ -67,9 +67,10 @@ def step_page(
 
 
 def _unused_timeouts(job: Job, steps: Sequence[Step]) -> set[int]:
-    """Return the numbers of the timeouts whose waits ended in time. Their timers continue, and end like any other.
-    The function was no longer waiting if it began its next step, or ended, before the time was over. The loop over
-    `as_completed` is an exception, so a failed job keeps all timeouts that were over before its end."""
+    """Return the numbers of the timeouts whose waits ended in time. Their timers keep running and end normally.
+
+    A wait ended in time if the function began its next step, or ended, before the timeout. A loop over `as_completed`
+    is an exception to this rule, so a failed job keeps all timeouts that expired before the job ended."""
     unused = set()
     for step, following in zip_longest(steps, steps[1:]):
         if step.spec.is_timeout:
@@ -86,7 +87,7 @@ def _is_work(step: Step, unused_timeouts: set[int]) -> bool:
 
 
 def as_at_end(job: Job, step: Step) -> Step:
-    """A sleep still ends after its job has ended, although the function never noticed."""
+    """Show a sleep as unfinished if it ended after its job, because the function never saw it end."""
     if step.spec.kind == SLEEP and 0 < (job.ended_at_ms or 0) < step.ended_at_ms:
         return replace(step, outcome=None, ended_at_ms=0)
     return step
@@ -103,7 +104,7 @@ def _searched(step: Step, sees_input: bool) -> str:
 
 
 def _entries(steps: Sequence[Step], longest: int) -> dict[int, list[Step]]:
-    """Return the steps that each entry of the list stands for, by the number of the first one."""
+    """Return the steps that each list entry represents, keyed by the number of the entry's first step."""
     lengths = Counter(map(_series, steps))
     firsts: dict[tuple[str, str, str], int] = {}
     entries = defaultdict(list)

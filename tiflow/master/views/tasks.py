@@ -27,7 +27,7 @@ async def list_tasks(
 ) -> list[TaskInfo]:
     """Return a page. A thread computes it from a copy of the job. Raises InvalidArgument, NotFound."""
     copy = state.copy_of(job, from_row=max(0, job.result_rows - ROWS_SEARCHED_MAX))
-    copy.executors = executors.copy()  # the state of an archived job has none
+    copy.executors = executors.copy()  # the state of an archived job contains no executors
     return await offload(lambda: _page(copy, job, request))
 
 
@@ -41,7 +41,7 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
     if (request.start or request.states) and not group:
         names = ", ".join(one.name for one in groups[:20])
         given = f"start = {request.start}" if request.start else f"state = {request.states[0]}"
-        raise InvalidArgument(f"{given}: needs a group; job {job.id} has {names}")
+        raise InvalidArgument(f"{given}: requires a group; job {job.id} has {names}")
     if group and (job.uid, group) not in state.groups and _ran_steps(state, job, group):
         return []  # a long workflow forgets the tasks of early steps, but executors keep their logs
     limit = min(request.limit or 100, LIST_MAX)
@@ -74,7 +74,11 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
                 row = None  # there are no measurements
             reason = reasons.get(ranges.group, "")
             if ranges.state == TaskState.SKIPPED and not reason:
-                reason = "a step that it needs has failed"
+                reason = "a step that it depends on has failed"
+            cpu_s = memory_bytes = None
+            if row is not None:
+                cpu_s = row.cpu_us / (row.stop - row.start) / 1e6
+                memory_bytes = row.memory_bytes or None
             page.append(
                 TaskInfo(
                     group=ranges.group,
@@ -84,8 +88,8 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
                     executor=name,
                     address=executor.address if executor else "",
                     reason=reason or error,
-                    cpu_s=None if row is None else row.cpu_us / (row.stop - row.start) / 1e6,
-                    memory_bytes=None if row is None else row.memory_bytes or None,
+                    cpu_s=cpu_s,
+                    memory_bytes=memory_bytes,
                     item=items[index - ranges.start],
                     result=result,
                 )

@@ -13,7 +13,7 @@ from tiflow.views.usage import Usage
 
 
 async def of_job(state: Tables, sessions: Mapping[str, Session], job: Job) -> Usage | None:
-    """Return the sum over the measured tasks of a job; None if it has none."""
+    """Return the total usage of a job's measured tasks, or None if no task was measured."""
     total = Usage()
     async for placement in _current(state, state.of_job.get(job.uid, ())):
         total = sum(_measured(state, sessions, placement), total)
@@ -29,7 +29,7 @@ async def by_project(state: Tables, sessions: Mapping[str, Session]) -> dict[str
 
 
 async def added_to(state: Tables, sessions: Mapping[str, Session], job: Job, page: list[TaskInfo]) -> list[TaskInfo]:
-    """Return a page of tasks, with the usage of those that run."""
+    """Return a page of tasks, with the usage added to the running tasks."""
     running = {(task.group, task.index, task.attempt) for task in page if task.state == "running"}
     if not running:
         return page

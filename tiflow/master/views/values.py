@@ -31,7 +31,10 @@ _decode_items = msgpack.Decoder(list[Raw]).decode
 
 def command_of(spec: JobSpec) -> str:
     """Return `JobInfo.command`."""
-    if len(spec.groups) == 1 and isinstance(work := spec.groups[0].work, Command):
+    if len(spec.groups) != 1:
+        return ""
+    work = spec.groups[0].work
+    if isinstance(work, Command):
         return texts.command_text(work.argv)
     return ""
 

@@ -1,4 +1,4 @@
-"""Why the jobs of a list wait. An explanation looks at every executor, so lists share them for a few seconds."""
+"""Explains why listed jobs are waiting. An explanation examines every executor, so it is cached for a few seconds."""
 
 from collections.abc import Callable, Container, Iterator, Sequence
 from time import monotonic, thread_time
@@ -40,7 +40,10 @@ class WaitReasons:
         """Return reasons by uid, for jobs without running tasks, for long-running ones, and for `stalled` ones."""
         active = (job for job in jobs if job.state in ("waiting", "running"))
         waiting = [job for job in active if job.long_running or not job.running or job.uid in stalled]
-        while self._known and monotonic() - self._known[oldest := next(iter(self._known))].at_s > KEPT_S:
+        while self._known:
+            oldest = next(iter(self._known))
+            if monotonic() - self._known[oldest].at_s <= KEPT_S:
+                break
             del self._known[oldest]
         used_s = 0.0
         for job in sorted(waiting, key=lambda job: self._get(job).at_s):
@@ -50,11 +53,14 @@ class WaitReasons:
                 self._known.pop(job.uid, None)
                 self._known[job.uid] = _reason(job, next(explain(job.uid), None))
                 used_s += thread_time() - began_s
-        return {job.uid: reason for job in waiting if (reason := self._get(job)).text}
+        reasons = {job.uid: self._get(job) for job in waiting}
+        return {uid: reason for uid, reason in reasons.items() if reason.text}
 
     def _get(self, job: JobInfo) -> Reason:
         known = self._known.get(job.uid)
-        return known if known is not None and known.revision == job.revision else Reason()
+        if known is not None and known.revision == job.revision:
+            return known
+        return Reason()
 
 
 def _reason(job: JobInfo, first: Explanation | None) -> Reason:

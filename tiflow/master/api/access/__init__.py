@@ -1,5 +1,5 @@
 """The handlers that issue and revoke credentials. `tiflow.master.auth` checks the credentials.
 
-Users get `tokens`, and exchange them for `tickets` to read from executors. Executors get their certificates by
-`joining`, which `open_join` allows without a token in a new cluster. Jobs get `secrets`.
+`tokens` issues tokens to users, who exchange them for `tickets` to read from executors. `joining` issues certificates
+to executors, and `open_join` lets them join a new cluster without a token. `secrets` stores the secrets of jobs.
 """

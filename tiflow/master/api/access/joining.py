@@ -42,19 +42,22 @@ class JoinService:
         authority, principal = self._identity.signer(), caller.principal
         name = _allowed_name(principal, request.name or principal.name)
         host = await self._allowed_host(request.host, caller.peer)
-        if await self._allowed_host(name, caller.peer) != name:  # some clients take the common name for a host
+        if await self._allowed_host(name, caller.peer) != name:  # some clients treat the common name as a host name
             raise PermissionDenied(f"name = {name}: is the host of a master; use another name")
         access = (await self._context.read()).access
         self._authenticator.check(principal)  # it may have been revoked in the meantime
         if principal.proof == RENEWAL:
             self._check_renewable(principal)
         if f"{name}/{principal.proof_id}" in access.revoked_names:
-            raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new one")
+            raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new token")
         key = load_public_key(request.public_key)
-        # not the time: it must count as older than each revocation that is not applied yet, whatever the clocks say
+        # `issued_at_ms` does not come from a clock: the certificate must count as older than any revocation that has
+        # not been applied yet.
         executor = Principal(EXECUTOR, name, issued_at_ms=access.revoked_names.get(name, 0) + 1)
         # a renewal never expires before the certificate that it replaces, even if this clock is behind
-        left_s = principal.expires_at_ms / 1_000 - time.time() if principal.kind == EXECUTOR else 0
+        left_s = 0.0
+        if principal.kind == EXECUTOR:
+            left_s = principal.expires_at_ms / 1_000 - time.time()
         certificate = authority.sign(key, executor, [host], max(self._ttl, timedelta(seconds=left_s)))
         key_digest = hashlib.sha256(request.public_key).digest()
         if principal == STRANGER:
@@ -71,10 +74,11 @@ class JoinService:
         return authority.trusted(), certificate
 
     def _check_renewable(self, principal: Principal) -> None:
-        """Refuse an expired certificate, unless the cluster had an executor with this key within the last validity.
+        """Reject an expired certificate, unless an executor with this key was alive within the last
+        `executor-cert-ttl`.
 
-        Only a leader ends an executor. So an outage of the masters never counts against an executor, whereas the key
-        on a machine that was removed still becomes worthless."""
+        Only a leader can declare an executor gone. So an outage of the masters never counts against an executor,
+        whereas the key on a machine that was removed still becomes useless."""
         now_ms = self._proposer.wall_ms()
         if now_ms < principal.expires_at_ms:
             return
@@ -95,8 +99,8 @@ class JoinService:
     async def _allowed_host(self, host: str, peer: str) -> str:
         """Return the host for the certificate of an executor that calls from `peer`.
 
-        Browsers and curl recognize a master by its host, so only that machine gets a certificate for it. An executor
-        on another machine cannot be reached there anyway, and gets the address from which it calls.
+        Browsers and curl identify a master by its host name, so only the master's machine may have a certificate for
+        that name. An executor on another machine is unreachable under that name anyway, so it uses its IP address.
         """
         if "*" in host:
             raise InvalidArgument(f"advertise-addr = {host[:128]}: must be a single host")
@@ -106,7 +110,7 @@ class JoinService:
 
 
 def _belongs_to_stranger(access: Access, name: str, key_digest: bytes) -> bool:
-    """Whether an executor with another key has joined under this name without a token, and is not revoked."""
+    """Whether an executor with another key joined under this name without a token, and has not been revoked."""
     if access.open_join is None or name in access.revoked_names:
         return False
     return any(one.name == name and one.key_digest != key_digest for one in access.open_join.executors)
@@ -130,11 +134,12 @@ def _allowed_name(principal: Principal, name: str) -> str:
         return name
     if principal.role != JOIN and not (principal.kind == EXECUTOR and principal.key_id):
         raise FailedPrecondition(
-            "an executor gets a certificate only for a token from `tiflow token create --role executor`"
+            "an executor needs a token from `tiflow token create --role executor` to request a certificate"
         )
     if "*" in name:
-        raise InvalidArgument(f"name: is missing; set --name to one that matches {principal.name}")
+        raise InvalidArgument(f"name: is required; specify a --name that matches {principal.name}")
     check_id("name", name)
-    if not (fnmatchcase(name, principal.name) if principal.role == JOIN else name == principal.name):
+    is_allowed = fnmatchcase(name, principal.name) if principal.role == JOIN else name == principal.name
+    if not is_allowed:
         raise PermissionDenied(f"name = {name}: the {principal.proof} is for {principal.name}; use that name")
     return name

@@ -1,7 +1,7 @@
 """Joining without a token in the first hour of a new cluster.
 
 The replicated state says whether executors may join, and which have joined. Masters join before that state exists,
-so the founder admits them from a file of its own; see `founding`.
+so the founder records their admission in a local file; see `founding`.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from tiflow.sched.state.commands import CloseJoining, OpenJoining
 from tiflow.security.principal import Caller
 from tiflow.views.overview import OpenJoinInfo
 
-CHECK_S = 0.5  #: interval at which the end of the hour and news for the log are looked for
+CHECK_S = 0.5  #: how often to check for the end of the hour, and for changes to log
 
 log = structlog.get_logger()
 
@@ -87,11 +87,11 @@ class OpenJoinService:
             return
         member = await asyncio.to_thread(read_identity, Path(self._config.data_dir, "raft"))
         assert member is not None, "a leader belongs to a cluster"
-        is_first_member = not member.term_floor  # the replacement of a lost master is new, but its cluster is not
+        is_first_member = not member.term_floor  # a master that replaces a lost one is new, but its cluster is not
         if member.origin or state.restored_from:
             await self._close("the cluster was restored")
         elif self._founding is None or self._founding.has_closed:
-            await self._close(f"master {self._config.name} has become the leader, and does not allow it")
+            await self._close(f"master {self._config.name} became the leader and does not allow it")
         elif window is None and is_first_member:
             await self._proposer.propose_internal(OpenJoining(self._founding.until_ms, self._admitted_masters()))
 
@@ -117,7 +117,7 @@ class OpenJoinService:
                 "with the same peers as this one"
             )
         if not await calls_from(parse_address(address, "peers")[0], caller.peer):
-            raise PermissionDenied(f"the peer {address} must call from its own address, and not from {caller.peer}")
+            raise PermissionDenied(f"the peer {address} must connect from its own address, not from {caller.peer}")
         async with self._admitting:
             first_start, authority = self._founding, self._identity.authority
             is_founder = config.advertise_addr == founding.founder_of(config) and not config.security.ca_path
@@ -127,12 +127,14 @@ class OpenJoinService:
                 raise PermissionDenied(f"joining without a token is closed: {HOUR_HAS_PASSED}")
             digest = hashlib.sha256(request.secret).digest()
             if not hmac.compare_digest(first_start.admitted.get(address, digest), digest):
-                raise PermissionDenied(f"the peer {address} was already admitted, and each peer is admitted once")
+                raise PermissionDenied(
+                    f"the peer {address} was already admitted; each peer can be admitted only once"
+                )
             await self._remember(replace(first_start, admitted=first_start.admitted | {address: digest}))
         return api.Admission(authority.trusted(), authority.key_pem(), first_start.until_ms)
 
     async def _remember(self, changed: Founding) -> None:
-        self._founding = changed  # first, because the call may be canceled during the write
+        self._founding = changed  # set this first, because the call may be canceled during the write
         try:
             await asyncio.to_thread(founding.save, self._config, changed)
         except OSError as error:
@@ -141,7 +143,7 @@ class OpenJoinService:
     async def _remember_closing(self) -> None:
         async with self._admitting:
             if self._founding is not None and not self._founding.has_closed:
-                with suppress(Unavailable):  # the replicated state has it, too
+                with suppress(Unavailable):  # the replicated state also records that joining is closed
                     await self._remember(replace(self._founding, has_closed=True))
 
     async def run(self) -> None:

@@ -25,13 +25,13 @@ class SecretService:
         state = await self._context.read()
         if project != DEFAULT_PROJECT and project not in state.projects:
             raise NotFound(
-                f"project {project} not found, and the name of a secret begins with its project; `tiflow project set "
-                f"{project}` creates it"
+                f"project {project} not found (a secret's name begins with its project); create it with "
+                f"`tiflow project set {project}`"
             )
         secret = await self._context.secrets.seal(request.name, value, caller.name)
         stored = await self._proposer.propose(PutSecret(secret))
         if stored is None:
-            raise Unavailable("the key of the secrets was rotated during this call; try again")
+            raise Unavailable("the encryption key for secrets was rotated during this call; try again")
         self._end_workers_with(request.name)
         return self._info(stored)
 

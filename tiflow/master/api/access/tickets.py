@@ -1,4 +1,4 @@
-"""The service for tickets, with which clients and members call executors."""
+"""Issues the tickets that clients and members need to call executors."""
 
 import asyncio
 

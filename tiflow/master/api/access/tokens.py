@@ -34,7 +34,8 @@ class TokenService:
         return caller.principal
 
     async def authenticate(self, request: api.Authenticate, caller: Caller) -> Principal:
-        if (principal := self._authenticator.by_token(request.token)) is None:
+        principal = self._authenticator.by_token(request.token)
+        if principal is None:
             raise wrong_token()
         return principal
 
@@ -44,7 +45,7 @@ class TokenService:
         projects = tuple(dict.fromkeys(request.projects))
         for name in projects:
             if name != DEFAULT_PROJECT and name not in self._context.state.projects:
-                raise NotFound(f"project {name} not found; `tiflow project set {name}` creates it")
+                raise NotFound(f"project {name} not found; create it with `tiflow project set {name}`")
         until_ms = request.ttl_ms and self._proposer.wall_ms() + request.ttl_ms
         token = AccessToken(
             request.id, request.digest, request.name, request.role, projects, caller.name, 0, until_ms
@@ -65,21 +66,22 @@ class TokenService:
 
     async def revoke_token(self, request: api.RevokeToken, caller: Caller) -> TokenInfo:
         await self._context.read()
-        if (token := self._authenticator.tokens.get(request.id)) is None:
+        token = self._authenticator.tokens.get(request.id)
+        if token is None:
             raise NotFound(f"token {request.id} not found; `tiflow token list` lists the tokens")
         return self._info(await self._revoke(RevokeToken(token)))
 
     async def revoke_certificates(self, request: api.RevokeCertificates, caller: Caller) -> int:
         check_id("name", request.name)
         if self._identity.tls is None:
-            raise FailedPrecondition("this cluster uses no certificates; `tiflow token revoke` revokes a token")
+            raise FailedPrecondition("this cluster does not use certificates; use `tiflow token revoke` instead")
         joining = (one for one in self._authenticator.tokens.values() if one.role == JOIN)
         ids = tuple(one.id for one in joining if fnmatchcase(request.name, one.name))
         await self._revoke(RevokeCertificates(request.name, ids))
         if request.name in {master.name for master in await self._masters.ask_masters()}:
             raise InvalidArgument(
                 f"name = {request.name}: is a master, whose certificate cannot be revoked; rotate the CA "
-                "(docs/runbooks.md). Those of users and executors with this name are revoked"
+                "(docs/runbooks.md). The certificates of users and executors with this name were revoked"
             )
         return self._context.state.access.revoked_names[request.name]
 
@@ -92,7 +94,7 @@ class TokenService:
 
     def _info(self, token: AccessToken) -> TokenInfo:
         has_expired = 0 < token.expires_at_ms <= self._proposer.wall_ms()
-        # revoking the certificates of an executor also ends the join tokens for its name
+        # revoking an executor's certificates also invalidates the join tokens for its name
         is_revoked = token.revoked_at_ms or f"{token.name}/{token.id}" in self._context.state.access.revoked_names
         if is_revoked:
             state = "revoked"

@@ -15,7 +15,8 @@ from tiflow.sched.state.commands import (
 )
 
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
-GATHER_PER_STRETCH = 0.04  #: this part of the stretch is added to it, at most half of the configured interval
+#: this fraction of the stretch is added to GRANT_GATHER_S, up to half of the configured interval
+GATHER_PER_STRETCH = 0.04
 EXPIRED_AT_ONCE = 32  #: executors that are expired between two plans
 
 log = structlog.get_logger()
@@ -65,8 +66,9 @@ class ExecutorLeases:
         self._has_grants.set()
 
     async def grant(self) -> NoReturn:
-        """Acknowledge heartbeats, each after a majority round that began after its receipt: a leader that was paused
-        and replaced must not renew a lease that its successor lets expire."""
+        """Acknowledge each heartbeat after a majority round that began after the heartbeat arrived. Otherwise a
+        leader
+        that was paused and replaced could renew a lease that its successor is letting expire."""
         while True:
             await self._has_grants.wait()
             await asyncio.sleep(

@@ -36,7 +36,7 @@ class LeaseNotEnded(Unavailable):
 
 
 class Registration:
-    """`masters` are the addresses of all masters, which each executor is told."""
+    """`masters` lists the addresses of all masters, which are sent to each executor."""
 
     def __init__(self, term: Term, leases: ExecutorLeases, dispatcher: Dispatcher, masters: tuple[str, ...]) -> None:
         self._term = term
@@ -76,7 +76,8 @@ class Registration:
         else:
             executor = await self._register(hello, caller)
             self._leases.renew(executor.uid, executor.incarnation)
-        if (old := self._sessions.pop(hello.uid, None)) is not None:
+        old = self._sessions.pop(hello.uid, None)
+        if old is not None:
             old.close()
         session = Session(executor.uid, executor.incarnation, self._term.number, executor.name, self._turns)
         session.draining, session.relay, session.merges = hello.draining, caller.forwarded, hello.reads_more
@@ -131,14 +132,14 @@ class Registration:
         )
         old = state.executors.get(hello.uid)
         try:
-            # refused here, so that the repeated attempts of a copy stay out of the log
+            # reject it here, so that the repeated attempts of a cloned executor stay out of the log
             if old is not None and old.alive and old.address != hello.address:
                 raise copy_error(old, command)
             executor = await self._proposer.propose_internal(command)
         except AlreadyExists as error:
             holder = self._sessions.get(state.names.get(hello.name, hello.uid))
             if holder is None or asyncio.get_running_loop().time() - holder.beat_at_s > SILENT_S:
-                raise LeaseNotEnded(f"waiting for the end of an old lease: {error}") from None
+                raise LeaseNotEnded(f"waiting for an old lease to expire: {error}") from None
             raise
         assert isinstance(executor, Executor)
         return executor
@@ -184,9 +185,11 @@ class Registration:
         for reason, ids in ending.items():
             revoke = pb.Revoke(term=self._term.number, placements=sorted(ids), reason=reason)
             session.send(pb.LeaderMessage(revoke=revoke))
-        if tasks := [revoked_tasks(p, p.revoked) for p in placements if p.revoked]:
+        tasks = [revoked_tasks(p, p.revoked) for p in placements if p.revoked]
+        if tasks:
             session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks)))
-        if tasks := [revoked_tasks(p, p.preempted) for p in placements if p.preempted]:
+        tasks = [revoked_tasks(p, p.preempted) for p in placements if p.preempted]
+        if tasks:
             session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks, reason=PREEMPTED)))
 
 

@@ -52,7 +52,7 @@ class TaskReports:
         """Propose a batch of events and acknowledge it once it is committed. Batches are proposed and acknowledged in
         order."""
         state = self._machine.state
-        # `apply` ignores events about the tasks of other executors, but the steps before it would not
+        # `apply` ignores events about other executors' tasks, but the code that runs before it would not
         uid, placed = session.executor_uid, state.placements.get
         own = [one for one in events.events if (row := placed(one.placement)) is None or row.executor == uid]
         command = TaskEvents(uid, session.incarnation, tuple(map(task_event, own)))
@@ -72,7 +72,7 @@ class TaskReports:
         finally:
             if self._traces:
                 self._traces.end(traced)
-        has_tasks = session.executor_uid in self._machine.state.on_executor  # then it has more to report
+        has_tasks = session.executor_uid in self._machine.state.on_executor  # if so, the executor will report again
         session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=events.seq)), urgent=has_tasks)
         self._term.wake()
 
