@@ -125,7 +125,7 @@ def test_calls_cannot_escape_a_limit_or_wait_for_their_own(cluster: Cluster):
         return query()
 
     with cluster.client():
-        with pytest.raises(FailedPrecondition, match="would escape the limit database"):
+        with pytest.raises(FailedPrecondition, match="would bypass the limit database"):
             report.submit().result(LONG_S)
         assert report.options(limit=database).submit().result(LONG_S) == 1
         with pytest.raises(tiflow.TaskFailed, match="which its caller holds"):

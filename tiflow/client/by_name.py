@@ -49,11 +49,11 @@ class NamedFunction:
     _target: str = field(default="", repr=False)  #: see `StartCall.target`
 
     def options(self, **options: Unpack[Options]) -> "NamedFunction":
-        """Return the same function with options that win over those of the deployed version.
+        """Return the same function with options that override the deployed options.
 
         Raises:
             TypeError: There is no such option.
-            InvalidArgument: An option is invalid, or only a deploy can set it.
+            InvalidArgument: An option is invalid, or can only be set by a deploy.
         """
         merged = check_caller_options({**self._options, **options})
         return NamedFunction(self._client, self.name, merged, self._target)
@@ -61,13 +61,13 @@ class NamedFunction:
     def start(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Start a job that makes this call, and return it. Each attempt runs the app's current version.
 
-        If the option `id` names a job that makes the same call with the same arguments, that job is returned.
+        If a job with the given `id` already makes the same call with the same arguments, that job is returned.
 
         Raises:
             NotFound: The app or the function is not deployed.
-            InvalidArgument: The arguments do not fit the function's signature, or cannot be pickled.
-            AlreadyExists: A job with another function or other arguments has the same `id`.
-            Unavailable, OutcomeUnknown: No leader has answered in time. Repeat the call with ``id=error.job_id``.
+            InvalidArgument: The arguments do not match the function's signature, or cannot be pickled.
+            AlreadyExists: A job with the same `id` has a different function or different arguments.
+            Unavailable, OutcomeUnknown: No leader answered in time. Retry the call with ``id=error.job_id``.
         """
         with self._upload() as upload:
             attachments = Attachments()
@@ -87,9 +87,9 @@ class NamedFunction:
         return job
 
     def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Job[list[Any]]:
-        """Start a job that makes a call for each item of the iterables. Each call also gets `kwargs`.
+        """Start a job that calls the function for each item of the iterables. `kwargs` are passed to every call.
 
-        Raises ValueError if the iterables differ in length, and otherwise as `start`.
+        Raises ValueError if the iterables differ in length, and otherwise the same errors as `start`.
         """
         check_iterables("start_map", iterables)
         columns: list[Any] = [items if isinstance(items, Sequence) else [] for items in iterables]
@@ -109,11 +109,13 @@ class NamedFunction:
             return self._send(arguments, upload)
 
     def start_json(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> Job[Any]:
-        """Like `start`, with JSON values, which the function's type hints convert to dates, dataclasses and so on.
+        """Like `start`, but with JSON values.
+
+        The values are converted to dates, dataclasses and so on, according to the function's type hints.
 
         Raises:
             TypeError: An argument is not a JSON value. Numbers may also be Decimals.
-            InvalidArgument: An argument does not fit its type hint.
+            InvalidArgument: An argument does not match its type hint.
         """
         kwargs = dict(kwargs or {})
         return self._start_text(json_text([list(args), kwargs]).encode(), args, kwargs)
@@ -132,7 +134,7 @@ class NamedFunction:
             return self._send(_of_one_call(items, args, kwargs, attachments), upload)
 
     def _project(self) -> str:
-        """Return the project that the name or the options give; "" for the project of the connection."""
+        """Return the project from the name or the options, or "" to use the connection's project."""
         of_options = self._options.get("project") or names.project_in(self._options.get("id") or "", "")
         project = names.project_in(self.name, of_options)
         if of_options not in ("", project):
@@ -165,7 +167,7 @@ def _of_one_call(
 
 
 def _noting(items: Iterable[Any], values: list[Any]) -> Iterator[Any]:
-    """Yield the items of an iterator, and keep as many of them in `values` as can have keys."""
+    """Yield the items, and save the first ones in `values`, up to the maximum number that can have limit keys."""
     for item in items:
         if len(values) <= KEYS_MAX:
             values.append(tuple(item[: KEY_PARTS_MAX + 1]) if isinstance(item, list) else item)
@@ -173,7 +175,7 @@ def _noting(items: Iterable[Any], values: list[Any]) -> Iterator[Any]:
 
 
 def named_function(client: Connection, function: Function) -> NamedFunction | None:
-    """Return the deployed function that a task or a workflow stands for; None if TIFLOW_APP is not set."""
+    """Return the deployed version of a task or workflow, or None if TIFLOW_APP is not set."""
     app = os.environ.get(APP_VARIABLE)
     if not app:
         return None
@@ -186,7 +188,7 @@ def named_function(client: Connection, function: Function) -> NamedFunction | No
 
 def _own_options(function: Function) -> dict[str, Any]:
     """Return the options that the deployed decorator does not have. Raises InvalidArgument for a wrapper."""
-    if isinstance(function.function, str):  # the app may have this very task, or only its function
+    if isinstance(function.function, str):  # the app may contain this exact task, or only its function
         given = {name: value for name, value in function.run_options.items() if name not in ONLY_DEPLOYED}
         return given | function.caller_options
     deployed = find_by_name(function)
@@ -197,6 +199,6 @@ def _own_options(function: Function) -> dict[str, Any]:
     if any(layer is deployed.function for layer in layers(function.function)):
         raise InvalidArgument(
             f"{function.__name__} is wrapped in another function, which a call by name would skip; put the wrapper "
-            "below the decorator of tiflow, and deploy"
+            "below the tiflow decorator, and deploy again"
         )
     return function.caller_options

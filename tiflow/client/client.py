@@ -37,10 +37,10 @@ Spec: TypeAlias = JobSpec | Mapping[str, Any] | str | os.PathLike[str]
 
 
 class Client(Connection):
-    """A client of a tiflow cluster, as `tiflow.connect` returns it. Thread-safe.
+    """A client for a tiflow cluster, returned by `tiflow.connect`. Thread-safe.
 
-    Each call is repeated until a master answers, so a change of leader only delays it. Errors are subclasses of
-    `TiflowError`. A call can be repeated after an error; give jobs an `id` so that none is submitted twice.
+    Requests are retried until a master answers, so a change of leader only delays them. Errors are subclasses of
+    `TiflowError`. You can retry a call after an error; give each job an `id` so that it is not submitted twice.
 
     Example::
 
@@ -54,7 +54,7 @@ class Client(Connection):
     secrets: Secrets  #: secrets of jobs; see `Secrets`
     admin: Admin  #: masters, executors and the audit log; see `Admin`
     apps: Apps  #: deployed apps; see `Apps`
-    schedules: Schedules  #: schedules, which start jobs at the times of a cron expression; see `Schedules`
+    schedules: Schedules  #: schedules, which start jobs according to a cron expression; see `Schedules`
 
     def _attach(self) -> None:
         self.projects = Projects(self._masters)
@@ -79,10 +79,10 @@ class Client(Connection):
         )
 
     def put(self, value: T, *, project: str = "") -> "Ref[T]":
-        """Store a value in the cluster, and return a reference that tasks accept in its place.
+        """Store a value in the cluster, and return a reference that you can pass to tasks instead of the value.
 
-        Large arguments are sent only once anyway, but each call has to pickle and hash them. A reference saves that.
-        When this returns, the value is on two machines.
+        A large argument is uploaded only once even without `put`, but every call still has to pickle and hash it. A
+        reference avoids that work. When this method returns, the value is stored on two machines.
 
         Example::
 
@@ -90,8 +90,8 @@ class Client(Connection):
             losses = [train.submit(weights, alpha) for alpha in (0.1, 0.2, 0.5)]
 
         Args:
-            value: Any value that can be pickled. Later changes to it have no effect.
-            project: Project of the jobs that will use it. Default: as for jobs.
+            value: Any picklable value. Changing it afterwards does not affect the stored copy.
+            project: Project of the jobs that will use the value. Default: the same project as for jobs.
 
         Raises:
             InvalidArgument: The value cannot be pickled.
@@ -100,7 +100,7 @@ class Client(Connection):
         return starting.put(self, value, project)
 
     def function(self, name: str) -> "NamedFunction":
-        """Return a task or a workflow of an app by its name, ``APP/FUNCTION``, for callers that do not have its code.
+        """Return a deployed task or workflow by its name, ``APP/FUNCTION``. The caller does not need its code.
 
         Example::
 
@@ -118,7 +118,7 @@ class Client(Connection):
         initargs: tuple[Any, ...] = (),
         **options: Any,
     ) -> "Executor":
-        """Return a `concurrent.futures.Executor` that runs its calls on the cluster. It ends with this client.
+        """Return a `concurrent.futures.Executor` that runs its calls on the cluster. It closes with this client.
 
         Example::
 
@@ -129,10 +129,10 @@ class Client(Connection):
             max_workers: Maximum number of calls that run at the same time; unlimited by default.
             initializer: Function that each worker process calls before its first call.
             initargs: Arguments of `initializer`.
-            options: See `Options`. The options of a task win over these.
+            options: See `Options`. A task's own options override these.
 
         Raises:
-            InvalidArgument: An option is invalid. The errors of the cluster are raised by the futures.
+            InvalidArgument: An option is invalid. Errors from the cluster are raised by the futures instead.
         """
         from tiflow.client.calls.executor import Executor
 
@@ -140,11 +140,11 @@ class Client(Connection):
         return Executor(self._calls, max_workers, initializer, initargs, **options)
 
     def job(self, id: str, *, uid: int | None = None) -> Job[Any]:
-        """Return the job of the current project that has this id now, or with `PROJECT:ID` a job of any project.
+        """Return the job with this id in the current project. Use `PROJECT:ID` for a job in another project.
 
         Args:
             id: The job id.
-            uid: The `JobInfo.uid` of the job, as `jobs` lists it. This saves a request.
+            uid: The job's `JobInfo.uid`, as listed by `jobs`. Passing it saves a request.
 
         Raises:
             NotFound: The job does not exist.
@@ -170,7 +170,7 @@ class Client(Connection):
         submitted_before_ms: int = 0,
         before_uid: int = 0,
     ) -> JobList:
-        """List the jobs that match all filters, the newest first, including archived ones.
+        """List the jobs that match all filters, newest first, including archived jobs.
 
         Args:
             limit: Maximum number of jobs.
@@ -180,10 +180,10 @@ class Client(Connection):
             labels: Labels that a job must have.
             function: Only list the calls of this function: "shop/f" for an app, "module:f", "module.f", or "f".
             schedule: Only list the runs of this schedule.
-            search: A part of the id.
+            search: Only list jobs whose id contains this text.
             submitted_after_ms: Only list jobs that were submitted after this time.
             submitted_before_ms: Only list jobs that were submitted before this time.
-            before_uid: The `next` of the previous page, to get the page after it.
+            before_uid: To get the next page, pass the `next` attribute of the previous page.
         """
         check_type("limit", limit, int)
         wanted = JobFilter(
@@ -210,8 +210,8 @@ class Client(Connection):
     ) -> Job[Any] | JobInfo:
         """Start a job from a job file.
 
-        When this returns, the job is on the disks of a majority of the masters. Files that contain the items are read
-        now, on this machine.
+        When this method returns, the job is stored on disk by a majority of the masters. Any item files are read
+        immediately, on this machine.
 
         Example::
 
@@ -219,12 +219,13 @@ class Client(Connection):
             client.start({"type": "fake", "config": {"worker-count": 4}})
 
         Args:
-            spec: The path of a job file, a dict with its keys, or what `tiflow.load_job` returns.
-            from_job: Id of an earlier job. Without `spec`, the new job is a copy of it, with the same items. With
-                `spec`, both are long-running jobs of one type, and the new job starts with a copy of the checkpoints.
-            dry_run: Only check the job, and return it as it would be. Its `waiting` says for each group how many
-                executors have room, or why none has.
-            options: Options that replace the values of the job file.
+            spec: The path of a job file, a dict with the same keys, or the result of `tiflow.load_job`.
+            from_job: Id of an earlier job. Without `spec`, the new job is a copy of that job, with the same items.
+                With `spec`, both must be long-running jobs of the same type, and the new job starts from a copy of
+                the earlier job's checkpoints.
+            dry_run: Validate the job and return it without starting it. For each group, the `waiting` field of the
+                result says how many executors have capacity, or why no executor does.
+            options: Options that override the values in the job file.
 
         Raises:
             InvalidArgument: The job is invalid. The message names the key, its value and the remedy.
@@ -256,13 +257,13 @@ class Client(Connection):
                 task, here and in the values of `env` and in `cwd`.
             items: Strings, or values that are inserted as JSON.
             count: Number of tasks, instead of `items`. Default: 1.
-            cwd: Directory in which tasks start. Default: the current directory if the executor has it, otherwise an
-                empty directory.
-            stdin: What each task reads: text, bytes, or the `pathlib.Path` of a file on this machine. `{index}` and
-                `{item}` are replaced in text and in the path. Default: nothing.
-            result: With "stdout", the result of a task is its output: a string, or bytes if it is not UTF-8. Default:
-                the result is None.
-            options: The options of calls and of jobs.
+            cwd: Directory in which tasks start. Default: the current directory if it exists on the executor, and
+                otherwise an empty directory.
+            stdin: Standard input for each task: text, bytes, or the `pathlib.Path` of a file on this machine.
+                `{index}` and `{item}` are replaced in the text or the path. Default: no input.
+            result: With "stdout", each task's result is its output: a string, or bytes if it is not valid UTF-8. By
+                default, the result is None.
+            options: Call options and job options; see `Options`.
 
         Raises:
             InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.

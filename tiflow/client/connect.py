@@ -1,4 +1,4 @@
-"""`tiflow.connect`, and the client that calls use when they name none."""
+"""`tiflow.connect`, and the default client for calls."""
 
 import os
 import socket
@@ -28,7 +28,7 @@ T = TypeVar("T")
 CONNECT_S = 1.0
 _IDENTITY = ("token", "cert_path", "key_path")
 
-_automatic: dict[object, Client] = {}  #: the client that a call has connected, by the task in which it did
+_automatic: dict[object, Client] = {}  #: automatically connected clients, by the task in which a call connected them
 substitute: Client | None = None  #: in `tiflow.testing.eager`: the client that all code gets instead of its own
 
 
@@ -45,10 +45,15 @@ def connect(
 ) -> Client:
     """Connect to a cluster, and return the client. Tasks and workflows use this cluster from now on.
 
-    Without `address` and `context`, this uses the first of: the cluster that the current connection has named or
-    started, the configured cluster (TIFLOW_MASTER_ADDRS or a context), a running `tiflow dev`, and a new cluster on
-    this machine. The connection lasts until the end of its `with` block, until `Client.close`, or until the end of
-    the program or task. It also works in forked children.
+    Without `address` or `context`, this uses the first of the following that exists:
+
+    1. the cluster that the current connection specified or started;
+    2. the configured cluster (TIFLOW_MASTER_ADDRS or a context);
+    3. a running `tiflow dev`;
+    4. a new cluster, which is started on this machine.
+
+    The connection stays open until its `with` block ends, `Client.close` is called, or the program or task ends. It
+    also works in forked child processes.
 
     Example::
 
@@ -59,14 +64,14 @@ def connect(
         address: One or more masters, as "host:port,host:port" or a list.
         context: Name of a context from `tiflow config set-context`. Its credentials replace the environment variables
             below.
-        token: A token from `tiflow token create`. Default without a certificate: TIFLOW_TOKEN, the file
-            TIFLOW_TOKEN_FILE, which is set in every task, or ~/.config/tiflow/tokens/HOST:PORT.
-        ca_path: PEM file with the certificate authority of a cluster with TLS. Default: TIFLOW_CA_PATH, or the
+        token: A token from `tiflow token create`. Without a certificate, it defaults to TIFLOW_TOKEN, the file
+            named by TIFLOW_TOKEN_FILE (which is set in every task), or ~/.config/tiflow/tokens/HOST:PORT.
+        ca_path: PEM file with the certificate authority of a cluster that uses TLS. Default: TIFLOW_CA_PATH, or the
             authority whose fingerprint is in the token.
         cert_path: PEM file with the client's certificate. Default: TIFLOW_CERT_PATH.
         key_path: PEM file with the private key of the certificate. Default: TIFLOW_KEY_PATH.
-        local: True always starts a cluster on this machine, and False never does. Closing the connection waits for
-            the jobs of such a cluster, and then stops it.
+        local: With True, always start a cluster on this machine. With False, never start one. Closing the connection
+            waits for the jobs on a local cluster, and then stops that cluster.
         timeout: Time after which a request fails if no master answers: seconds, "30s" or a timedelta.
 
     Raises:
@@ -84,7 +89,7 @@ def connect(
     if context is not None:
         named["context"] = context
     if local and named:
-        raise InvalidArgument(f"local = True: starts a new cluster, so leave out {' and '.join(named)}")
+        raise InvalidArgument(f"local = True: starts a new cluster, so remove {' and '.join(named)}")
     outer = current_connection(is_for_call=False)
     if outer is not None and address is None and context is None and not local:
         inherited = outer._named
@@ -138,7 +143,8 @@ def current_client() -> Client:
                 "tiflow.testing.eager"
             )
     for earlier in _automatic.copy():
-        is_of_other_task = earlier != task and not running.is_shared  # calls that share a process remove their own
+        # calls that share a process remove their own clients
+        is_of_other_task = earlier != task and not running.is_shared
         if is_of_other_task or (earlier == task and client is not None):
             _automatic.pop(earlier, None)
     client = _automatic.setdefault(task, Client())  # the first thread wins
@@ -149,7 +155,7 @@ def current_client() -> Client:
 
 
 def _close_with_task(client: Client) -> None:
-    """The calls of a client that a module or `setup` has connected last as long as the worker process."""
+    """Close the client with its task. A client connected by a module or `setup` lasts as long as the process."""
     if running.group is not None and not running.is_imported_code():
         client._is_of_tasks = True
         client._end_with_task()
@@ -161,7 +167,7 @@ def put(value: T, *, project: str = "") -> Ref[T]:
 
 
 def _is_configured() -> bool:
-    """Whether the user means a certain cluster. A local one would hide that this cluster is down."""
+    """Whether the user has chosen a cluster. Starting a local cluster would hide that the chosen one is down."""
     if any(name in os.environ for name in (*CLUSTER_VARIABLES, *CREDENTIAL_VARIABLES)):
         return True
     return bool(read_config().current_context)

@@ -1,9 +1,8 @@
 """The connection of a `Client`: its settings, its lifetime, and which connection is the current one.
 
-`connect` and `with` put a connection on top of the stack of their thread or coroutine. A thread or coroutine that has
-no connection borrows one from the main thread, unless that one may have the credentials of another user (`_lend`). A
-forked child keeps all connections, but the calls, the stored values and the local cluster of its parent still belong
-to the parent.
+`connect` and `with` push a connection onto the stack of their thread or coroutine. A thread or coroutine without a
+connection borrows the main thread's connection, unless its credentials may belong to another user (see `_lend`). A
+forked child keeps all connections, but the parent still owns its calls, its stored values and its local cluster.
 """
 
 import atexit
@@ -45,7 +44,8 @@ if TYPE_CHECKING:  # most commands do not need them
 
 T = TypeVar("T")
 
-WITHOUT_BLOCK_MAX = 8  #: connections without a `with` block that a stack remembers; a server may make one per request
+#: how many connections without a `with` block a stack remembers; a server may open one per request
+WITHOUT_BLOCK_MAX = 8
 
 
 class _Entry(NamedTuple):
@@ -54,7 +54,8 @@ class _Entry(NamedTuple):
     connection: "Connection"
     is_block: bool  #: whether a `with` block has added it
     is_of_coroutine: bool
-    older_threads: "weakref.WeakSet[threading.Thread]"  #: if the block has credentials: threads that it did not start
+    #: if the block has credentials: the threads that existed before it
+    older_threads: "weakref.WeakSet[threading.Thread]"
 
 
 _own_stack: ContextVar[tuple[_Entry, ...]] = ContextVar("connections", default=())
@@ -84,11 +85,11 @@ class Connection:
     ) -> None:
         check_type("address", address, str | Sequence[str] | None)
         check_type("context", context, str | None)
-        if not isinstance(token, str):  # without its value
+        if not isinstance(token, str):  # the message must not show the value
             raise InvalidArgument(f"token: must be a string, got {type(token).__name__}")
         addresses = parse_addresses(address or (), "address")
         if address is not None and not addresses:
-            raise InvalidArgument("address is empty; write at least one address, for example 127.0.0.1:10240")
+            raise InvalidArgument("address is empty; specify at least one address, for example 127.0.0.1:10240")
         name, chosen = choose(Context(addresses, ca_path, cert_path, key_path, token=token), context)
         #: the credentials that the caller has chosen; () if they are the configured ones
         self._identity = (token, cert_path, context) if token or cert_path or context else ()
@@ -127,7 +128,7 @@ class Connection:
         self._own_calls: Any = None
         self._lock = threading.RLock()
         self._task = own_task()
-        self._is_of_tasks = False  #: whether a task has connected, and not a script, a module or `setup`
+        self._is_of_tasks = False  #: whether a task opened this connection, rather than a script, a module or `setup`
         self._awaits_end_of_task = False
         self._blocks = 0  #: open `with` blocks
         self._is_closed = False
@@ -173,7 +174,7 @@ class Connection:
         import multiprocessing.util
 
         _to_close[self] = None
-        if multiprocessing.parent_process():  # its children end without `atexit`
+        if multiprocessing.parent_process():  # children of multiprocessing exit without running `atexit`
             multiprocessing.util.Finalize(None, self.close, exitpriority=10)
 
     def _leave_work_to_parent(self) -> None:
@@ -186,14 +187,15 @@ class Connection:
     def close(self, *, cancel: bool = False) -> None:
         """Wait for the calls of `submit` and `map`, release the values of `put`, and disconnect.
 
-        The results of futures stay readable. Jobs continue on the cluster. If `connect` has started a local cluster,
-        this waits for the jobs, too, and then stops the cluster. A forked child ends only its own calls.
+        The results of futures remain readable, and jobs keep running on the cluster. If `connect` started a local
+        cluster, this also waits for its jobs, and then stops the cluster. In a forked child, only the child's own
+        calls are affected.
 
         Args:
-            cancel: Whether to stop the calls and the jobs of a local cluster instead of waiting for them.
+            cancel: Cancel the calls, and the jobs on a local cluster, instead of waiting for them.
 
         Raises:
-            FailedPrecondition: Jobs of the local cluster could never end, and were dropped.
+            FailedPrecondition: Some jobs on the local cluster could never have finished, and were dropped.
         """
         self._close(cancels_calls=cancel, cancels_jobs=cancel)
 
@@ -226,7 +228,7 @@ class Connection:
         elif isinstance(error, KeyboardInterrupt):
             self._close(cancels_calls=True, cancels_jobs=True, fetch=False)
         else:
-            with suppress(FailedPrecondition):  # the dropped jobs are named on stderr, and `error` matters more
+            with suppress(FailedPrecondition):  # the dropped jobs are listed on stderr, and `error` matters more
                 self._close(cancels_calls=True, cancels_jobs=False)
 
     def _end_with_task(self) -> None:
@@ -338,7 +340,7 @@ def _is_in_coroutine() -> bool:
 
 
 def _pushed(stack: Sequence[_Entry], entry: _Entry) -> tuple[_Entry, ...]:
-    """Return the stack with a new entry. The entry of a block replaces the one that `connect` has made."""
+    """Return the stack with a new entry. The entry of a `with` block replaces the entry made by `connect`."""
     kept = [one for one in stack if not one.connection._is_closed]
     kept = [one for one in kept if one.is_block or one.connection is not entry.connection]
     without_block = [one for one in kept if not one.is_block]
@@ -359,7 +361,7 @@ def current_connection(*, is_for_call: bool = True) -> Connection | None:
     """Return the newest open connection of this thread or coroutine, or else of the main thread.
 
     A coroutine does not borrow from the `with` block of another coroutine, which may end at any time. Unless
-    `is_for_call` is set, a connection that cannot be borrowed is skipped instead of refused.
+    `is_for_call` is set, a connection that cannot be borrowed is skipped instead of raising an error.
 
     Raises:
         FailedPrecondition: The connection of the main thread may belong to another user.
@@ -382,7 +384,7 @@ def current_connection(*, is_for_call: bool = True) -> Connection | None:
 
 
 def oldest_connection() -> Connection | None:
-    """Return the oldest open connection of any thread or coroutine. Raises as `current_connection`."""
+    """Return the oldest open connection of any thread or coroutine. Raises like `current_connection`."""
     for reference in _open.keyrefs():
         connection = reference()
         if connection is not None and _is_usable(connection):
@@ -391,23 +393,23 @@ def oldest_connection() -> Connection | None:
 
 
 def _lend(connection: Connection, *, is_unrelated: bool) -> Connection:
-    """Return a connection for a thread or coroutine that has none, or raise FailedPrecondition.
+    """Lend a connection to a thread or coroutine that lacks its own, or raise FailedPrecondition.
 
-    A server connects with the credentials of each request, and nothing tells for which request a thread works. So
-    chosen credentials are lent only if they are the first of this process. `is_unrelated`: whether they belong to a
-    `with` block that may have nothing to do with the caller.
+    A server may connect with different credentials for each request, and there is no way to tell which request a
+    thread is working on. So explicit credentials are only lent if they are the first that this process has used.
+    `is_unrelated` says whether they belong to a `with` block that may have nothing to do with the caller.
     """
     if connection._identity and (connection._has_rival or is_unrelated):
         raise FailedPrecondition(
-            "this thread or coroutine has no connection, and the open one has a token, certificate or context that "
-            "may belong to another user; write `with client:` or `with tiflow.connect(...):` around this call, or "
-            "run it with asyncio.to_thread"
+            "this thread or coroutine has no connection, and the open connection uses a token, certificate or "
+            "context that may belong to another user; wrap this call in `with client:` or "
+            "`with tiflow.connect(...):`, or run it with asyncio.to_thread"
         )
     return connection
 
 
 def _is_usable(connection: Connection) -> bool:
-    """A worker process runs many tasks, and a task must not inherit the connection that another one has left open."""
+    """A worker process runs many tasks, and a task must not inherit a connection that another task left open."""
     return not connection._is_closed and connection._task == own_task()
 
 
@@ -417,7 +419,7 @@ def _close_all() -> None:
         error = getattr(sys, "last_value", None)
     while _to_close:
         connection, _ = _to_close.popitem()
-        with suppress(TiflowError):  # the dropped jobs are named on stderr
+        with suppress(TiflowError):  # the dropped jobs are listed on stderr
             connection._close_after(error)
 
 

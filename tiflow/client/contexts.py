@@ -1,4 +1,4 @@
-"""Contexts: clusters with their credentials, by name, in ~/.config/tiflow/config.toml."""
+"""Contexts: named clusters and their credentials, stored in ~/.config/tiflow/config.toml."""
 
 import os
 import re
@@ -23,7 +23,7 @@ PATHS = ("ca_path", "cert_path", "key_path", "token_file")
 
 
 class Context(Struct, frozen=True, rename="kebab"):
-    """A cluster and the credentials for it. "": not set."""
+    """A cluster and its credentials. An empty string means that a field is not set."""
 
     master_addrs: tuple[str, ...] = ()
     ca_path: str = ""
@@ -41,7 +41,7 @@ class Config(Struct, frozen=True, rename="kebab"):
     contexts: dict[str, Context] = {}
 
     def get(self, name: str, key: str = "context") -> Context:
-        """Return a context. Raises InvalidArgument, which says that `key` has named it."""
+        """Return a context. Raises InvalidArgument, whose message names `key` as the source of the name."""
         if name not in self.contexts:
             known = f"use one of {', '.join(sorted(self.contexts))}, or " if self.contexts else ""
             raise InvalidArgument(
@@ -55,7 +55,7 @@ def config_path() -> Path:
 
 
 def context_names() -> list[str]:
-    """Return the names of the contexts, for shell completion. Prints nothing, and raises nothing."""
+    """Return the names of the contexts, for shell completion. Never prints or raises."""
     try:
         return sorted(_checked(_read_tree()).contexts)
     except InvalidArgument:
@@ -65,18 +65,22 @@ def context_names() -> list[str]:
 def read_config() -> Config:
     """Return the content of the file, which need not exist. Raises InvalidArgument."""
     config, path = _checked(_read_tree()), config_path()
-    if config.contexts and sys.platform != "win32" and (mode := path.stat().st_mode & 0o777) & 0o066:
-        _warn_once(f"warning: other users have access to {path} (mode {mode:o}); run `chmod 600 {path}`")
+    if config.contexts and sys.platform != "win32":
+        mode = path.stat().st_mode & 0o777
+        if mode & 0o066:
+            _warn_once(f"warning: other users have access to {path} (mode {mode:o}); run `chmod 600 {path}`")
     return config
 
 
 @contextmanager
 def edit_config() -> Iterator[dict[str, Any]]:
-    """Yield the content of the file, and write it back with its comments. Other writers wait. An invalid file can be
-    repaired, but a valid one cannot become invalid. Raises InvalidArgument, OSError."""
+    """Yield the content of the file, and then write it back with its comments preserved. Other writers wait.
+
+    An invalid file can be repaired, but a valid file cannot be made invalid. Raises InvalidArgument and OSError.
+    """
     import tomlkit
 
-    path = Path(os.path.realpath(config_path()))  # a link to it must survive
+    path = Path(os.path.realpath(config_path()))  # a symlink to the file must survive
     config_dir().mkdir(0o700, parents=True, exist_ok=True)
     with open(os.open(config_dir() / "config.lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
         _lock(lock.fileno())
@@ -101,26 +105,31 @@ def _lock(fd: int) -> None:
 
 
 def check_context(name: str, context: Context, prefix: str) -> Context:
-    """Return it with normal addresses and absolute paths. Raises InvalidArgument, whose keys begin with `prefix`."""
+    """Return the context with normalized addresses and absolute paths.
+
+    Raises InvalidArgument, with `prefix` in front of the key in its message.
+    """
     if not re.fullmatch(NAME, name):
         raise InvalidArgument(f"context {show(name)}: the name must be 1 to 64 letters, digits, and any of _ . -")
-    if not (addresses := parse_addresses(context.master_addrs, f"{prefix}master-addrs")):
-        raise InvalidArgument(f"{prefix}master-addrs: is missing; name the masters, for example ip0:10240")
+    addresses = parse_addresses(context.master_addrs, f"{prefix}master-addrs")
+    if not addresses:
+        raise InvalidArgument(f"{prefix}master-addrs: is required; specify the masters, for example ip0:10240")
     if context.token and context.token_file:
         raise InvalidArgument(f"{prefix}token-file: cannot be combined with a token; remove one of them")
     if bool(context.cert_path) != bool(context.key_path):
         missing = "key-path" if context.cert_path else "cert-path"
-        raise InvalidArgument(f"{prefix}{missing}: is missing; a certificate needs both cert-path and key-path")
+        raise InvalidArgument(f"{prefix}{missing}: is required; a certificate needs both cert-path and key-path")
     if context.project:
         check_id(f"{prefix}project", context.project)
-    given = {key: path for key in PATHS if (path := getattr(context, key))}
+    given = {key: getattr(context, key) for key in PATHS if getattr(context, key)}
     paths = {key: os.path.join(config_dir().absolute(), os.path.expanduser(path)) for key, path in given.items()}
     token = context.token and checked(context.token, f"{prefix}token")
     return msgspec.structs.replace(context, master_addrs=addresses, token=token, **paths)
 
 
 def _read_tree() -> dict[str, Any]:
-    if not os.path.exists(path := str(config_path())):
+    path = str(config_path())
+    if not os.path.exists(path):
         return {}
     from tiflow.base.toml import read_toml
 

@@ -1,7 +1,7 @@
 """Fetches large results, which are kept on the executors or in a shared store, and not in the log.
 
-If a result of a running job is lost, its task runs again. An ended job never changes because it is read: the reader
-gets an error, unless it has asked for the task to run again.
+If a result of a running job is lost, its task runs again. Reading never changes an ended job: the reader gets an
+error instead, unless it explicitly asked for the task to run again.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ else:  # most commands do not need it
 log = logging.getLogger(__name__)
 
 FETCH_S_MAX = 60.0  #: time limit for a result whose executor is alive but does not return it
-COPIES_S_MAX = 10.0  #: time for which the machines with the copies of a durable result may be restarting
-DAMAGED_MAX = 3  #: a result that arrives damaged this often is damaged on its executor, so it is lost
+COPIES_S_MAX = 10.0  #: how long to wait for restarting machines that hold the copies of a durable result
+DAMAGED_MAX = 3  #: after this many damaged transfers, the executor's copy counts as damaged, and the result as lost
 
 
 class Kept(NamedTuple):
@@ -66,7 +66,8 @@ class Fetcher:
         self._is_retry = is_retry
         self.job_has_ended = False  #: as far as the caller knows; then the masters need not be told of a loss
         self._warned: set[str] = set()  #: executors whose lost results were logged
-        self._store_reader: ExecutorInfo | None = None  #: has read the store when this process could not
+        #: the executor that read the store when this process could not
+        self._store_reader: ExecutorInfo | None = None
         self._store: str | None = None  #: URL of the shared store according to the masters; None: not yet known
 
     def __call__(
@@ -126,7 +127,7 @@ class Fetcher:
         return None
 
     def _fetch_durable(self, kept: Kept, stop: threading.Event) -> Fetched:
-        """Ask the executor that has run the task first, because the copies pass through the leader."""
+        """Ask the executor that ran the task first, because reading a copy goes through the leader."""
         with suppress(_Missing, DamagedResult):
             found = self._from_executor(kept, kept.row.address)
             if isinstance(found, bytes):
@@ -136,7 +137,9 @@ class Fetcher:
             part = self._masters.call(api.ReadResult(self._job_id, self._uid, kept.row.row, len(data)))
             data += part
             if not part and time.monotonic() > give_up_s:
-                return self._rerun(kept, COPIES_ARE_AWAY, missing=True) if self._is_retry else COPIES_ARE_AWAY
+                if self._is_retry:
+                    return self._rerun(kept, COPIES_ARE_AWAY, missing=True)
+                return COPIES_ARE_AWAY
             if stop.wait(0 if part else WAIT_S_MAX):
                 return None
         if hashlib.sha256(data).hexdigest() != kept.file.sha256:
@@ -166,7 +169,7 @@ class Fetcher:
         return pb.FetchRequest(job_uid=self._uid, group=kept.row.group, index=kept.task, attempt=kept.row.attempt)
 
     def _url(self, kept: Kept) -> str:
-        """Return the URL that a result must have in the shared store; "" if the cluster has none."""
+        """Return the URL that a result must have in the shared store, or "" if there is no shared store."""
         if self._store is None:
             self._store = self._masters.call(api.GetResultStore())
         task = self._uid, kept.row.group, kept.task, kept.row.attempt
@@ -187,7 +190,8 @@ class Fetcher:
             return data
 
         with suppress(_Missing, TiflowError):
-            found = through(reader) if (reader := self._store_reader) else self._read_store(kept)
+            reader = self._store_reader
+            found = through(reader) if reader else self._read_store(kept)
             if isinstance(found, bytes):
                 return found
         self._store_reader = None
@@ -206,7 +210,7 @@ class Fetcher:
 
     def _read_store(self, kept: Kept) -> bytes | str:
         if MASK in kept.file.url:
-            return "only executors have the login of the store"
+            return "only executors have the credentials for the store"
         try:
             data = shared_store.get(self._url(kept), kept.file.size_bytes)
         except FileNotFoundError as error:

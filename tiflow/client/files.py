@@ -24,7 +24,7 @@ class TaskFile:
     job_uid: int  #: unique number of the job's submission
 
     def read(self) -> Iterator[bytes]:
-        """Yield the content of the file, in parts. Raises NotFound or Unavailable."""
+        """Yield the content of the file in chunks. Raises NotFound or Unavailable."""
         from tiflow.rpc.tiflow_pb2 import FetchRequest  # most commands do not need protobuf
 
         request = FetchRequest(
@@ -34,7 +34,7 @@ class TaskFile:
         return channels.read(self.address, request)
 
     def path_below(self, directory: Path, *, alone: bool) -> Path:
-        """Return the path for saving the file below a directory.
+        """Return the path at which to save the file under a directory.
 
         This is directory/name if the task is `alone`, otherwise directory/group/index/name.
 
@@ -88,10 +88,12 @@ def list_files(
     for file in files:
         vars(file)["_channels"] = channels  # not a field, because the fields are printed as JSON
     listed = FileList(sorted(files, key=lambda file: (file.group, file.index, file.name)))
-    keeping = {group.name for group in (job.spec.groups if job.spec is not None else ()) if group.outputs}
+    groups = job.spec.groups if job.spec is not None else ()
+    keeping = {group.name for group in groups if group.outputs}
     lost: Counter[str] = Counter()
-    for ended in history if silent and keeping else ():
-        if ended.executor in silent and ended.group in keeping:
-            lost[silent[ended.executor]] += ended.stop - ended.start
+    if silent and keeping:
+        for ended in history:
+            if ended.executor in silent and ended.group in keeping:
+                lost[silent[ended.executor]] += ended.stop - ended.start
     listed.missing = tuple(f"{why}, so the files of {tasks} tasks are missing" for why, tasks in lost.items())
     return listed

@@ -47,7 +47,7 @@ else:  # most commands do not need them
     pb = Deferred("tiflow.rpc.tiflow_pb2")
     job_file = Deferred("tiflow.spec.job_file")
 
-PROGRESS_POLL_S = 0.25  #: time between two looks at a job whose progress is shown and cannot be watched
+PROGRESS_POLL_S = 0.25  #: polling interval for a job whose progress is shown but cannot be watched
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
 T = TypeVar("T")
@@ -56,10 +56,10 @@ R_co = TypeVar("R_co", covariant=True)
 
 @dataclass(frozen=True)
 class Job(HasFuture[R_co]):
-    """Work that the cluster owns, as `start` and `Client.job` return it. Thread-safe.
+    """A job that runs on the cluster, as returned by `start` and `Client.job`. Thread-safe.
 
-    The object is bound to one job. If that job is deleted, all methods raise NotFound, even if a newer job has the
-    same id. Awaiting a job returns its `result`; canceling the coroutine leaves the job alone.
+    The object refers to one specific job. If that job is deleted, all methods raise NotFound, even if a newer job has
+    the same id. Awaiting a job returns its `result`. Canceling the awaiting coroutine does not cancel the job.
 
     Example::
 
@@ -68,8 +68,8 @@ class Job(HasFuture[R_co]):
     """
 
     _client: Connection = field(compare=False, repr=False)
-    id: str  #: job id, which begins with its project and a colon if that is not the client's current project
-    uid: int  #: unique number of the job; a later job with the same id has another one
+    id: str  #: the job id, prefixed with `PROJECT:` if the job is not in the client's current project
+    uid: int  #: unique number of the job; a later job with the same id has a different uid
     _cluster: frozenset[str] = field(init=False, repr=False)  #: jobs of different clusters are never equal
 
     def __post_init__(self) -> None:
@@ -78,15 +78,16 @@ class Job(HasFuture[R_co]):
     # ---- waiting
 
     def result(self, timeout: float | str | timedelta | None = None) -> R_co:
-        """Wait until the job has ended, and return its value. That is a list for a map, and for several tasks.
+        """Wait for the job to end, and return its value. For a map or a job with several tasks, the value is a list.
 
-        If tasks have raised exceptions, the exception of the first one is raised.
+        If any tasks raised an exception, the exception of the first such task is raised.
 
         Args:
-            timeout: Time limit, in seconds or as in "30s". With 0, the job must have ended. Default: unlimited.
+            timeout: Time limit, in seconds or as a string such as "30s". With 0, the job must already have ended.
+                Default: unlimited.
 
         Raises:
-            TimeoutError: The job has not ended in time, or the masters did not answer in time. It keeps running.
+            TimeoutError: The job did not end in time, or the masters did not answer in time. The job keeps running.
             TaskFailed: A task crashed, timed out or exited with an error code, or the job missed its deadline.
             Canceled: The job was canceled.
         """
@@ -114,15 +115,15 @@ class Job(HasFuture[R_co]):
     ) -> Results[Any]:
         """Yield the value of each task as soon as it is available, with `for` or `async for`.
 
-        A task without a value raises as in `result`. While the job runs, a result that is lost with its executor is
-        computed again. Once the job has ended, such a result is an error.
+        If a task has no value, the iterator raises the same error as `result`. While the job is running, a result
+        that is lost with its executor is recomputed. After the job has ended, a lost result is an error.
 
         Args:
-            ordered: Yield the values in the order of the tasks. With False, in the order in which the tasks end.
+            ordered: Yield the values in task order. With False, yield them in the order in which the tasks finish.
             return_exceptions: Yield the exception of a task instead of raising it.
             details: Yield a `tiflow.types.Result` for each task, with its index, its state, and its value or error.
-            pickles: Load pickled values, which can run arbitrary code. Use False for jobs of untrusted users: such
-                values are then replaced by their JSON copy. A task whose value has no copy counts as failed.
+            pickles: Load pickled values, which can run arbitrary code. Use False for jobs from untrusted users. Each
+                pickled value is then replaced by its JSON copy, and a task whose value has no copy counts as failed.
             rerun_lost: Retry the tasks whose results cannot be read. An ended job then runs again, and may fail.
         """
         reader = JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
@@ -131,14 +132,14 @@ class Job(HasFuture[R_co]):
         return Results(reader, reader.values(ordered=ordered, return_exceptions=return_exceptions))
 
     def wait(self, timeout: float | str | timedelta | None = None, *, progress: bool = False) -> JobInfo:
-        """Wait until the job has ended, and return its final state. This does not raise if the job has failed.
+        """Wait for the job to end, and return its final state. Does not raise an exception if the job failed.
 
         Args:
-            timeout: As for `result`.
+            timeout: Same as for `result`.
             progress: Show the progress on stderr: a bar in a terminal, otherwise a line every few seconds.
 
         Raises:
-            TimeoutError: The job has not ended in time, or the masters did not answer in time. It keeps running.
+            TimeoutError: The job did not end in time, or the masters did not answer in time. The job keeps running.
         """
         if timeout is None:
             check_may_block()
@@ -156,7 +157,7 @@ class Job(HasFuture[R_co]):
         return job
 
     def _states(self, deadline_s: float, interval_s: float) -> Iterator[JobInfo]:
-        """Yield the state of the job after each interval, and for the last time at its end or at the deadline."""
+        """Yield the job's state after each interval, and one last time when it ends or the deadline passes."""
         masters = self._client._masters
 
         def call(request: api.Request[T]) -> T:
@@ -182,7 +183,7 @@ class Job(HasFuture[R_co]):
             due_s = min(deadline_s, now_s + interval_s)
 
     def _as_future(self) -> JobFuture:
-        """Return a future of `result`. It needs no thread of its own. Canceling it leaves the job alone."""
+        """Return a future for `result`. It needs no thread of its own, and canceling it does not cancel the job."""
         return self._client._job_waiter.add(self.uid, self.result)
 
     def __await__(self) -> Generator[Any, None, R_co]:
@@ -210,15 +211,15 @@ class Job(HasFuture[R_co]):
         steps_limit: int = 1_000,
         steps_state: StepState = "",
     ) -> JobInfo:
-        """Return the state and the progress of the job, and why its tasks wait.
+        """Return the job's state and progress, and the reasons why its tasks are waiting.
 
         Args:
             spec: Include the description of the job, without its items.
             details: Return a `tiflow.types.JobDetails`, with the description, the errors of tasks, the steps of a
                 workflow, and the checkpoints of a long-running job. No pickles are loaded.
-            steps_from: Number of the first step, or -N for the last N steps.
+            steps_from: Number of the first step to include, or -N for the last N steps.
             steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
-            steps_state: Only steps in this state, such as "failed".
+            steps_state: Only include steps in this state, such as "failed".
         """
         job = self._client._masters.call(api.GetJob(self.id, spec or details, own_task(), self.uid))
         if not details:
@@ -258,14 +259,14 @@ class Job(HasFuture[R_co]):
         from_ms: int = 0,
         to_ms: int = 0,
     ) -> JobHistory:
-        """Return what has happened to the job and to its tasks.
+        """Return the history of the job and its tasks.
 
         Args:
             index: Only include this task. Default: all tasks.
             group: Name of the task's group. Default: the first group.
-            attempts: Also ask the executors for the times and the resources of the attempts. Neighboring attempts
-                are merged if there are more than 5,000.
-            ends: Also read every recorded end of the job's tasks. Unlike `JobHistory.tasks`, these are complete.
+            attempts: Also ask the executors for the timing and resource usage of each attempt. Adjacent attempts are
+                merged if there are more than 5,000.
+            ends: Also read every recorded task completion. Unlike `JobHistory.tasks`, this list is complete.
             from_ms: Without `index`, only include attempts that ran at or after this time.
             to_ms: Without `index`, only include attempts that ran at or before this time. Default: no end.
 
@@ -303,9 +304,9 @@ class Job(HasFuture[R_co]):
 
         Args:
             group: Only list tasks of this group, in order of their indexes. Default: all groups, running tasks first.
-            state: Only list tasks in this state, for example "failed", or in these states. Needs `group` if the job
-                has several.
-            start: Index of the first task, with `group`.
+            state: Only list tasks in this state or these states, for example "failed". Requires `group` if the job
+                has several groups.
+            start: Index of the first task to list. Used together with `group`.
             limit: Maximum number of tasks.
 
         Raises:
@@ -329,7 +330,7 @@ class Job(HasFuture[R_co]):
     ) -> Iterator[LogChunk]:
         """Yield the output of a task.
 
-        The function of a workflow has a new attempt after each wait. Its steps name the attempt of each call.
+        A workflow function starts a new attempt after each wait. Each step records the attempt that ran its call.
 
         Example::
 
@@ -342,13 +343,13 @@ class Job(HasFuture[R_co]):
             attempt: Number of the attempt. Default: the latest one.
             follow: Wait for the task to start, and continue until it has ended.
             stream: "stdout" or "stderr". Default: both.
-            tail_bytes: Only read the last bytes. Default: all.
-            tail_lines: Only read the last lines of each stream. Default: all.
-            since: Only read the most recent output, in seconds or as in "10m". Default: all.
+            tail_bytes: Only read this many bytes from the end. Default: all.
+            tail_lines: Only read this many lines from the end of each stream. Default: all.
+            since: Only read output that is at most this old, in seconds or as a string such as "10m". Default: all.
             timestamps: Set `LogChunk.at_ms`. Its precision is a second, or a thousandth of the attempt's age.
 
         Raises:
-            NotFound: The task or its output does not exist. The message has the reason.
+            NotFound: The task or its output does not exist. The message explains why.
         """
         since_ms = round(_seconds(since, "since") * 1_000)
         job = self.info()
@@ -376,8 +377,9 @@ class Job(HasFuture[R_co]):
         return read_logs(self._client._masters, self._client._executors, self.id, request)
 
     def stack(self, index: int | None = None, *, group: str = "") -> TaskStack:
-        """Return where a running Python task is: the calls of its threads and waiting coroutines. The task keeps
-        running. ``print(job.stack())`` looks like a traceback.
+        """Return the call stacks of a running Python task, for its threads and its waiting coroutines.
+
+        The task keeps running. ``print(job.stack())`` looks like a traceback.
 
         Args:
             index: Index of the task. Default: the first task that is running.
@@ -385,12 +387,12 @@ class Job(HasFuture[R_co]):
 
         Raises:
             NotFound: The task does not exist.
-            FailedPrecondition: The task is not running, is a command, or has not answered within 5 seconds.
+            FailedPrecondition: The task is not running, is a command, or did not answer within 5 seconds.
         """
         return self._client._masters.call(api.GetStack(self.id, group, index, self.uid))
 
     def files(self) -> FileList:
-        """List the files that were kept for the job, as selected by its `outputs`. `TaskFile.read` reads one.
+        """List the files that the job's `outputs` option kept. Use `TaskFile.read` to read a file.
 
         Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
         """
@@ -405,17 +407,18 @@ class Job(HasFuture[R_co]):
     # ---- changing
 
     def cancel(self, *, reason: str = "", force: bool = False) -> JobInfo:
-        """Cancel the job, and record the `reason` in its history. An ended job does not change.
+        """Cancel the job, and record the `reason` in its history. Has no effect on a job that has ended.
 
-        Running tasks get SIGTERM, and SIGKILL after their grace period. Use `wait` to wait for their end.
-        A workflow then gets `tiflow.Canceled`, and can clean up during its `grace`. `force` skips or ends that.
+        Running tasks receive SIGTERM, and then SIGKILL after their grace period. Use `wait` to wait for them to stop.
+        In a workflow, `tiflow.Canceled` is then raised, and the workflow can clean up during its `grace` period.
+        `force` skips that cleanup, or cuts it short.
         """
         return self._client._masters.call(api.CancelJob(self.id, reason, self.uid, force))
 
     def pause(self, *, reason: str = "") -> JobInfo:
-        """Start no more tasks of the job, and record the `reason` in its history. An ended job does not change.
+        """Stop starting the job's tasks, and record the `reason` in its history. Has no effect on an ended job.
 
-        Tasks that are already on an executor run to their end. The job master and the workers of a long-running job
+        Tasks that are already on an executor run to completion. The job master and workers of a long-running job
         are stopped, and resume from their checkpoints after `resume`.
         """
         return self._client._masters.call(api.PauseJob(self.id, reason, self.uid))
@@ -434,29 +437,29 @@ class Job(HasFuture[R_co]):
         dry_run: bool = False,
         progress: bool = False,
     ) -> JobInfo:
-        """Run the failed and canceled tasks of the ended job again, or restart a long-running job.
+        """Rerun the failed and canceled tasks of an ended job, or restart a long-running job.
 
-        Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The deadline of
-        the job and its counts of failures start over.
+        Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The job's
+        deadline and failure counts are reset.
 
-        A workflow continues at its failed step, in the current version of its app. This method first waits until an
-        executor has checked that the version fits the steps that are kept. `JobInfo.repair` names the version.
+        A workflow continues from its failed step, using the current version of its app. This method first waits for
+        an executor to check that this version is compatible with the kept steps. `JobInfo.repair` shows the version.
 
         The members of a long-running job continue from their checkpoints. Running members are stopped first, and
-        members that wait after a failure start at once.
+        members that are waiting to restart after a failure start immediately.
 
         Args:
             group: Only retry tasks of this group, or only restart this member. Default: all.
             tasks: Only retry the tasks with these indexes in `group`. Default: all tasks.
-            same_version: Continue a workflow with the code that it has.
-            from_step: Also repeat the step with this number or name, and all later steps. Children, and calls that
-                had succeeded, get new idempotency keys.
+            same_version: Continue a workflow with its existing code instead of the current version.
+            from_step: Also repeat the step with this number or name, and all later steps. Child workflows, and calls
+                that had succeeded, get new idempotency keys.
             dry_run: Only check that the workflow can continue.
             progress: Show the progress of the check on stderr.
 
         Raises:
-            FailedPrecondition: The job has not ended, has no task or step to retry, does not fit the current version,
-                or belongs to a client process. Nothing has changed.
+            FailedPrecondition: The job has not ended, has no task or step to retry, is incompatible with the current
+                version, or belongs to a client process. Nothing was changed.
             InvalidArgument, NotFound: The job has no such group, task, member or step.
         """
         ranges = tuple((index, index + 1) for index in sorted(set(tasks)))
@@ -465,18 +468,18 @@ class Job(HasFuture[R_co]):
         return self._after_checks(request, progress)
 
     def upgrade(self, *, dry_run: bool = False, progress: bool = False) -> JobInfo:
-        """Move the waiting workflow and its children to the current version of their app.
+        """Move a waiting workflow and its children to the current version of their app.
 
-        This method first waits until an executor has checked that the version fits the recorded steps.
-        `JobInfo.repair` names the old and the new version.
+        This method first waits for an executor to check that the version is compatible with the recorded steps.
+        `JobInfo.repair` shows the old and the new version.
 
         Args:
             dry_run: Only check the version.
             progress: Show the progress of the check on stderr.
 
         Raises:
-            FailedPrecondition: The job is not a waiting workflow of an app, or does not fit the current version.
-                Nothing has changed.
+            FailedPrecondition: The job is not a waiting workflow of an app, or is incompatible with the current
+                version. Nothing was changed.
         """
         request = api.UpgradeJob(self.id, ids.new_uid(self._client._rng), dry_run, self.uid)
         return self._after_checks(request, progress)
@@ -492,7 +495,7 @@ class Job(HasFuture[R_co]):
                 Job(self._client, info.id, info.uid).wait(progress=progress)
 
     def delete(self) -> None:
-        """Delete the ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""
+        """Delete the job with its results, logs and files. Raises FailedPrecondition if the job has not ended."""
         self._client._masters.call(api.DeleteJob(self.id, self.uid), done_if=NotFound)
 
     def update(self, new: JobSpec | Mapping[str, Any]) -> JobChange:
@@ -504,12 +507,12 @@ class Job(HasFuture[R_co]):
             job.update({"worker-count": 8})
 
         Args:
-            new: The new description of the job, or only its complete new config. The config, the path, and the
-                options for retries, timeout, grace and ulimits may change.
+            new: The new description of the job, or just its complete new config. You can change the config, the
+                path, and the options for retries, timeout, grace and ulimits.
 
         Raises:
-            InvalidArgument: The description is invalid, or the job type refuses the config. Nothing has changed.
-            FailedPrecondition: Another key differs, or the job has no job master or has succeeded.
+            InvalidArgument: The description is invalid, or the job type rejects the config. Nothing was changed.
+            FailedPrecondition: Some other setting differs, the job has no job master, or the job has succeeded.
         """
         if isinstance(new, Mapping):
             old = self.info(spec=True).spec
@@ -517,20 +520,20 @@ class Job(HasFuture[R_co]):
             work = master_of(old)
             new = replace(old, groups=(replace(old.groups[0], work=master_work(work.type, new, work.path)),))
         if not isinstance(new, JobSpec):
-            raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job as tiflow.load_job returns it")
+            raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job returned by tiflow.load_job")
         spec = job_file.in_project(replace(new, id=self.id), "", self._client.project)
         with ship.shipped(spec, self._client._new_upload(spec.project)) as spec:
             return self._client._masters.call(api.UpdateJob(spec, self.uid))
 
     def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
-        """Send a value to the workflow, which gets it once from `tiflow.signal(name)`, now or later.
+        """Send a value to a workflow. The workflow receives it once, now or later, from `tiflow.signal(name)`.
 
-        When this returns, the signal is replicated. If the job ends without receiving it, `JobInfo.warnings` and the
-        history of the job say so, and `result` logs the warning.
+        When this method returns, the signal is replicated. If the job ends without receiving the signal, a warning
+        appears in `JobInfo.warnings` and in the job's history, and `result` logs it.
 
         Args:
             name: Name of the signal.
-            value: Any value of up to 64 KiB that can be pickled.
+            value: Any picklable value of up to 64 KiB.
             key: An idempotency key. If the job has already accepted a signal with this name and key, the call
                 succeeds and has no effect, even after the job has ended.
 
@@ -552,12 +555,12 @@ class Job(HasFuture[R_co]):
         """Send a GET or POST request to a member of the long-running job, and return its answer.
 
         Args:
-            path: A route of the job master, or workers/NAME/PATH. It may have a query.
-            post: Send a POST request with this value as JSON. It needs the role submitter. Default: a GET request.
+            path: A route of the job master, or workers/NAME/PATH. It may include a query string.
+            post: POST this value as JSON, which requires the submitter role. By default, a GET request is sent.
 
         Raises:
             NotFound: The worker does not exist.
-            FailedPrecondition: The job has no job master, or the member does not run.
+            FailedPrecondition: The job has no job master, or the member is not running.
             OutcomeUnknown: The member may or may not have handled the POST request, which is never repeated.
         """
         if post is None:
@@ -589,7 +592,7 @@ def watch(job: Job[Any]) -> Iterator[JobInfo]:
 
 
 def task_ends(job: Job[Any]) -> Iterator[Ended]:
-    """Yield the recorded ends of tasks up to now, the oldest first. Commands that succeeded without a result are not
+    """Yield the task completions recorded so far, oldest first. Commands that succeeded without a result are not
     recorded."""
     row = 0
     with closing(job._client._masters.stream(lambda: api.WatchJob(job.id, job.uid, row))) as updates:
@@ -602,7 +605,7 @@ def task_ends(job: Job[Any]) -> Iterator[Ended]:
 
 
 def cursors(job: Job[Any]) -> dict[str, int]:
-    """Return for each group the index from which on no task was ever placed. Groups with 0 are left out."""
+    """Return, for each group, the index after the last task that was ever placed. Groups with 0 are omitted."""
     request = api.WatchJob(job.id, job.uid, NO_ROWS)
     with closing(job._client._masters.stream(lambda: request)) as updates:
         return {one.group: one.cursor for one in next(updates).placed}

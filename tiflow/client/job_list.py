@@ -15,7 +15,7 @@ class JobList(tuple[JobInfo, ...]):
     """A page of jobs, as a tuple of `JobInfo`."""
 
     next: int = 0  #: `before_uid` for the next page; 0 on the last page
-    warning: str = ""  #: why archived jobs are missing; "" if none are
+    warning: str = ""  #: why archived jobs are missing from the list; "" if the list is complete
 
     @classmethod
     def of(cls, page: JobPage) -> Self:
@@ -38,5 +38,7 @@ def find_jobs(masters: MasterChannel, wanted: JobFilter, limit: int, before_uid:
 
 
 def several(value: str | Iterable[str]) -> tuple[str, ...]:
-    """Return the values of an argument that takes one string or several; none for ""."""
-    return tuple(value) if not isinstance(value, str) else (value,) if value else ()
+    """Convert an argument that accepts one string or several to a tuple. An empty string gives an empty tuple."""
+    if not isinstance(value, str):
+        return tuple(value)
+    return (value,) if value else ()

@@ -16,8 +16,8 @@ from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import MasterChannel
 
 READ_THREADS = 4
-#: A request does not cover jobs that are added meanwhile. So it lasts only as long as no job has been added before
-#: it, within these limits.
+#: A request does not cover jobs that are added while it is open. So its duration is the time since a job was last
+#: added, within these limits.
 WAIT_S_MIN, WAIT_S_MAX = 0.02, 0.25
 #: Each of the calls that share a process (`calls_per_worker`) has its own waiter, so these waiters ask less often.
 SHARED_WAIT_S = 0.9
@@ -25,7 +25,7 @@ SHARED_WAIT_S = 0.9
 
 class _Wait(NamedTuple):
     read: Callable[[], Any]  #: returns the value of the future once the job has ended
-    task: api.Task | None  #: the task that waits, which frees its slot meanwhile
+    task: api.Task | None  #: the waiting task, which frees its slot during the wait
 
 
 class JobWaiter:
@@ -62,14 +62,14 @@ class JobWaiter:
                     self._readers.run(partial(resolve, futures, next(iter(waits.values())).read))
                     asked += futures  # some may have been added during the request
                 for future in asked:
-                    if future.running() or future.done() or not ended:  # a reply has only some of the ended jobs
+                    if future.running() or future.done() or not ended:  # a reply may list only some of the ended jobs
                         future.asked.set()
             except Exception as error:  # noqa: BLE001  otherwise the futures would never end
                 for uid in request.uids:
                     fail(self._take(uid), error)
 
     def _next_request(self) -> api.WaitJobs | None:
-        """Drop the canceled futures, and return the request for the others; None if the thread can end."""
+        """Drop the canceled futures, and return the request for the rest, or None if the thread can exit."""
         task, waiter = own_task(), None
         with self._lock:
             uids = []

@@ -18,13 +18,13 @@ from tiflow.views.records import Explanation, JobInfo
 
 SLOTS_MIN, SLOTS_MAX = 4, 256
 POLL_S_MIN, POLL_S_MAX = 0.02, 0.5
-QUIET_S = 1.0  #: time after which a wait says what it waits for
+QUIET_S = 1.0  #: time after which a wait prints what it is waiting for
 REMIND_S = 60.0
-STUCK_S = 5.0  #: time for which no job can continue before the jobs are given up
-NAMED_MAX = 5  #: jobs that a message names
+STUCK_S = 5.0  #: the jobs are abandoned if no job can continue for this long
+NAMED_MAX = 5  #: maximum number of jobs listed in a message
 _UNFINISHED = JobFilter(state=("waiting", "running", "pausing", "paused", "canceling"), notifications=True)
 _FAILED = JobFilter(state=("failed",), notifications=True)
-_NAME_ONE = "name a cluster with TIFLOW_MASTER_ADDRS or a context"
+_NAME_ONE = "specify a cluster with TIFLOW_MASTER_ADDRS or a context"
 
 
 class LocalCluster:
@@ -64,7 +64,7 @@ class LocalCluster:
         self.address: str = json.loads(line)["master_addrs"]
 
     def wait_for_jobs(self, masters: MasterChannel) -> None:
-        """Wait until all jobs have ended. Raises FailedPrecondition if the remaining ones never will."""
+        """Wait for all jobs to end. Raises FailedPrecondition if the remaining jobs can never end."""
         pause_s, progress_s = POLL_S_MIN, time.monotonic()
         remind_s = progress_s + QUIET_S
         while jobs := _unfinished_jobs(masters):
@@ -74,16 +74,18 @@ class LocalCluster:
             elif now_s - progress_s >= STUCK_S:
                 raise FailedPrecondition(
                     f"the local cluster has stopped with jobs that could never end: {_describe(jobs)}; finish or "
-                    "cancel them before the connection closes, or use a lasting cluster such as `tiflow dev`"
+                    "cancel them before the connection closes, or use a persistent cluster such as `tiflow dev`"
                 )
             if now_s >= remind_s:
                 remind_s = now_s + REMIND_S
-                _say(f"the local cluster {self.address} waits for its jobs (Ctrl-C drops them): {_describe(jobs)}")
+                _say(
+                    f"the local cluster {self.address} is waiting for its jobs (Ctrl-C drops them): {_describe(jobs)}"
+                )
             time.sleep(pause_s)
             pause_s = min(1.5 * pause_s, POLL_S_MAX)
 
     def stop(self, masters: MasterChannel) -> None:
-        """Stop the cluster, and name the jobs that are lost with it."""
+        """Stop the cluster, and list the jobs that are lost with it."""
         masters.refused_s = 0
         try:
             jobs = [job for job in _unfinished_jobs(masters) if job.type != "calls"]  # their futures are canceled
@@ -104,13 +106,13 @@ class LocalCluster:
 
 
 def _unfinished_jobs(masters: MasterChannel) -> list[JobInfo]:
-    """The job that holds the calls of another process stays open without calls, and then does not count."""
+    """Return the unfinished jobs, except idle jobs that another process keeps open for its calls."""
     jobs = find_jobs(masters, _UNFINISHED, LIST_MAX, 0)
     return [job for job in jobs if job.type != "calls" or job.total > job.succeeded + job.failed + job.canceled]
 
 
 def _can_continue(masters: MasterChannel, job: JobInfo) -> bool:
-    """Whether a job gets on without help from a person or from another job."""
+    """Whether a job can make progress without help from a person or another job."""
     if job.running:
         return True
     if job.state == "paused":

@@ -35,7 +35,7 @@ POLL_S = 0.5
 
 
 class NoOutput(NotFound):
-    """No executor has output of a task."""
+    """No executor has any output for the task."""
 
     reason: NoOutputReason
 
@@ -57,7 +57,8 @@ def read_logs(
     while True:
         task = _task(masters, id, request)
         unanswered: Unavailable | None = None
-        for executor in alive_first(masters.call(api.ListExecutors()), task.executor if task is not None else ""):
+        preferred = task.executor if task is not None else ""
+        for executor in alive_first(masters.call(api.ListExecutors()), preferred):
             rest = rests.setdefault(executor.uid, copy(request))
             if not rest.offsets:
                 rest.attempt = request.attempt or latest_attempt(task)

@@ -1,4 +1,4 @@
-"""The one reader of the outcomes of tasks, on which futures and `Job.results` are built.
+"""Reads the outcomes of tasks. Both futures and `Job.results` are built on this module.
 
 The end of each task is a row in the log. It contains a small result, or the location of a large one, which is kept by
 the executor that ran the task. If that executor is gone, the task runs again, and a later row has its outcome.
@@ -62,7 +62,8 @@ class OutcomeReader:
             if row.outcome != "succeeded":
                 error = row.error or row.outcome
             if row.exception:
-                values: Sequence[Any] = [decode_exception(row.exception) if self._pickles else b""] * count
+                exception = decode_exception(row.exception) if self._pickles else b""
+                values: Sequence[Any] = [exception] * count
             elif error:
                 values = [None] * count
             else:
@@ -73,7 +74,7 @@ class OutcomeReader:
                 yield Outcome(row.group, index, row.attempt, error, data)
 
     def fetch(self, outcome: Outcome, others_from: Callable[[Kept], int] | None = None) -> Outcome | None:
-        """Return an outcome with its large result; None if that is lost, and the task runs again. See `Fetcher`."""
+        """Return an outcome with its large result, or None if it is lost and the task reruns. See `Fetcher`."""
         assert isinstance(outcome.data, Kept)
         fetched = self._fetcher(outcome.data, self.stop, others_from)
         if fetched is None:

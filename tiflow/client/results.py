@@ -50,13 +50,13 @@ class Result:
     """The outcome of a task."""
 
     group: str  #: name of the task's group
-    index: int  #: index of the task, which is also that of its item
+    index: int  #: index of the task, and of its item
     value: Any  #: return value of the function, or output of a command with `result="stdout"`; None if there is none
     error: str  #: why the task did not succeed; "" if it did
     attempt: int  #: number of the last attempt; 0 if unknown, for example for canceled tasks
     state: str  #: succeeded, failed, canceled or skipped
 
-    #: what the function has raised, with its own type or as a RemoteError; None after a success, crash or timeout
+    #: the exception that was raised, with its own type or as a RemoteError; None after a success, crash or timeout
     exception: BaseException | None = field(compare=False)
 
     def __init__(
@@ -97,11 +97,12 @@ class JobReader:
         #: groups that have no results and no failures: workers that were stopped or removed, and groups with
         #: `on = "failure"` in a job that has finished
         self._stopped: set[str] = set()
-        self._states: dict[Key, str] = {}  #: of some tasks without a row
+        self._states: dict[Key, str] = {}  #: the states of some tasks that have no row
         self._arrived: OrderedDict[Key, Outcome] = OrderedDict()  #: not yielded yet; oldest first
         self._threads = Threads("tiflow-fetch", FETCH_THREADS)
         self._fetching: dict[Key, tuple[Kept, Future[Outcome | None]]] = {}
-        self._lost: dict[Key, tuple[Outcome, int]] = {}  #: results whose tasks run again, and the watch at the loss
+        #: results whose tasks are rerunning, each with the number of the watch during which it was lost
+        self._lost: dict[Key, tuple[Outcome, int]] = {}
 
     def records(self, *, ordered: bool) -> Generator[Result, None, None]:
         """Yield the result of each task as soon as it is available."""
@@ -150,7 +151,10 @@ class JobReader:
     def _arrivals(self) -> Iterator[Result]:
         """Yield the results of the tasks that have a row, in the order of the rows."""
         while self._arrived or self._wait_for_rows():
-            if self._arrived and (result := self._take(next(iter(self._arrived)), self._arrived)) is not None:
+            if not self._arrived:
+                continue
+            result = self._take(next(iter(self._arrived)), self._arrived)
+            if result is not None:
                 yield result
 
     def _remaining(self) -> Iterator[Result]:
@@ -169,7 +173,8 @@ class JobReader:
         key = group, index
         while True:
             if key in self._arrived:
-                if (result := self._take(key, None)) is not None:
+                result = self._take(key, None)
+                if result is not None:
                     return result
             elif key in self._lost:
                 self._wait_for_rows()
@@ -179,7 +184,7 @@ class JobReader:
     def _take(self, key: Key, following: Iterable[Key] | None) -> Result | None:
         """Return the result of a task whose row has arrived; None if the task runs again, or has run again.
 
-        `following` has the tasks whose results are needed next. Default: the next ones in the group.
+        `following` lists the tasks whose results are needed next. Default: the next tasks in the group.
         """
         outcome = self._arrived[key]
         if isinstance(outcome.data, Kept):
@@ -240,7 +245,7 @@ class JobReader:
         return Result(group, index, value, "", attempt, "succeeded")
 
     def _result_without_row(self, key: Key) -> Result:
-        """Commands that succeeded have no row, and neither have canceled or skipped tasks."""
+        """Commands that succeeded have no row, and neither do canceled or skipped tasks."""
         group, index = key
         if self._not_run[group] and key not in self._states:
             with suppress(NotFound):  # the group was dropped
@@ -252,14 +257,14 @@ class JobReader:
         return Result(group, index, None, state, 0, state)
 
     def _wait_for_rows(self) -> bool:
-        """Like `_read_update`. If the job has ended without a new row for a lost result, that is fetched again."""
+        """Like `_read_update`. If the job ended without a new row for a lost result, fetch that result again."""
         if self._read_update():
             return True
         if not self._lost:
             return False
         for key, (outcome, watch) in list(self._lost.items()):
             if watch < self._watches:
-                # there was none in a later watch either, so the executor came back before the task was run again
+                # a later watch had no new row either, so the executor came back before the task was rerun
                 time.sleep(RERUN_PAUSE_S)
                 self._arrived[key] = outcome
                 del self._lost[key]
@@ -300,7 +305,10 @@ class JobReader:
 
     def _note_groups(self, job: JobInfo) -> None:
         self._job = job
-        for group in job.groups[:1] if job.durable else job.groups:  # a workflow has the result of its function
+        groups = job.groups
+        if job.durable:  # the result of a workflow is the result of its function
+            groups = groups[:1]
+        for group in groups:
             done = self._done.setdefault(group.name, bytearray())
             done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name
             self._not_run[group.name] = group.canceled + group.skipped
@@ -312,7 +320,7 @@ class JobReader:
 
 
 class Results(Generic[T]):
-    """The results of a job, as `Job.results` returns them. Read them with `for` or `async for`."""
+    """The results of a job, returned by `Job.results`. Iterate over them with `for` or `async for`."""
 
     def __init__(self, reader: JobReader, items: Generator[T, None, None]) -> None:
         self._items = items
@@ -342,7 +350,7 @@ class Results(Generic[T]):
         future, self._pending = self._pending, None
         if future is None:
             future, first = Future(), islice(self._items, 1)
-            # not the loop's executor: its few threads are for short calls, and the loop cannot close while one waits
+            # avoid the loop's executor: it is meant for short calls, and a blocked thread keeps the loop from closing
             arguments = [future], lambda: list(first)
             OwnThread(target=resolve, args=arguments, name="tiflow-results", daemon=True).start()
         try:

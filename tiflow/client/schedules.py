@@ -31,7 +31,7 @@ GRID_REQUESTS_MAX = 120  #: each waits half a second for large runs to be read
 
 
 class Schedules:
-    """The schedules of a cluster, which start jobs at the times of a cron expression.
+    """The schedules of a cluster. A schedule starts a job at each time that matches its cron expression.
 
     Example::
 
@@ -63,22 +63,22 @@ class Schedules:
     ) -> ScheduleInfo:
         """Create a schedule.
 
-        Each run is a job with an id such as `nightly-20261125T013000Z`. Files that contain the items are read at each
-        run, by an executor.
+        Each run is a job with an id such as `nightly-20261125T013000Z`. Any item files are read by an executor at the
+        start of each run.
 
         Args:
             name: Name of the schedule.
-            spec: Description of the job, whose id is ignored, or a deployed function as ``"APP/FUNCTION"``.
-            cron: Cron expression with five fields, or with six fields, of which the first is the second.
-            args: Positional arguments of the function, as JSON values that its type hints convert.
-            kwargs: Keyword arguments of the function, likewise.
+            spec: A job description (its id is ignored), or a deployed function as ``"APP/FUNCTION"``.
+            cron: Cron expression with five fields, or six fields if the first field is seconds.
+            args: Positional arguments for the function, as JSON values. They are converted using its type hints.
+            kwargs: Keyword arguments for the function, converted in the same way.
             timezone: Name of the time zone in which `cron` is evaluated.
             overlap: What to do if the previous run has not ended: "skip" the new run, "allow" both, or "replace" the
                 previous run, which is canceled.
-            missed: What to do about times more than a minute ago at which there was no leader: "skip" them, or
-                "run-once" to start a single run for all of them.
-            paused: Whether the schedule is paused. By default, a schedule that is replaced stays paused if it is.
-            replace: If the schedule exists, replace its job and all its settings. It keeps its runs.
+            missed: What to do about runs that were missed by more than a minute because there was no leader: "skip"
+                them, or "run-once" to start a single run for all of them.
+            paused: Whether the schedule is paused. By default, replacing a paused schedule leaves it paused.
+            replace: If the schedule exists, replace its job and all its settings. Its past runs are kept.
             project: See `Client.start`.
             on_failure: See `Client.start`. It also reports a run that could not start.
             on_success: See `Client.start`.
@@ -123,16 +123,16 @@ class Schedules:
             return self._masters.call(structs.replace(request, spec=spec))
 
     def get(self, name: str, *, times: int = 1) -> ScheduleInfo:
-        """Return a schedule with its next `times` runs, at most 100. Raises NotFound."""
+        """Return a schedule with its next `times` run times (at most 100). Raises NotFound."""
         return self._masters.call(api.GetSchedule(name=name, times=times))
 
     def grid(self, name: str, *, columns: int = 30, before_ms: int = 0) -> ScheduleGrid:
-        """Return the latest times of a schedule, with the states of the steps of their runs.
+        """Return the most recent run times of a schedule, with the state of each step in each run.
 
         Args:
             name: Name of the schedule.
-            columns: Number of times, at most 100.
-            before_ms: The `next_before_ms` of the previous page, to get older times.
+            columns: Number of run times, at most 100.
+            before_ms: To get older runs, pass the `next_before_ms` of the previous page.
 
         Raises:
             NotFound: There is no such schedule.
@@ -153,7 +153,7 @@ class Schedules:
         return self._masters.call(api.PauseSchedule(name=name))
 
     def resume(self, name: str) -> ScheduleInfo:
-        """Resume a paused schedule with its next time from now on. Raises NotFound."""
+        """Resume a paused schedule, starting with its next future run time. Raises NotFound."""
         return self._masters.call(api.ResumeSchedule(name=name))
 
     def delete(self, name: str) -> None:
@@ -181,21 +181,23 @@ class Schedules:
         only: str | Sequence[str] = (),
         dry_run: bool = False,
     ) -> ScheduleInfo:
-        """Let the cluster start a run for each past time of a schedule, oldest first.
+        """Start a run for each of the schedule's past run times in a range, oldest first.
 
-        This returns at once, with the chosen times in `times_ms`. `get` shows the progress in `backfill`.
+        This method returns immediately, with the selected times in `times_ms`. To follow the progress, read the
+        `backfill` field of the schedule that `get` returns.
 
         Args:
             name: Name of the schedule.
             start: The first date or time. Without an offset, it is in the time zone of the schedule.
-            end: The last date or time, which is included.
-            concurrency: Runs at a time. More than 1 needs a schedule whose `overlap` is "allow".
-            only: "failed", "missing" or both. By default, the times that have succeeded run again, too.
+            end: The last date or time, inclusive.
+            concurrency: Number of runs at a time. More than 1 requires a schedule whose `overlap` is "allow".
+            only: Only run the times that are "failed", "missing" or both. By default, successful runs are repeated
+                too.
             dry_run: Only check the request, and return the times.
 
         Raises:
-            InvalidArgument: The range has no past time of the schedule, or more than 10,000.
-            FailedPrecondition: Another backfill has times left, or `concurrency` conflicts with `overlap`.
+            InvalidArgument: The range contains no past run time, or more than 10,000.
+            FailedPrecondition: Another backfill still has runs to start, or `concurrency` conflicts with `overlap`.
         """
         if isinstance(only, str):
             only = only.split(",")
@@ -205,5 +207,5 @@ class Schedules:
         )
 
     def stop_backfill(self, name: str) -> ScheduleInfo:
-        """Start no more runs for the backfill of a schedule. Its active runs continue. Raises NotFound."""
+        """Stop a backfill from starting more runs. Its active runs continue. Raises NotFound."""
         return self._masters.call(api.StopBackfill(name))

@@ -1,4 +1,4 @@
-"""Starts jobs: calls, maps, commands and job files. A returned job is on a majority of the masters' disks."""
+"""Starts jobs: calls, maps, commands and job files. A returned job is on disk on a majority of the masters."""
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
@@ -184,8 +184,8 @@ def _spec_of(given: object) -> JobSpec:
             raise InvalidArgument("config: must be a table whose keys are strings")
         return job_file.parse_job(tree, "spec", Path.cwd())
     raise InvalidArgument(
-        f"spec = {given!r:.80}: must be the path of a job file, a dict with its keys, or what tiflow.load_job "
-        "returns; for a function, write tiflow.task(function).start(...)"
+        f"spec = {given!r:.80}: must be the path of a job file, a dict with its keys, or the result of "
+        "tiflow.load_job; for a function, use tiflow.task(function).start(...)"
     )
 
 
@@ -243,12 +243,15 @@ def submit(
     name: str,
     stop: Event | None = None,
 ) -> Job[Any]:
-    """Send the request that creates a job. `request` gets the id, generated if `id` is "", a token, and the time.
+    """Send the request that creates a job.
+
+    `request` is called with the id (generated if `id` is ""), a token, and the time.
 
     A generated id begins with `name`, the function or the command. For `stop`, see `MasterChannel.call`.
     """
     while not id:
-        with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
+        # at hundreds of jobs per second, two jobs generate the same id every few minutes
+        with suppress(AlreadyExists):
             return submit(client, _new_id(client, name), request, name, stop=stop)
     with ids.submission_token() as token:
         try:

@@ -53,7 +53,7 @@ class Arguments(NamedTuple):
 def check(spec: JobSpec) -> None:
     """Check a job before it is sent, for a quick error. The leader checks it again. Raises InvalidArgument."""
     if not isinstance(spec, JobSpec):
-        raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
+        raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as returned by tiflow.load_job")
     check_job(spec)
     for group in all_groups(spec):
         if isinstance(group.work, Framework):
@@ -69,7 +69,7 @@ def _warn_about_container(group: str, command: Command) -> None:
     if engine:
         logging.getLogger(__name__).warning(
             "group %s: tiflow cannot stop a container that `%s run` starts, so it may still run after a timeout and "
-            "beside the next attempt; set the option `image` instead, and give only the command in argv",
+            "alongside the next attempt; set the option `image` instead, and put only the command in argv",
             group,
             engine,
         )
@@ -91,8 +91,8 @@ def python_work(
     path: Sequence[str] | None,
     upload: Upload,
 ) -> tuple[Python, tuple[bytes, ...], tuple[Attachment, ...]]:
-    """Return the work that calls `function`, the encoded items, and the blobs of large values. This waits for futures
-    among them.
+    """Return the work that calls `function`, the encoded items, and the blobs of large values. This waits for any
+    futures among the items.
 
     Raises InvalidArgument if the function or an item cannot be pickled, and the errors of `upload` and the futures.
     """
@@ -121,7 +121,8 @@ def encode_items(
 
     def encode(index: int, item: object) -> Raw:
         nonlocal by_value
-        if (data := _plain_item(item)) is None or len(data) > ITEM_BYTES_MAX:
+        data = _plain_item(item)
+        if data is None or len(data) > ITEM_BYTES_MAX:
             by_value, dumped = True, attachments.encode(pickle_item(item, index, pickled, packer), index)
             data = msgpack.encode(call_item(0, dumped, texts.describe_arguments(*_arguments_in(item))))
         return Raw(data)
@@ -129,15 +130,19 @@ def encode_items(
     # Items of a list are encoded in blocks, which is faster. A generator may change an item after it has yielded it.
     while True:
         block: Iterable[Any] = islice(source, ITEMS_PER_BLOCK)
-        data = encode_plain(block := list(block)) if is_complete else None
+        data = None
+        if is_complete:
+            block = list(block)
+            data = encode_plain(block)
         if data is None or len(data) > ITEM_BYTES_MAX:
-            data = msgpack.encode(block := list(starmap(encode, enumerate(block, len(blocks) * ITEMS_PER_BLOCK))))
+            block = list(starmap(encode, enumerate(block, len(blocks) * ITEMS_PER_BLOCK)))
+            data = msgpack.encode(block)
         if not block:
             break
         blocks.append(data)
         if len(blocks) > TASKS_PER_JOB_MAX // ITEMS_PER_BLOCK + 1:  # a generator may be endless
             raise InvalidArgument(
-                f"items: must be at most {TASKS_PER_JOB_MAX}; let a task do several, or use more jobs"
+                f"items: must be at most {TASKS_PER_JOB_MAX}; process several items per task, or use more jobs"
             )
     return tuple(blocks), by_value
 
@@ -192,7 +197,7 @@ def _reference(
 
 
 def _root_of(module_name: str) -> list[str]:
-    """Return the directory from which a module was imported. That of an editable package is not in sys.path."""
+    """Return the directory from which a module was imported. For an editable package, it is not in sys.path."""
     file = getattr(sys.modules[module_name], "__file__", None)
     if not file:
         return []

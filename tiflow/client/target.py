@@ -1,15 +1,16 @@
-"""Chooses the cluster of a client, and its credentials. The cluster is named by the first of:
+"""Chooses a client's cluster and credentials. The first of the following that is set determines the cluster:
 
 1. the arguments `address` and `context`;
-2. the variables TIFLOW_MASTER_ADDRS and TIFLOW_CONTEXT; a task has the first, and ignores the second;
+2. the variables TIFLOW_MASTER_ADDRS and TIFLOW_CONTEXT (in a task, the first is set and the second is ignored);
 3. the current context;
 4. `tiflow dev`, or the default address.
 
-Addresses next to a context select some of its masters. Credentials that are arguments are always used. The others
-come from the context if there is one, and otherwise from the environment; never from both.
+Addresses that are passed together with a context select some of its masters. Credentials that are passed as arguments
+are always used. Other credentials come from the context if there is one, and otherwise from the environment, but
+never from both.
 
-The project is that of TIFLOW_PROJECT, or else of the context. In a task the variable has the task's project, so it
-applies only together with the task's cluster and token. Without a project, the masters use that of the token.
+The project comes from TIFLOW_PROJECT, or else from the context. In a task, that variable holds the task's project, so
+it applies only together with the task's cluster and token. Without a project, the masters use the token's project.
 """
 
 import os
@@ -63,7 +64,8 @@ def _choose_cluster(given: Context, name: str | None) -> tuple[str, Context]:
     else:
         paths = {key: getattr(given, key) or os.environ.get(one, "") for key, one in _PATH_VARIABLES.items()}
         return "", replace(given, master_addrs=addresses or _default_addresses(), **paths)
-    if foreign := [address for address in addresses if address not in context.master_addrs]:
+    foreign = [address for address in addresses if address not in context.master_addrs]
+    if foreign:
         raise InvalidArgument(
             f"{keys[0]} = {foreign[0]}: is not a master of {keys[1]} = {name}; set only one of the two"
         )
@@ -95,14 +97,14 @@ def _default_addresses() -> tuple[str, ...]:
 
 
 def _check_environment(name: str, *, has_addresses: bool) -> None:
-    """Refuse variables that were probably meant for another cluster or user. Ignoring them would be as dangerous as
-    using them. An empty one counts, because the command that should have set it may have failed."""
+    """Reject variables that were probably meant for another cluster or user. Ignoring them would be as dangerous as
+    using them. An empty variable counts too, because the command that should have set it may have failed."""
     found = [one for one in TOKEN_VARIABLES if one in os.environ]
     found += filter(os.environ.get, _PATH_VARIABLES.values())
     if "TIFLOW_MASTER_ADDRS" in os.environ and not has_addresses:
         found.append("TIFLOW_MASTER_ADDRS")
     if found:
         raise InvalidArgument(
-            f"the context {name} does not use {', '.join(found)}; unset that, or name the cluster: with --context "
+            f"the context {name} does not use {', '.join(found)}; unset that, or specify the cluster: with --context "
             f"{name} (context=) to ignore it, or with --master-addrs (address=) to use it"
         )

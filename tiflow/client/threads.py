@@ -1,4 +1,4 @@
-"""A pool of threads that also works while the program ends."""
+"""A thread pool that keeps working while the program exits."""
 
 import threading
 from collections import deque
@@ -17,7 +17,7 @@ WAIT_S_MAX = 0.5
 class Threads:
     """Runs functions in order, in daemon threads that exist only while there is work. Thread-safe.
 
-    A `ThreadPoolExecutor` refuses work in exit functions, where a program waits for its calls.
+    A `ThreadPoolExecutor` rejects work during `atexit`, which is when a program waits for its calls.
     """
 
     def __init__(self, name: str, count_max: int) -> None:
@@ -45,7 +45,7 @@ class Threads:
 
 
 def resolve(futures: Iterable[Future[Any]], read: Callable[[], Any]) -> None:
-    """Give the value or the exception of `read` to the futures that are not canceled."""
+    """Resolve the futures that are not canceled with the value or the exception of `read`."""
     try:
         value = read()
     except BaseException as error:  # noqa: BLE001  a task may raise anything

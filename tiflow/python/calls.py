@@ -1,7 +1,7 @@
 """Pickles functions and their arguments, and encodes and decodes outcomes. `tiflow.python.encoding` has the format.
 
 Only clients and worker processes load pickles. Masters and agents pass them on as bytes. Functions and classes that
-are defined in a script or a notebook are pickled by value, with cloudpickle, and those that can be imported by name.
+are defined in a script or a notebook are pickled by value, with cloudpickle. Importable ones are pickled by name.
 """
 
 import os
@@ -29,8 +29,8 @@ from tiflow.spec.model import INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX
 
 CLOUDPICKLE: str = cloudpickle.__version__
 SMALL_BYTES_MAX = 4 << 10  #: see `encode`
-PARTS_MAX = 64  #: arguments that are stored separately
-CONSTANT_FUNCTIONS_MAX = 128  #: whose pickles are kept
+PARTS_MAX = 64  #: maximum number of arguments that are stored separately
+CONSTANT_FUNCTIONS_MAX = 128  #: maximum number of functions whose pickles are cached
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _NUMBERS = _SIMPLE - {str, bytes}
 _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as much
@@ -46,9 +46,9 @@ def dumps(value: object) -> bytes:
 
 
 class Packer(Protocol):
-    """Makes packages of the parts of calls that need one."""
+    """Builds packages for the parts of a call that cannot be a plain pickle."""
 
-    inline_bytes: int  #: size of a pickle that needs none
+    inline_bytes: int  #: maximum size of a pickle that does not need a package
 
     def pack(
         self, value: object, first: pickler.Pickler | None, parts: Iterable[object], name: str
@@ -57,12 +57,11 @@ class Packer(Protocol):
 
 
 class PickledFunction:
-    """A function with its current state, and a pickler of its arguments, for `script.Loader`. Each of them is bytes,
-    or what `packer` returns.
+    """Pickles a function with its current state, and then the arguments of its calls, for `script.Loader`. Each
+    pickle is bytes, or whatever `packer` returns. Raises the errors of pickling.
 
-    The arguments refer to the objects that the function has brought, so that a call has each of them only once.
-    `may_change`: whether the user's code, such as a generator, runs between the arguments of two calls.
-    Raises the errors of pickling.
+    The arguments refer to objects in the function's pickle, so that a call contains each object only once.
+    `may_change` says whether user code, such as a generator, runs between pickling the arguments of two calls.
     """
 
     def __init__(self, function: Callable[..., Any], packer: Packer, *, may_change: bool = False) -> None:
@@ -79,7 +78,7 @@ class PickledFunction:
         try:
             return _dump_small_function(self._function)
         except NeedsPackage:
-            pass  # outside of the handler, so that errors do not show this one
+            pass  # continue outside the handler, so that later errors are not chained to this one
         return self._packer.pack(self._function, None, (), "the function")
 
     def warn_of_copies(self, *, has_initializer: bool = False) -> None:
@@ -89,19 +88,23 @@ class PickledFunction:
 
     def dump_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Pickle the arguments for `call`."""
-        if not kwargs and _NUMBERS.issuperset(map(type, args)):  # the size of these is found faster afterwards
-            if len(data := pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)) <= INLINE_BYTES_MAX:
+        # for numbers, it is faster to check the size after pickling
+        if not kwargs and _NUMBERS.issuperset(map(type, args)):
+            data = pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)
+            if len(data) <= INLINE_BYTES_MAX:
                 return data
         elif not kwargs and _SIMPLE.issuperset(map(type, args)) and sum(map(sys.getsizeof, args)) < _SIMPLE_BYTES_MAX:
             return pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)
         return self.dump_item((args, kwargs), (*args, *kwargs.values()))
 
     def dump_item(self, item: object, parts: Sequence[object] = ()) -> Any:
-        """`parts`: see `pickler.pack_for_call`."""
+        """Pickle an item. For `parts`, see `pickler.pack_for_call`."""
         with suppress(NeedsPackage):
             return self._dump_small(item, self._packer.inline_bytes)
         first = None if self._first is None or self._is_outdated() else self._first
-        return self._packer.pack(item, first, parts if len(parts) <= PARTS_MAX else (), "the arguments")[0]
+        if len(parts) > PARTS_MAX:
+            parts = ()
+        return self._packer.pack(item, first, parts, "the arguments")[0]
 
     def _dump_small(self, item: object, bytes_max: int) -> bytes:
         if self._first is None:
@@ -111,7 +114,8 @@ class PickledFunction:
         probe = pickler.Probe(item, bytes_max)  # referring to the function takes time for each of its objects
         if self._data_ids.isdisjoint(probe.memo.copy()):
             return probe.pickled or pickler.dump_for_call(item, self._first, bytes_max)[0]
-        return pickler.dump_for_call(item, None if self._is_outdated() else self._first, bytes_max)[0]
+        first = None if self._is_outdated() else self._first
+        return pickler.dump_for_call(item, first, bytes_max)[0]
 
     def _is_outdated(self) -> bool:
         return self._may_change and bool(self._dump_function()[0] != self.pickled)
@@ -119,7 +123,7 @@ class PickledFunction:
 
 def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.Pickler]:
     """Pickle a function, unless it is unchanged since the last time. Raises as `pickler.dump_for_call`."""
-    if cloudpickle.list_registry_pickle_by_value():  # snapshots assume that modules travel by name
+    if cloudpickle.list_registry_pickle_by_value():  # snapshots assume that modules are pickled by name
         return pickler.dump_for_call(function, None, INLINE_BYTES_MAX)
     key = id(function), hides_directory.get()
     known = _constant_pickles.get(key)
@@ -138,14 +142,16 @@ def dump_item(item: object, packer: Packer, name: str, parts: Sequence[object] =
     """Pickle a value that is loaded without a pickled function. Return bytes, or what `packer` returns."""
     with suppress(NeedsPackage):
         return pickler.dump_for_call(item, None, packer.inline_bytes)[0]
-    return packer.pack(item, None, parts if len(parts) <= PARTS_MAX else (), name)[0]
+    if len(parts) > PARTS_MAX:
+        parts = ()
+    return packer.pack(item, None, parts, name)[0]
 
 
 def goes_by_name(function: object) -> bool:
     """Whether a function is pickled by name, so that all of its pickles are equal.
 
     This applies to plain functions of modules that can be imported. Methods, partials, closures and callable objects
-    have a state, and a function such as `pickle.load` travels with the definitions of the script.
+    have state, and a function such as `pickle.load` is sent together with the script's definitions.
     """
     return isinstance(function, _FUNCTIONS) and has_name(function) and not pickler.is_unpickler(function)
 
@@ -176,11 +182,11 @@ def misfit(python: str, cloudpickle_version: str) -> str:
 def encode(value: object, *, is_readable: bool = True, has_text: bool = True) -> bytes:
     """Encode a result of any type. Raises the errors of pickling.
 
-    A value that only Python will read need not be readable. Then it has no JSON copy, and a large list or dict is
-    pickled, which is several times as fast as checking that it is plain.
+    If only Python will read the value, pass `is_readable=False`. The value then gets no JSON copy, and a large list
+    or dict is pickled, which is several times faster than checking that it is plain.
 
-    With `has_text`, a pickled value includes a text for users. Masters derive the text of a plain value themselves,
-    so a value is also pickled if that text would show a secret of the task.
+    With `has_text`, a pickled value includes a display text. Masters derive the text of a plain value themselves, so
+    a plain value is pickled too if its text would reveal one of the task's secrets.
     """
 
     def is_safe(plain: bytes) -> bool:
@@ -208,7 +214,7 @@ def encode(value: object, *, is_readable: bool = True, has_text: bool = True) ->
 
 
 def _fitting_text(value: object, pickled: Pickled) -> str:
-    """Describe a result. A small result is replicated in the log, and its text must not push it out of there."""
+    """Describe a result. A small result is replicated in the log, and its text must not make it too big for that."""
     text = texts.value_text(value)
     if len(pickled.pickle) > RESULT_INLINE_BYTES_MAX:
         return text

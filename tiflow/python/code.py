@@ -1,4 +1,4 @@
-"""The code of a job as it was at its start: the user's modules and, for a workflow, its function and its script.
+"""A snapshot of a job's code at its start: the user's modules and, for a workflow, its function and its script.
 
 The code does not contain the directories that it came from, so every checkout of the same files gives the same bytes.
 """
@@ -19,13 +19,13 @@ from tiflow.python.pickling.reducers import MAIN_NAMES
 
 NOT_OWN = ("tiflow", *MAIN_NAMES)  #: packages that are never among the user's modules
 
-Sources: TypeAlias = dict[str, tuple[str, bytes]]  #: by the name of a module: its file, and the content
+Sources: TypeAlias = dict[str, tuple[str, bytes]]  #: the path and the content of each module's file, by module name
 
 
 class Code(Struct, array_like=True):
     """The content of `Python.code`."""
 
-    function: str  #: of the job that was submitted; with the next two as in `Python`
+    function: str  #: the function of the submitted job; this field and the next two are as in `Python`
     pickled: bytes
     main: bytes
     modules: bytes  #: see `pack`
@@ -68,13 +68,15 @@ def pack(sources: Sources) -> bytes:
 
 
 def source_of(file: str, spec: object) -> bytes:
-    """Return the content of the file of a module, also of one that a `Finder` has provided. Raises OSError."""
+    """Return the content of a module's file, even if a `Finder` provided the module. Raises OSError."""
     loader = getattr(spec, "loader", None)
-    return (loader if isinstance(loader, _Loader) else SourceFileLoader("", file)).get_data(file)
+    if not isinstance(loader, _Loader):
+        loader = SourceFileLoader("", file)
+    return loader.get_data(file)
 
 
 def unpack(data: bytes) -> tuple[Code, Sources]:
-    """Return encoded code, with `pickled` decompressed, and the sources of its modules."""
+    """Decode code. Return it with `pickled` decompressed, together with the sources of its modules."""
     code = decode(data)
     code.pickled = code.pickled and zlib.decompress(code.pickled)
     if not code.modules:
@@ -83,8 +85,8 @@ def unpack(data: bytes) -> tuple[Code, Sources]:
 
 
 class Finder:
-    """Imports modules from `sources`, whatever their files contain. `directories` is the import path of the job, in
-    which modules look for the data files beside them."""
+    """Imports modules from `sources`, regardless of what their files on disk contain. `directories` is the job's
+    import path, where modules look for the data files next to them."""
 
     def __init__(self, directories: Sequence[str]) -> None:
         self.sources: Sources = {}

@@ -42,7 +42,7 @@ class Found(Struct, frozen=True):
 
 
 class Description(Struct, frozen=True):
-    """The functions of an app by name, or why there are none."""
+    """The functions of an app by name, or the error that prevented finding them."""
 
     functions: dict[str, Found] = {}
     error: str = ""
@@ -88,7 +88,8 @@ def _django_paths() -> Iterator[tuple[str, str]]:
     for alias, database in settings.DATABASES.items():
         path = str(database.get("NAME", ""))
         is_sqlite = database.get("ENGINE", "").endswith(("sqlite3", "spatialite"))
-        is_deployed = os.path.isfile(path) and os.path.getsize(path) > 0  # `inputs` names it, so that tasks read it
+        # it is listed in `inputs`, so tasks are meant to read it
+        is_deployed = os.path.isfile(path) and os.path.getsize(path) > 0
         if is_sqlite and path and not path.startswith((":memory:", "file:")) and not is_deployed:
             yield f'DATABASES["{alias}"]["NAME"]', path
     storage = getattr(settings, "STORAGES", {}).get("default", {})
@@ -97,11 +98,11 @@ def _django_paths() -> Iterator[tuple[str, str]]:
 
 
 def find_functions(modules: Iterable[str]) -> dict[str, Function]:
-    """Import modules, and return their tasks and workflows, and the workflows that follow these, by name.
+    """Import modules, and return their tasks, workflows and follow-up workflows by name.
 
     Raises:
-        InvalidArgument: Two functions have the same name, or a module has none.
-        TypeError: A function has a decorator above the one of tiflow.
+        InvalidArgument: Two functions have the same name, or a module defines no task or workflow.
+        TypeError: A function has another decorator above the tiflow decorator.
     """
     pending = []
     for name in modules:
@@ -133,8 +134,8 @@ def find_functions(modules: Iterable[str]) -> dict[str, Function]:
 
 
 def _functions_in(module: ModuleType) -> Iterator[Function]:
-    """Yield the functions that a module or its submodules define. Those that it imports from elsewhere are left out,
-    because their schedules would otherwise run in each app that imports them."""
+    """Yield the functions that a module or its submodules define. Functions imported from elsewhere are skipped,
+    because their schedules would otherwise run in every app that imports them."""
     for value in list(vars(module).values()):
         if hasattr(type(value), "tiflow_task"):  # the task of another framework, such as Django
             value = value.tiflow_task
@@ -182,8 +183,8 @@ def _describe(function: Function) -> Found:
 
 
 def _written_defaults(function: Any) -> dict[str, str]:
-    """Return the source code of each default by parameter. Unlike the value, it reveals nothing beyond the files of
-    the app."""
+    """Return the source code of each parameter's default. Unlike the default's value, the source reveals nothing that
+    is not already in the app's files."""
     try:
         tree = ast.parse(inspect.getsource(function))
     except (OSError, TypeError, SyntaxError):

@@ -41,5 +41,5 @@ def _close_old() -> None:
 
     reset_queries()  # with DEBUG, Django remembers them
     for connection in connections.all(initialized_only=True):
-        if not connection.in_atomic_block:  # a step that runs in the transaction of its workflow
+        if not connection.in_atomic_block:  # a step may run inside a transaction of its workflow
             connection.close_if_unusable_or_obsolete()

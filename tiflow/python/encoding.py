@@ -35,14 +35,14 @@ class Pickled(Struct, array_like=True, frozen=True):
     json: bytes  #: b"" if there is no copy
     pickle: bytes
     reason: str = ""  #: why there is no copy
-    text: str = ""  #: what users see of the value; "": only its size
+    text: str = ""  #: the text shown to users; if "", only the size is shown
 
     @classmethod
     def of(cls, extension: msgpack.Ext) -> "Pickled":
         return _decode_pickled(extension.data)
 
 
-_decode_pickled = msgpack.Decoder(Pickled).decode  # not at the first use: see `tiflow.base.decoders`
+_decode_pickled = msgpack.Decoder(Pickled).decode  # created now rather than at first use; see `tiflow.base.decoders`
 
 
 def call_item(position: int, pickled: bytes, described: Sequence[tuple[str, str]] = ()) -> msgpack.Ext:
@@ -97,7 +97,7 @@ def _are_plain(values: Iterable[Any], seen: set[int]) -> bool:
     """Whether all values are plain.
 
     Types have to match exactly, because msgpack would convert a tuple to a list and an enum to a str. A list or dict
-    must not occur twice, because msgpack would duplicate it. `seen` contains the ids of those found so far.
+    must not occur twice, because msgpack would duplicate it. `seen` holds the ids of the containers found so far.
     """
     kinds = set(map(type, values))
     if kinds <= SCALARS:
@@ -112,6 +112,7 @@ def _are_plain(values: Iterable[Any], seen: set[int]) -> bool:
         seen.add(id(value))
         if type(value) is dict and not set(map(type, value)) <= {str}:
             return False
-        if not _are_plain(value if type(value) is list else value.values(), seen):
+        parts = value if type(value) is list else value.values()
+        if not _are_plain(parts, seen):
             return False
     return True

@@ -1,5 +1,5 @@
-"""The event loop of a worker process. All async calls share it, because a client that a module has created, such as
-an `httpx.AsyncClient`, keeps connections that work in only one loop."""
+"""The event loop of a worker process. All async calls share it, because a module-level client such as an
+`httpx.AsyncClient` keeps connections that work in only one loop."""
 
 import asyncio
 import sys
@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from functools import cache
 from typing import Any
 
-CANCEL_S_MAX = 5.0  #: time that the tasks which a call has left get to handle their cancellation
+CANCEL_S_MAX = 5.0  #: how long a call's leftover asyncio tasks get to handle their cancellation
 
 
 def current() -> asyncio.AbstractEventLoop:
@@ -19,7 +19,7 @@ def current() -> asyncio.AbstractEventLoop:
 
 
 def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
-    """Run a coroutine and return its value. Then cancel the tasks that it has left, unless `keeps_tasks`."""
+    """Run a coroutine and return its value. Then cancel its leftover asyncio tasks, unless `keeps_tasks` is set."""
     loop = current()
     older = asyncio.all_tasks(loop)
     main = loop.create_task(coroutine)
@@ -42,5 +42,5 @@ def _cancel(loop: asyncio.AbstractEventLoop, left: set[asyncio.Task[Any]], older
     for task in left:
         task.cancel()
     loop.run_until_complete(asyncio.wait(left, timeout=CANCEL_S_MAX))
-    if asyncio.all_tasks(loop) - older:  # they ignore the cancellation, or have started further tasks
+    if asyncio.all_tasks(loop) - older:  # the tasks ignored the cancellation, or started new tasks
         loop.close()

@@ -1,5 +1,5 @@
-"""Ends a forked process as Python ends a program. The interpreter cannot do it: it would also finalize the objects of
-the process that this one was forked from."""
+"""Exits a forked process the way Python exits a program. The interpreter's own shutdown cannot be used, because it
+would also finalize the objects inherited from the parent process."""
 
 import _io
 import atexit
@@ -34,7 +34,7 @@ def exit_process(error: BaseException | None = None, *, join_threads: bool = Tru
             sys.stderr.write(traceback_of(error))
         if join_threads:
             threading._shutdown()  # type: ignore[attr-defined]
-        atexit._run_exitfuncs()  # including those of logging, weakref.finalize and multiprocessing
+        atexit._run_exitfuncs()  # logging, weakref.finalize and multiprocessing register exit functions too
         _close_files()
     finally:
         for stream in (sys.stdout, sys.stderr):
@@ -64,12 +64,14 @@ def _close_files() -> None:
 
 
 def _is_overwritten(file: Any) -> bool:
-    """Whether another process has written the file below a layer such as gzip, for example the retry of a task that
-    has left it open. A trailer would damage it."""
-    if type(file.buffer if type(file) is io.TextIOWrapper else file) in BUFFERS:
+    """Whether another process has written to the file under a layer such as gzip. For example, a task left the file
+    open, and its retry wrote the file again. Writing a trailer now would corrupt it."""
+    binary = file.buffer if type(file) is io.TextIOWrapper else file
+    if type(binary) in BUFFERS:
         return False
-    import fcntl  # not earlier: clients import this module, also on Windows
+    import fcntl  # imported late: clients import this module too, including on Windows
 
-    status = os.fstat(fd := file.fileno())
+    fd = file.fileno()
+    status = os.fstat(fd)
     appends = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
     return stat.S_ISREG(status.st_mode) and not appends and os.lseek(fd, 0, os.SEEK_CUR) != status.st_size

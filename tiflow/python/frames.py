@@ -1,6 +1,6 @@
 """The modules whose frames users do not see in tracebacks and stacks."""
 
-#: left out before the first frame of the user
+#: hidden before the first frame of user code
 LEADING_FRAMES = (
     "tiflow.exec.",
     "tiflow.python.",
@@ -12,5 +12,5 @@ LEADING_FRAMES = (
     "contextvars",
     "importlib",
 )
-#: left out after it
+#: hidden after the first frame of user code
 INNER_FRAMES = ("tiflow.python.calls", "tiflow.python.runner", "tiflow.sdk.", "tiflow.replay.")

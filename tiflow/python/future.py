@@ -1,4 +1,4 @@
-"""The one class of futures that users see. Workers import this module, so it must not load the client or asyncio."""
+"""The only future class that users see. Workers import this module, so it must not load the client or asyncio."""
 
 import threading
 from collections.abc import Generator
@@ -12,7 +12,7 @@ from tiflow.python.running import check_may_block
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-ANSWER_S = 1.0  #: time that the masters have after the timeout of a wait, to say whether a job has ended
+ANSWER_S = 1.0  #: extra time after a wait's timeout for the masters to say whether a job has ended
 
 
 def seconds_of(timeout: Any) -> float | None:
@@ -23,7 +23,7 @@ def seconds_of(timeout: Any) -> float | None:
 
 
 class HasFuture(Generic[T_co]):
-    """The base class of jobs, which count as futures in waits and among the arguments of calls."""
+    """The base class of jobs, which can be used like futures in waits and as arguments of calls."""
 
     def _as_future(self) -> "JobFuture":
         """Return a new future of the result. Canceling that future only ends the wait."""
@@ -31,7 +31,7 @@ class HasFuture(Generic[T_co]):
 
 
 class Future(standard.Future[T]):
-    """The outcome of a call, or of a signal, that may not be there yet.
+    """The eventual outcome of a call or a signal.
 
     This is a `concurrent.futures.Future` that can also be awaited. If it is passed to a task, the task starts once
     the future is done, and receives its value.
@@ -42,11 +42,11 @@ class Future(standard.Future[T]):
         return cast("T", self)
 
     def cancel(self, force: bool = False) -> bool:
-        """Cancel the call, and return whether it is canceled. `result` then raises `tiflow.Canceled`.
+        """Cancel the call, and return whether it was canceled. If so, `result` raises `tiflow.Canceled`.
 
         Args:
             force: Also stop the call if it is running. Its `finally` blocks run, and its process is killed after the
-                grace period. Without this, only a call that has not started is canceled.
+                grace period. By default, a call is only canceled if it has not started.
         """
         return super().cancel()
 
@@ -75,7 +75,7 @@ class Future(standard.Future[T]):
 
 
 class JobFuture(Future[Any]):
-    """The result of a job. The future is running while the result of the ended job is read."""
+    """The future of a job's result. It counts as running while the result of the ended job is being read."""
 
     def __init__(self) -> None:
         super().__init__()

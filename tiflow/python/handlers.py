@@ -1,8 +1,8 @@
 """Finds out whether unwinding a workflow would run the user's code.
 
-A workflow that must wait gives up its stack. Raising `Leaving` is cheap, but would run `finally` blocks, `__exit__`
-methods and bare `except` clauses, although the function has not left their blocks. Python cannot drop a frame without
-running them, so such a stack is abandoned together with its process.
+A workflow that has to wait gives up its stack. Raising `Leaving` is cheap, but it would run `finally` blocks,
+`__exit__` methods and bare `except` clauses, even though the function has not really left those blocks. Python cannot
+drop a frame without running them, so such a stack is abandoned together with its process.
 """
 
 import dis

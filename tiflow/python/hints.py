@@ -1,6 +1,6 @@
 """Remedies for errors that mean that a task lacks a module, a file, or the right version of a package.
 
-Only code that has failed gets here, so calls that succeed pay nothing.
+This module only runs after a failure, so successful calls pay nothing for it.
 """
 
 import os
@@ -55,7 +55,7 @@ def for_load(error: BaseException) -> str:
     """Return the remedy for a pickle that a worker process cannot load."""
     if running.app_group() is not None:
         return "the app must define the classes of its waiting calls; deploy a fix, and retry the job"
-    return add_note(error) or "if the versions of a package differ, name the client's version in `packages`"
+    return add_note(error) or "if the versions of a package differ, specify the client's version in `packages`"
 
 
 def _for_module(name: str, group: GroupSpec) -> str:
@@ -63,11 +63,11 @@ def _for_module(name: str, group: GroupSpec) -> str:
     if top in sys.stdlib_module_names:
         return ""
     if top in sys.modules and (found := _installed_package(top)):
-        return f"the executor has {found}, which lacks {name!r}; name another version in `packages`"
+        return f"the executor has {found}, which lacks {name!r}; specify another version in `packages`"
     if group.image:
         package = f"install its package in the image {group.image}"
     elif group.packages is None:
-        package = "name its package in `packages`"
+        package = "add its package to `packages`"
     elif group.packages.prebuilt:
         package = f"install its package in the environment {group.packages.prebuilt}"
     else:
@@ -77,7 +77,7 @@ def _for_module(name: str, group: GroupSpec) -> str:
     elif APP_VARIABLE in group.env:
         own = "it must be in the directory of the app, and not be listed in .gitignore"
     elif group.is_attached:
-        own = "connect again: calls have working_dir as it was at the first call, without what .gitignore lists"
+        own = "connect again: calls use working_dir as it was at the first call, without what .gitignore lists"
     else:
         own = "it must be in working_dir when the job is submitted, and not be listed in .gitignore"
     return f"if {name!r} is from a package index, {package}; if it is your own code, {own}"
@@ -86,7 +86,7 @@ def _for_module(name: str, group: GroupSpec) -> str:
 def _for_file(path: str, group: GroupSpec) -> str:
     if group.files is None or not group.files.has_directory or os.path.isabs(path):
         return ""
-    remedy = f"if {path!r} is a file of the client, name it in `inputs`"
+    remedy = f"if {path!r} is a file on the client, add it to `inputs`"
     if group.files.working_dir:
         start = "the first call was submitted" if group.is_attached else "the job was submitted"
         remedy += f": working_dir is as it was when {start}, without credentials and what .gitignore lists"

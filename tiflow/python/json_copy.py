@@ -1,6 +1,7 @@
 """Converts Python values to JSON, for readers that load no pickles.
 
-A copy has the whole value, or there is none. No `repr` stands in for an object: readers would take it for the value.
+A value is copied completely or not at all. Objects are never replaced by their `repr`, because readers would mistake
+it for the value.
 """
 
 import dataclasses
@@ -17,15 +18,15 @@ from msgspec import Struct, json, to_builtins
 
 from tiflow.python.encoding import NoJson
 
-PICKLE_BYTES_MAX = 1 << 20  #: larger values have no copy, because it counts towards the size limits of results
+PICKLE_BYTES_MAX = 1 << 20  #: larger values get no copy, because the copy counts toward the size limit of a result
 BYTES_MAX = 3 << 20
-#: A pickle has a shared part once and JSON repeats it, so a copy can be exponentially larger. This limits its size,
-#: and the time to make it, to a multiple of the size of the pickle.
+#: A pickle stores a shared part once, but JSON repeats it, so a copy can be exponentially larger. This factor limits
+#: the copy's size, and the time to make it, to a multiple of the pickle's size.
 GROWTH_MAX = 16
-BYTES_MIN = 4 << 10  #: size that any copy may have
+BYTES_MIN = 4 << 10  #: a copy of this size is always allowed
 
 _AS_TEXT = (bytes, bytearray, datetime.date, datetime.time, datetime.timedelta, Decimal, UUID)
-_ARRAY_PACKAGES = ("numpy", "torch", "array")  #: their `tolist` has all data; that of pandas drops the index
+_ARRAY_PACKAGES = ("numpy", "torch", "array")  #: their `tolist` keeps all data, whereas pandas drops the index
 
 
 def of_pickled(value: object, pickle_bytes: int) -> bytes:
@@ -46,13 +47,15 @@ def of_pickled(value: object, pickle_bytes: int) -> bytes:
 
 
 def with_named_floats(value: object) -> Any:
-    """Return a plain value with strings in place of NaN and infinities, which encoders of JSON write as null."""
+    """Return a plain value with strings in place of NaN and infinities, which JSON encoders would write as null."""
     if isinstance(value, list):
         return [with_named_floats(part) for part in value]
     if isinstance(value, dict):
         return {key: with_named_floats(part) for key, part in value.items()}
     if isinstance(value, float) and not math.isfinite(value):
-        return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+        if math.isnan(value):
+            return "NaN"
+        return "Infinity" if value > 0 else "-Infinity"
     return value
 
 
@@ -69,7 +72,11 @@ class _Converter:
 
     def convert(self, value: Any) -> Any:
         kind = type(value)
-        self._bytes += 2 + (len(value) if kind is str else value.bit_length() // 4 if kind is int else 0)
+        self._bytes += 2
+        if kind is str:
+            self._bytes += len(value)
+        elif kind is int:
+            self._bytes += value.bit_length() // 4
         self.check(self._bytes - 1)
         if kind is str or kind is int or kind is bool or value is None:
             return value
@@ -109,7 +116,9 @@ class _Converter:
         if type(value).__module__.partition(".")[0] in _ARRAY_PACKAGES and hasattr(value, "tolist"):
             self.check(math.prod(max(1, size) for size in getattr(value, "shape", ())))
             is_time = getattr(getattr(value, "dtype", None), "kind", "") in ("M", "m")  # would become bare numbers
-            return (value.astype(str) if is_time else value).tolist()
+            if is_time:
+                value = value.astype(str)
+            return value.tolist()
         raise NoJson(f"JSON has no equivalent of the type {ascii(type(value).__name__)[1:-1]:.100}")
 
 

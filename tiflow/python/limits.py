@@ -66,7 +66,7 @@ class KeyReader:
             return
         try:
             self._signature = inspect.signature(function)
-        except ValueError:  # some built-in functions have none
+        except ValueError:  # some built-in functions have no signature
             return
         parameters = self._signature.parameters.values()
         known = [one.name for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
@@ -102,10 +102,10 @@ def is_callee(function: Function) -> bool:
 
 
 def check_plain_call(function: Function) -> None:
-    """Raise FailedPrecondition if a plain call on the cluster would escape the limits of the function.
+    """Raise FailedPrecondition if a plain call on the cluster would bypass the function's limits.
 
-    Two kinds of plain calls escape nothing: the worker's own call of the function, and a call whose limits the
-    running attempt holds already. A rate or a key cannot be shared in this way.
+    Two kinds of plain calls are allowed: the worker's own call of the function, and a call whose limits the running
+    attempt already holds. A rate limit or a keyed limit cannot be shared in this way.
     """
     options, group = function.explicit_options, running.own_group()
     if not ("limit" in options or "concurrency" in options):
@@ -123,7 +123,7 @@ def check_plain_call(function: Function) -> None:
     for limit in parse_limits(given["limit"], "limit"):
         if limit.name not in held or not _can_share(limit):
             raise FailedPrecondition(
-                f"a plain call of {name} would escape the limit {limit.name}; write {name}.submit(...).result(), or "
+                f"a plain call of {name} would bypass the limit {limit.name}; use {name}.submit(...).result(), or "
                 f"{name}.options(limit=None, concurrency=None)(...) to run it here without its limits"
             )
 

@@ -1,4 +1,4 @@
-"""The file through which calls tell their executor how far they are.
+"""The file through which calls report their progress to their executor.
 
 Each process of a task has its own file, with one record for each running call that has reported. A report overwrites
 its record, and the executor reads the file a few times per second. So a report never waits for anything, frequent
@@ -18,9 +18,9 @@ from tiflow.base.systems import after_fork
 
 FILE_VARIABLE = "TIFLOW_PROGRESS_FILE"
 AMOUNT_MAX = 1e18
-WITHDRAWN = -1.0  #: as `done`: the task has no report any more
+WITHDRAWN = -1.0  #: as the value of `done`: the task has withdrawn its report
 MESSAGE_BYTES_MAX = 200
-RECORDS_MAX = 4_096  #: if more calls of one process report at the same time, the further ones are not shown
+RECORDS_MAX = 4_096  #: if more calls in one process report at the same time, the extra reports are not shown
 
 _FIELDS = struct.Struct(f"<QIQddH{MESSAGE_BYTES_MAX}s")
 _CHECKSUM_BYTES = 4  #: after the fields, because the executor may read a record while it is being written
@@ -48,7 +48,7 @@ def check(done: object, total: object, message: object) -> tuple[float, float | 
 
 
 def _amount(name: str, value: Any) -> float:
-    if not hasattr(value, "__float__"):  # the numbers of NumPy are no instances of int
+    if not hasattr(value, "__float__"):  # NumPy numbers are not instances of int
         raise TypeError(f"{name} = {value!r:.80}: must be a number; pass text as message=")
     if not 0 <= value <= AMOUNT_MAX:
         raise ValueError(f"{name} = {value!r:.80}: must be from 0 to {AMOUNT_MAX:g}")
@@ -73,7 +73,7 @@ class Writer:
     def write(
         self, call: tuple[int, int], done: float, total: float | None, message: str, at_end: ExitStack | None
     ) -> None:
-        """Replace the record of a call, which `at_end` or else `free` frees. A full disk only loses the report."""
+        """Overwrite a call's record, which `at_end` or `free` frees later. A full disk only loses the report."""
         self._newest = call, done, total, message
         number = self._numbers.get(call)
         if number is None:
@@ -91,7 +91,7 @@ class Writer:
 
     @contextmanager
     def restoring(self, call: tuple[int, int], at_end: ExitStack) -> Iterator[None]:
-        """Take back the reports of a block. A step that runs in the process of its workflow shares its record."""
+        """Undo the reports made in a block. A step in its workflow's process shares the workflow's record."""
         before = self._newest
         try:
             yield
@@ -126,7 +126,9 @@ def parse(data: bytes) -> Iterator[Report]:
         if _checksum(fields) != data[start + _FIELDS.size : start + _RECORD_BYTES]:
             continue
         placement, index, at_ns, done, total, size, text = _FIELDS.unpack(fields)
-        yield Report(placement, index, at_ns, done, None if total == _NO_TOTAL else total, text[:size])
+        if total == _NO_TOTAL:
+            total = None
+        yield Report(placement, index, at_ns, done, total, text[:size])
 
 
 def _checksum(fields: bytes) -> bytes:

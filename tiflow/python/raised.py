@@ -1,7 +1,7 @@
 """The exception of a call, on its way from the worker process to the client.
 
-The exception and its causes are pickled, which keeps their types and attributes. A description and the traceback
-travel with them as text, for the task's log and for readers that cannot load the pickles.
+The exception and its causes are pickled, which preserves their types and attributes. A description and the traceback
+are sent with them as text, for the task's log and for readers that cannot load the pickles.
 """
 
 import pickle
@@ -48,7 +48,7 @@ class Raised(Struct, array_like=True, frozen=True):
 
     @classmethod
     def capture(cls, error: BaseException, mask: Mask | None = None) -> "Raised":
-        """Record an exception. Its attributes that cannot be pickled become None."""
+        """Record an exception. Attributes that cannot be pickled become None."""
         hints.add_note(error)
         description = describe_with_notes(error)
         trace = user_traceback(error, mask)
@@ -60,7 +60,9 @@ class Raised(Struct, array_like=True, frozen=True):
                 break
             pickles.append(pickled)
             link = link.__cause__
-        return cls(cut(mask(description) if mask else description), trace, tuple(pickles))
+        if mask:
+            description = mask(description)
+        return cls(cut(description), trace, tuple(pickles))
 
     @classmethod
     def decode(cls, data: bytes) -> "Raised":
@@ -126,7 +128,7 @@ def user_traceback(error: BaseException, mask: Mask | None = None) -> str:
 
 
 def _user_summary(error: BaseException) -> traceback.TracebackException:
-    """Summarize an exception and those that it links to. A traceback from another process keeps only its text."""
+    """Summarize an exception and its chained exceptions. A traceback from another process keeps only its text."""
     whole = traceback.TracebackException(type(error), error, None, compact=True)
     pending: list[tuple[Any, Any]] = [(whole, error)]
     while pending:
@@ -145,7 +147,8 @@ def _user_summary(error: BaseException) -> traceback.TracebackException:
 def _user_frames(error: BaseException) -> TracebackType | None:
     kept, trace = list[TracebackType](), error.__traceback__
     while trace:
-        if not str(trace.tb_frame.f_globals.get("__name__")).startswith(INNER_FRAMES if kept else LEADING_FRAMES):
+        hidden = INNER_FRAMES if kept else LEADING_FRAMES
+        if not str(trace.tb_frame.f_globals.get("__name__")).startswith(hidden):
             kept.append(trace)
         trace = trace.tb_next
     for one in reversed(kept):
@@ -171,7 +174,7 @@ def _pickle(value: object, mask: Mask | None) -> bytes:
 
 
 def _pickle_repaired(error: BaseException, mask: Mask | None) -> bytes:
-    """Pickle an exception without the parts that prevent it, such as a connection, so that it keeps its type."""
+    """Pickle an exception without its unpicklable parts, such as a connection, so that it keeps its type."""
 
     def repaired(value: object) -> object:
         if mask is not None and type(value) is str:

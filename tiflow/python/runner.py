@@ -1,7 +1,8 @@
 """What `Task` and `Workflow` have in common, and the interface of whatever runs their calls.
 
-A call asks the current runner what to do. While the function of a workflow runs, the runner is the replay of that
-workflow, which records steps. Everywhere else it belongs to the current client, and sends calls to the cluster.
+Every call is handed to the current runner. While a workflow function is running, the runner is that workflow's
+replay, which records steps. Everywhere else, the runner belongs to the current client, and sends calls to the
+cluster.
 """
 
 import functools
@@ -43,12 +44,12 @@ _CELERY_METHODS = {
 class Function:
     """A function, or its name as ``"module:name"``, with the options that the user has given.
 
-    It stands in for the function: it has the same name, docstring and signature, it becomes a method in a class, and
+    It behaves like the function: it has the same name, docstring and signature, it becomes a method in a class, and
     it is pickled by name if it can be imported. Its own fields are slots, so `functools.wraps` does not copy them.
 
     Attributes:
         explicit_options: The options that were given. Subclasses check them.
-        caller_options: Those that were given after the decorator, also as None. A call by name sends only these.
+        caller_options: The options that were set after decoration, even to None. A call by name sends only these.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_method", "_wrapped", "caller_options", "explicit_options")
@@ -63,7 +64,7 @@ class Function:
         if isinstance(function, Function):
             self.caller_options = {**function.caller_options, **options}
             function = function._origin
-        self._wrapped = function  #: another `Function` if this is a copy of that one with other options
+        self._wrapped = function  #: another `Function`, if this object is a copy of it with different options
         if isinstance(function, str):
             self.__module__, _, self.__qualname__ = function.partition(":")
             self.__name__ = self.__qualname__.rpartition(".")[2]
@@ -79,7 +80,7 @@ class Function:
 
     @property
     def run_options(self) -> dict[str, Any]:
-        """The options that were given, without those of the schedule, which only a deploy uses."""
+        """The explicit options, except for the schedule options, which only a deploy uses."""
         return {name: value for name, value in self.explicit_options.items() if name not in SCHEDULE_KINDS}
 
     @property
@@ -91,7 +92,7 @@ class Function:
     def target(self) -> Callable[..., Any] | str:
         """What to send to a worker: the object that the module has under the function's name, or else the function.
 
-        A decorated function has lost its name to this object, so it cannot be imported itself.
+        The decorator has rebound the function's name to this object, so the function itself cannot be imported.
         """
         named = find_by_name(self)
         if isinstance(named, Function) and named._origin is self._origin:
@@ -115,14 +116,15 @@ class Function:
         named = find_by_name(self)
         if named is not self.target and any(layer is self._origin for layer in layers(named)):
             raise TypeError(
-                f"{self.__name__} has a decorator above the one of tiflow, which the cluster would skip; move that "
-                "decorator below the one of tiflow"
+                f"{self.__name__} has a decorator above the tiflow decorator, which the cluster would skip; move "
+                "it below the tiflow decorator"
             )
 
     def __get__(self, instance: object, owner: type | None = None) -> Self:
         if instance is None:
             return self
-        if not hasattr(self, "_method"):  # always the same one, so that methods are equal, and weak ones last
+        # reuse one object, so that bound methods compare equal and weak references to them stay alive
+        if not hasattr(self, "_method"):
             self._method = functools.update_wrapper(_Method(self), self, updated=())
         return MethodType(self._method, instance)  # type: ignore[return-value]
 
@@ -148,7 +150,7 @@ class Function:
 
 
 class _Method(functools.partial[Any]):
-    """The function of a bound method. Such a method hands out its attributes, which know nothing of its object."""
+    """The function behind a bound method. The method exposes this object's attributes, which lack its instance."""
 
     def __getattr__(self, name: str) -> Any:
         if name in ("submit", "map", "start", "astart", "start_map", "options"):
@@ -187,12 +189,12 @@ def call_by_name(name: str, given: Collection[str], /, *args: Any, **kwargs: Any
 
 
 def check_named(name: str, function: object, given: Collection[str]) -> None:
-    """Raise CannotRun if a caller who knew only the name of a function would bypass its decorator. `given` has the
-    names of the caller's options."""
+    """Raise CannotRun if calling a function by name alone would bypass its decorator. `given` holds the names of
+    the caller's options."""
     if wraps_workflow(function):
         raise CannotRun(
-            f'function = "{name}": is a workflow, whose steps a task would not record; import it and use its start, '
-            "or deploy it"
+            f'function = "{name}": is a workflow, and a task would not record its steps; import it and use its '
+            "start method, or deploy it"
         )
     if "calls_per_worker" in given:
         check_async(name, function)
@@ -201,7 +203,7 @@ def check_named(name: str, function: object, given: Collection[str]) -> None:
     if lost:
         raise CannotRun(
             f'function = "{name}": its decorator has {", ".join(lost)}, which cannot be applied when it is called by '
-            "name; give these options where you name the function, or import the task and call it"
+            "name; pass these options together with the name, or import the task and call it"
         )
 
 
@@ -288,10 +290,10 @@ class Runner(Protocol):
     def completed(
         self, futures: "Sequence[Future[Any]]", timeout_s: float | None, *, needs_all: bool = False
     ) -> "Iterator[Future[Any]]":
-        """Yield each of the distinct futures once it is done, and raise TimeoutError after `timeout_s`.
+        """Yield each distinct future once it is done. Raise TimeoutError after `timeout_s`.
 
-        `gather`, `wait` and `as_completed` are built on this method. With `needs_all`, the caller has no use for
-        some of the futures before all are done, so a workflow need not wake up for each one.
+        `gather`, `wait` and `as_completed` are built on this method. `needs_all` means that the caller cannot use
+        any of the futures until all are done, so a workflow does not need to wake up for each one.
         """
 
     def timer(self, duration_ms: int) -> Any:
@@ -307,9 +309,9 @@ class Runner(Protocol):
         """Return a `Future` for the next signal with this name."""
 
 
-#: the replay, while the function of a workflow runs and none of its steps does
+#: the replay, while a workflow function is running outside of its steps
 workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)
-#: the same for a workflow that was called as a plain function, and so has no replay
+#: likewise, for a workflow that was called as a plain function, and so has no replay
 in_plain_workflow: ContextVar[bool] = ContextVar("in_plain_workflow", default=False)
 #: the threads that the function of a workflow has started. They belong to no step, even while a step runs
 workflow_threads: WeakSet[threading.Thread] = WeakSet()
@@ -373,7 +375,7 @@ def wait_ms(duration: Any, key: str) -> Millis:
 
 
 def refuse_submit_in_app(function: Function) -> None:
-    """Raise FailedPrecondition if this process calls an app from outside, and so may have other code."""
+    """Raise FailedPrecondition if this process calls an app from outside, because its code may differ."""
     if os.environ.get(APP_VARIABLE) and running.app_group() is None:
         name = function.__name__
         raise FailedPrecondition(

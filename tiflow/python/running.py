@@ -39,17 +39,18 @@ class Process(Protocol):
         """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader."""
 
     def mark_step(self, number: int) -> None:
-        """Charge this step if the process dies from now on. With 0, the workflow itself is charged."""
+        """Blame this step if the process dies from now on. With 0, blame the workflow itself."""
 
     def is_success(self, error: SystemExit) -> bool:
         """Whether a function that has called `sys.exit` has succeeded, with the result None."""
 
     def retire(self) -> None:
-        """Run no further task in this process."""
+        """Run no more tasks in this process."""
 
     def leave(self, error: str = "") -> Never:
-        """Raise `Leaving`. Whatever the function does next, the task continues in another attempt or, with an error,
-        has failed. The process exits instead if the task was stopped, or if the function would handle `Leaving`."""
+        """Raise `Leaving`. Whatever the function does next, the task continues in another attempt, or fails if
+        `error` is set. The process exits instead if the task was stopped, or if the function would handle `Leaving`.
+        """
 
 
 class Attempt(NamedTuple):
@@ -63,42 +64,44 @@ class Attempt(NamedTuple):
     project: str = ""
     blob_dir: str = ""
     mask: Callable[[str], str] | None = None  #: hides secrets in a text
-    #: the globals of the script that come with the code of the job, so that each of its processes has them
+    #: the script's globals that are sent with the job's code, so that every process of the job has them
     definitions: Mapping[str, object] = {}
-    #: in eager mode: collects the functions of steps and children by their name and pickle, so that none is loaded
+    #: in eager mode: collects the functions of steps and children by name and pickle, so they need not be unpickled
     functions: dict[tuple[str, tuple[bytes, ...]], Callable[..., Any]] | None = None
     #: makes the calls of steps in the process of the workflow; eager mode moves them to the thread of the test
     call: Callable[..., Any] = operator.call
 
 
 class CurrentAttempt(NamedTuple):
-    """The running attempt of a call, as `tiflow.current` returns it."""
+    """The running attempt of a call, returned by `tiflow.current`."""
 
-    job_id: str  #: "" outside the cluster
-    attempt: int  #: counts the attempts of the call from 1
-    #: an idempotency key of 32 characters: the same in all attempts of the call, also after a restore, and different
-    #: for all other calls
+    job_id: str  #: the id of the job; "" outside the cluster
+    attempt: int  #: the number of this attempt, starting at 1
+    #: a 32-character idempotency key. It is the same in all attempts of this call, even after a restore, and
+    #: different for every other call
     key: str
-    #: a fencing token below 2^53: higher each time that the call runs again, also after a restore; 0 outside the
-    #: cluster
+    #: a fencing token below 2^53. It increases each time the call runs again, even after a restore. It is 0 outside
+    #: the cluster
     fence: int = 0
     step: int = 0  #: the number of the call among the steps of its workflow; 0 if the call is not a step
     task_index: int = 0  #: the index of the task in its group, for example of its item in a map
-    #: the time that the run of a schedule is for, in the time zone of the schedule; None in other jobs
+    #: the scheduled time of the run, in the schedule's time zone; None if no schedule started the job
     scheduled_at: datetime | None = None
     rank: int = 0  #: the rank of the task in its gang, which is its index; 0 outside a gang
     world_size: int = 1  #: the number of tasks in the gang; 1 outside a gang
 
     def report(self, done: float, total: float | None = None, message: str = "") -> None:
-        """Tell the cluster how far this attempt is. `Job.info`, the command line and the dashboard show the newest
-        report within a second, until the attempt ends.
+        """Report the progress of this attempt.
+
+        The newest report appears within a second in `Job.info`, the command line and the dashboard, and is shown
+        until the attempt ends.
 
         A report takes a few microseconds and never waits for the network, so it can be made in a tight loop and in
         any thread. Outside the cluster, it only checks its arguments.
 
         Args:
-            done: The amount of work that is done, in any unit, from 0 to 1e18.
-            total: The whole amount in the same unit, or None if it is unknown.
+            done: The amount of work completed, in any unit, from 0 to 1e18.
+            total: The total amount of work in the same unit, or None if it is unknown.
             message: What the attempt is doing. Only the first 200 bytes are shown.
 
         Raises:
@@ -125,20 +128,20 @@ class SharedCall(Protocol):
 is_shared = False  #: whether this is a worker process whose async calls run side by side
 shared_call: ContextVar[SharedCall | None] = ContextVar("shared_call", default=None)
 _current: CurrentAttempt | None = None  #: see `current`
-_importer: SharedCall | None = None  #: the call for which modules are imported
-#: what `run` has called last, until that call has passed the check of its limits
+_importer: SharedCall | None = None  #: the call for which modules are being imported
+#: the function that `run` called most recently, until that call has passed its limit check
 callee: ContextVar[object] = ContextVar("callee", default=None)
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: the group of the current task
-#: in a worker process with `packages`: its packages and their attachment, which the jobs of its tasks get, too
+#: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
-working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too
+working_dir = ""  #: in a worker process with `working_dir`: the copy, inherited by jobs that its tasks start
 _at_end = ExitStack()  #: see `at_end_of_task`
 _context = Context()  #: see `keep_context`
 
 
 def current() -> CurrentAttempt | None:
-    """Return the attempt of the workflow or step that runs. Other tasks are described by `task_variables`."""
+    """Return the attempt of the running workflow or step. Other tasks are described by `task_variables`."""
     call = shared_call.get()
     return _current if call is None else call.current
 
@@ -218,12 +221,14 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         else:
             value = function(*args, **kwargs)
         kind = type(value)
-        if kind is CoroutineType and (call := shared_call.get()) is not None and not is_imported_code():
-            value = call.run_coroutine(value)
-        elif kind is CoroutineType:
-            from tiflow.python import event_loop  # imported late: few functions need asyncio
+        if kind is CoroutineType:
+            call = shared_call.get()
+            if call is not None and not is_imported_code():
+                value = call.run_coroutine(value)
+            else:
+                from tiflow.python import event_loop  # imported late: few functions need asyncio
 
-            value = event_loop.run(value, keeps_tasks=is_importing)
+                value = event_loop.run(value, keeps_tasks=is_importing)
     except BaseException as error:
         if os.getpid() != pid:
             exit_process(error)
@@ -259,7 +264,7 @@ def _has_django() -> bool:
 class importing:
     """Set `is_importing` while a worker process imports a user's modules.
 
-    A module that submits jobs at import time would otherwise do so again in each task, without end.
+    Otherwise, a module that submits jobs at import time would submit them again in each task, forever.
     """
 
     def __enter__(self) -> None:

@@ -1,4 +1,4 @@
-"""`tiflow.SCHEDULED`: the default of a parameter that receives the time that a run of a schedule is for."""
+"""`tiflow.SCHEDULED`: a parameter default that is replaced by the scheduled time of the run."""
 
 import inspect
 import re
@@ -11,10 +11,10 @@ from tiflow.errors import FailedPrecondition
 
 
 class _Scheduled:
-    """The default of a parameter that receives the scheduled time of the run, in the time zone of its schedule.
+    """Use this as a parameter's default to receive the scheduled time of the run, in the schedule's time zone.
 
-    The value is a `datetime.date` if the parameter is annotated so, and otherwise a `datetime.datetime`. A call
-    outside of a scheduled run must pass the argument itself.
+    The value is a `datetime.date` if the parameter has that annotation, and otherwise a `datetime.datetime`. Outside
+    a scheduled run, the caller must pass the argument explicitly.
     """
 
     def __repr__(self) -> str:
@@ -31,7 +31,7 @@ SCHEDULED: Any = _Scheduled()
 
 
 def scheduled_at() -> datetime | None:
-    """Return the time that the running task is for; None if no schedule has started its job."""
+    """Return the scheduled time of the running task, or None if no schedule started its job."""
     variables = task_variables()
     text = variables.get("TIFLOW_SCHEDULED_AT")
     if not text:
@@ -70,7 +70,7 @@ def _value_for(parameter: inspect.Parameter) -> date:
     time = scheduled_at()
     if time is None:
         raise FailedPrecondition(
-            f"{parameter.name} = tiflow.SCHEDULED: this call is not part of the run of a schedule; pass "
+            f"{parameter.name} = tiflow.SCHEDULED: this call is not part of a scheduled run; pass "
             f"{parameter.name}, or use `tiflow backfill` or `tiflow job run --schedule`"
         )
     words = re.findall(r"\w+", str(parameter.annotation))  # it may name a type that is not imported at run time

@@ -67,7 +67,7 @@ def _describe(function: Callable[..., Any]) -> tuple[tuple[Parameter, ...], dict
     """Return the parameters of a function, and the constructors of the classes in their hints."""
     try:
         signature = inspect.signature(function)
-    except ValueError:  # some built-in functions have none
+    except ValueError:  # some built-in functions have no signature
         return _ANYTHING, {}
     namespace = getattr(list(layers(function))[-1], "__globals__", {})
     parameters = []
@@ -93,7 +93,7 @@ class _Hints:
         self._expanding: list[Any] = []  #: the aliases and strings that are being resolved
 
     def of(self, annotation: Any, namespace: dict[str, Any]) -> Hint:
-        """`namespace` has the names that annotations in quotes refer to."""
+        """Convert an annotation. Quoted annotations are resolved in `namespace`."""
         if isinstance(annotation, typing.ForwardRef):
             annotation = annotation.__forward_arg__
         if isinstance(annotation, str) or type(annotation).__name__ == "TypeAliasType":
@@ -174,7 +174,7 @@ class _Hints:
 
 
 def _fields_of(kind: Any) -> list[tuple[str, Any, bool]] | None:
-    """Return the name, the annotation and whether it is required for each field of a class; None if it has none."""
+    """Return (name, annotation, is required) for each field of a class, or None if the class is not a record."""
     if hasattr(kind, "__required_keys__"):  # a TypedDict
         return [(name, hint, _is_required_key(kind, name)) for name, hint in kind.__annotations__.items()]
     is_record = dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct)

@@ -72,8 +72,9 @@ def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) 
     if not group.image:
         packages = packages or owner.packages
     if packages is not None and packages.file:
-        if os.path.basename(packages.file) != os.path.basename(owner.packages.file if owner.packages else ""):
-            raise InvalidArgument(f"packages of {work.function}: give this file to the job, or list the packages")
+        sent = owner.packages.file if owner.packages else ""
+        if os.path.basename(packages.file) != os.path.basename(sent):
+            raise InvalidArgument(f"packages of {work.function}: set this file on the job, or list the packages")
         packages = owner.packages
     roles = ["value", "pack", "file"]
     if packages == owner.packages:
@@ -96,7 +97,7 @@ def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) 
 
 
 def _check_files(sent: Files, function: str, options: Mapping[str, Any]) -> None:
-    """Only the client of the workflow or app could send files, so the options must name the same ones."""
+    """Only the client that submitted the workflow or app could send files, so the options must match those files."""
     reason = f"{function} can only get the files that were sent with its workflow or app; set this option there"
     if directory := options.get("working_dir"):
         # a path such as `Path(__file__).parent` names the copy in this process

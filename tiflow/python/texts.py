@@ -1,8 +1,8 @@
-"""Short texts for the arguments and the results of calls, as lists and pages show them. Decision 84 has the reasons.
+"""Short display texts for the arguments and results of calls. Decision 84 has the reasons.
 
-Clients and workers describe the values that they have. Masters describe encoded values, without loading pickles: a
-plain value is decoded, and any other value brings its text along. No `__repr__` of the user is ever called, because
-it could raise, hang, query a database or reveal a secret. A value of an unknown class shows only its class.
+Clients and workers describe live values. Masters describe encoded values without loading pickles: a plain value is
+decoded, and any other value carries its own text. A user-defined `__repr__` is never called, because it could raise,
+hang, query a database or reveal a secret. For a value of an unknown class, only the class is shown.
 """
 
 import datetime
@@ -30,12 +30,12 @@ from tiflow.spec.model import KEPT_TEXT_CHARS_MAX, SECRET_BYTES_MAX, TEXT_CHARS_
 Described: TypeAlias = Sequence[tuple[str, str]]
 
 ARGUMENTS_MAX, ARGUMENT_CHARS_MIN = 12, 40
-PARTS_MAX, DEPTH_MAX = 8, 4  #: of containers and records
+PARTS_MAX, DEPTH_MAX = 8, 4  #: limits for containers and records
 DECODED_BYTES_MAX = 64 << 10  #: a larger plain value shows only its size
 SEARCHED_CHARS = 400  #: how much of a string is searched for the patterns of secrets
 TEXTS_TASKS_MAX = 10_000  #: a larger map stores no texts with its results, because they stay in the masters' memory
 
-#: hides the values of the secrets of the running task; None if it has none
+#: masks the running task's secrets; None if the task has no secrets
 mask_secrets: Callable[[str], str] | None = None
 
 _BRACKETS: dict[Any, str] = {list: "[%s]", tuple: "(%s)", set: "{%s}", frozenset: "{%s}"}
@@ -50,14 +50,14 @@ _is_secret_name = lru_cache(1_024)(is_secret_name)
 
 
 class Summarized:
-    """The base of tiflow's own classes whose `__repr__` is the text of their objects."""
+    """The base class for tiflow's own classes whose `__repr__` is safe to use as their display text."""
 
 
 # ---- from values
 
 
 def value_text(value: object, chars_max: int = TEXT_CHARS_MAX) -> str:
-    """Describe a value in at most `chars_max` printable characters. Raises nothing."""
+    """Describe a value in at most `chars_max` printable characters. Never raises."""
     return _Writer(chars_max, mask_secrets).whole(value)
 
 
@@ -67,7 +67,7 @@ def has_secret(value: object) -> bool:
 
 
 def describe_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Described:
-    """Describe the first arguments of a call. The space is shared, so that a long one does not hide the others."""
+    """Describe the first arguments of a call. They share the space, so a long argument does not hide the others."""
     chars_max = max(ARGUMENT_CHARS_MIN, TEXT_CHARS_MAX // max(1, len(args) + len(kwargs)))
     given = islice(chain(zip(repeat(""), args), kwargs.items()), ARGUMENTS_MAX + 1)
     return [(_printable(keyword, TEXT_CHARS_MAX), value_text(value, chars_max)) for keyword, value in given]
@@ -145,7 +145,8 @@ class _Writer:
             return str(value)
         if issubclass(kind, Summarized):
             return repr(value)
-        if kind not in _BRACKETS and kind is not dict and _has_own_repr(kind):  # which may hide a secret
+        # a custom `__repr__` may exist to hide a secret
+        if kind not in _BRACKETS and kind is not dict and _has_own_repr(kind):
             return self._object(value)
         if issubclass(kind, str) and kind.__str__ is str.__str__:
             return self._string(str.__str__(value))
@@ -175,7 +176,7 @@ class _Writer:
             return f"<{kind.__name__} {shape}>"
         if kind is FunctionType or kind is type or kind is ModuleType:
             return value.__name__  # type: ignore[no-any-return]
-        id = _attribute(value, "id")  # of a row of Django or SQLAlchemy
+        id = _attribute(value, "id")  # as in a Django or SQLAlchemy model
         return f"<{kind.__name__} {id}>" if type(id) is int else f"<{kind.__name__}>"
 
     def _string(self, value: str) -> str:
@@ -191,7 +192,7 @@ class _Writer:
         return text if _is_harmless(text) else masked_text(text[:SEARCHED_CHARS])
 
     def _parts(self, parts: Iterable[tuple[Any, Any]], count: int, depth: int, separator: str) -> str:
-        """Describe the first pairs of a key and a value. Only a dict has the separator ": ", and a list has none."""
+        """Describe the first key-value pairs. The separator is ": " only for a dict, and is empty for a list."""
         texts: list[str] = []
         for key, value in islice(parts, PARTS_MAX if depth < DEPTH_MAX else 0):
             if self._left <= (12 if texts else 0):  # too little for another part
@@ -203,7 +204,8 @@ class _Writer:
             if type(key) is bytes:
                 key = key[:TEXT_CHARS_MAX].decode("latin-1")
             is_secret = type(key) is str and _is_secret_name(key[:TEXT_CHARS_MAX])
-            texts.append(name + separator + (MASK if is_secret else self._text(value, depth + 1)))
+            text = MASK if is_secret else self._text(value, depth + 1)
+            texts.append(name + separator + text)
             self._left = left - len(texts[-1]) - 2
         if len(texts) < count:
             texts.append("…")
@@ -211,8 +213,8 @@ class _Writer:
 
 
 def _with_names(values: Iterable[Any], count: int) -> Iterator[tuple[Any, Any]]:
-    """Pair each value of a sequence with the value before it, if that may be its name: an option of a command, or
-    the first half of a pair such as a header."""
+    """Pair each value of a sequence with the preceding value, if that may be its name: a command-line option, or the
+    first half of a pair such as a header."""
     name = ""
     for value in values:
         yield name, value
@@ -233,7 +235,7 @@ def _has_own_repr(kind: Any) -> bool:
 
 
 def _fields(value: Any) -> list[tuple[str, Any]]:
-    """Return the first fields of a dataclass or a similar record, without those that its `repr` would hide."""
+    """Return the first fields of a dataclass or similar record, except for fields that its `repr` would hide."""
     kind = type(value)
     if issubclass(kind, tuple):
         return list(zip(getattr(kind, "_fields", ()), tuple.__iter__(value), strict=False))
@@ -331,7 +333,7 @@ def item_text(parameters: Sequence[str], item: Raw) -> str:
 
 
 def traceback_text(exception: Result) -> str:
-    """Return the shortened and masked traceback of an encoded exception; "" if it has none."""
+    """Return the shortened and masked traceback of an encoded exception, or "" if there is no traceback."""
     return printable_traceback(_traceback_in(exception))
 
 
@@ -357,7 +359,7 @@ def printable_traceback(trace: str) -> str:
 
 
 def command_text(argv: Sequence[str]) -> str:
-    """Describe a command as a shell would take it, with secrets masked."""
+    """Format a command as a shell command line, with secrets masked."""
     return _command_text(tuple(word[:SEARCHED_CHARS] for word in argv[:40]))
 
 

@@ -32,20 +32,21 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
 
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
-    #: instead of these: (args, kwargs). A step also has `owned` of its `ChangeCheck`, or None if it was submitted
+    #: replaces the two fields above with a pickle of (args, kwargs). For a step, the pickle also holds the `owned`
+    #: argument of its `ChangeCheck`, or None if the step was submitted
     pickled: Data = b""
-    step: int = 0  #: its number; 0: this is the function of the job
+    step: int = 0  #: the step number; 0 for the workflow function itself
     path: str = ""  #: see `StepSpec.path`
     inputs: int = 0  #: how many of the first steps that it needs are among its arguments
     is_child: bool = False
-    earlier: int = 0  #: attempts that the step has had in processes of the workflow
+    earlier: int = 0  #: attempts of this step that already ran in the workflow's own processes
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()
 
 
 class Input:
-    """The base class of the futures of steps. In arguments, their values take their place."""
+    """The base class of step futures. When passed as arguments, they are replaced by their values."""
 
     is_step = True  #: tells the pickler to use `__reduce__`, although this is a future
     number: int
@@ -93,7 +94,13 @@ def dump(value: object, resolve: Callable[[Any], Any] | None = None) -> tuple[by
 def load(data: bytes, value_of: Callable[[int], Any]) -> Any:
     """The reverse of `dump`. `value_of` is called once for each step."""
     values: dict[int, Any] = {}
-    reset = _inputs.set(lambda one: values[one] if one in values else values.setdefault(one, value_of(one)))
+
+    def cached_value(step: int) -> Any:
+        if step not in values:
+            values[step] = value_of(step)
+        return values[step]
+
+    reset = _inputs.set(cached_value)
     try:
         return pickle.loads(data)
     finally:
@@ -133,7 +140,7 @@ def is_workflow(value: object) -> TypeGuard[Function]:
 def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
     """Return the options for the job of a function, with specs for the workflows in `on_failure` and `on_success`."""
     options = workflow.run_options
-    jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
+    jobs = {key: options[key] for key in ("on_failure", "on_success") if is_workflow(options.get(key))}
     place = WORKFLOW if workflow.is_workflow else START
     given = check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, place)
     if workflow.is_workflow:
@@ -142,8 +149,8 @@ def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dic
 
 
 def with_arguments(spec: JobSpec, workflow: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JobSpec:
-    """Return the job of a workflow with the text of its arguments, and the keys that they give its limits. Raises
-    InvalidArgument."""
+    """Return a workflow's job with the text of its arguments, and the limit keys that come from those arguments.
+    Raises InvalidArgument."""
     limits = {"limit": plain(workflow.explicit_options.get("limit", []))}
     keys = KeyReader(workflow, limits).keys(args, kwargs)
     text = texts.arguments_text(workflow.function, args, kwargs) if spec.groups[0].show_values else ""

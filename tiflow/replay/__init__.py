@@ -1,14 +1,14 @@
 """Runs workflows and their steps in worker processes. Decision 46 has the reasons.
 
-After each crash or long wait, the function of a workflow runs again from its top. The cluster has recorded the
-outcome of each step, so the steps that have ended return at once.
+After each crash or long wait, a workflow function runs again from the beginning. The cluster records the outcome of
+each step, so steps that have already ended return immediately.
 
     entry      what a worker process calls, both for the function of a workflow and for a step in a task of its own
     replay     the `Runner` of a workflow: turns calls into steps, and decides how the job ends
     futures    the futures of steps and signals, and waits that give the same answer in each replay
     ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
-    check      a ledger that takes no new step, with which new code is tried on a recorded run
-    callers    the lines of steps, and the check that the function has left no state for the next replay
+    check      a ledger that takes no new steps, used to try new code against a recorded run
+    callers    the source lines of steps, and the check that the function left no state for the next replay
     perform    one attempt of a step
     data       the store for large values
     digests    the canonical encoding by which a replay compares arguments

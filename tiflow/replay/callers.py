@@ -1,4 +1,4 @@
-"""The user's functions through which a workflow takes its steps: their lines, and what they leave in the process.
+"""Tracks the user functions that take a workflow's steps: their source lines, and the state that they leave behind.
 
 A helper may keep the value of a step in a cache or a global. The next replay in the same process would then skip that
 step, and so would the next job. Python cannot undo such a change, so the process must not run another task.
@@ -21,7 +21,7 @@ class Callers:
     """The functions that have taken steps in one replay."""
 
     def __init__(self) -> None:
-        #: by the id of their code: the code, its globals, and their state before the function had a step's value
+        #: by the id of each function's code: the code, its globals, and their state before it received a step's value
         self._watched: dict[int, tuple[CodeType, dict[str, Any], list[object]]] = {}
 
     def note(self) -> str:
@@ -37,7 +37,7 @@ class Callers:
         return line.encode("utf-8", "backslashreplace").decode()[-NAME_CHARS_MAX:]
 
     def shared_variables(self) -> list[str]:
-        """Return the local variables of the functions that their inner functions can use."""
+        """Return the functions' local variables that their inner functions can access."""
         return [name for code, _, _ in self._watched.values() for name in code.co_cellvars]
 
     def have_left_state(self) -> bool:
@@ -59,7 +59,7 @@ def _is_cached(code: CodeType, variables: dict[str, Any]) -> bool:
 def _state(code: CodeType, variables: dict[str, Any]) -> list[object]:
     """Describe the globals that the code names, without their content, which may be large."""
     found: list[object] = []
-    is_reset = variables.get("__name__") == "__main__"  # each replay gets the globals of a script again
+    is_reset = variables.get("__name__") == "__main__"  # the globals of a script are reset before each replay
     for name in code.co_names:
         value: Any = variables.get(name)
         if type(value) is _CACHED and isinstance(value.__wrapped__, Function):

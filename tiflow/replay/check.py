@@ -1,4 +1,4 @@
-"""Checks whether a function fits recorded steps, by a replay that takes no new step. Decision 76 has the reasons."""
+"""Checks that a function matches recorded steps, by replaying without new steps. Decision 76 has the reasons."""
 
 from collections.abc import Callable, Iterable
 from typing import Any, Never
@@ -9,8 +9,8 @@ from tiflow.spec.steps import END, Step, StepReply, StepSpec, Verdict
 
 
 class CheckLedger(Ledger):
-    """Treats each step that is not recorded as if it had begun, so the replay never runs it. The check is over when
-    the function ends, or waits for a step that has no outcome. Then it reports the verdict, and leaves."""
+    """Treats each unrecorded step as if it had already begun, so the replay never runs it. The check is over when
+    the function ends, or waits for a step without an outcome. The ledger then reports the verdict and leaves."""
 
     def __init__(self, process: Process, steps: Iterable[Step], report: Callable[[Verdict], object]) -> None:
         super().__init__(process, is_first_attempt=True)

@@ -1,4 +1,4 @@
-"""What a step gets besides its arguments: from `functools.partial`, a closure, or the object of a bound method."""
+"""Values that a step receives besides its arguments: from `functools.partial`, a closure, or a bound method."""
 
 import dis
 import inspect
@@ -23,7 +23,7 @@ _CONSTANT = frozenset({"datetime", "decimal", "fractions", "pathlib", "pathlib._
 class Changeable(NamedTuple):
     """Takes the place of an object that a replay cannot compare."""
 
-    name: str  #: of its class
+    name: str  #: the name of the object's class
 
 
 class Variable(NamedTuple):
@@ -39,8 +39,8 @@ def class_name(kind: type) -> str:
 
 
 def bound_values(function: Any) -> list[Any]:
-    """Return the values that a replay compares. Steps get no copies of them, and they may be shared with other jobs,
-    as a client is. So each object that can change is replaced by a `Changeable`."""
+    """Return the bound values that a replay compares. Steps do not get copies of these values, and other jobs may
+    share them, as with a client object. So each mutable object is replaced by a `Changeable`."""
     values = bound_arguments(function)
     found = variables(function)
     assigned = {one.name for one in found if one.is_assigned}
@@ -79,7 +79,7 @@ def bound_arguments(function: Any) -> list[Any]:
 def variables(function: Any) -> list[Variable]:
     """Return the closure of a function and of the helpers in it, without the closures of decorators."""
     functions, found = [function], []
-    for one in functions:  # it grows
+    for one in functions:  # the list grows during the loop
         *_, innermost = layers(one)
         for variable in _closure(innermost):
             found.append(variable)

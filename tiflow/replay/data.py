@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-STORE_S_MAX = 60.0  #: time for which the holders of a blob may be restarting
+STORE_S_MAX = 60.0  #: how long to wait for the holders of a blob to restart
 
 
 class Store:
-    """The blobs of a worker process. If they fail, the task does, because the function must not see that. If there
-    is no room for a value, or a machine does not answer, the task waits, so that no step needs to run again."""
+    """The blobs of a worker process. A storage error fails the task, because the function must not see the error. If
+    there is no room for a value, or a machine does not answer, the task waits, so that no step has to run again."""
 
     def __init__(self, process: Process, attempt: Attempt) -> None:
         self._process, self._blob_dir, self._project = process, attempt.blob_dir, attempt.project
-        #: They keep their blobs until the leader has seen the steps. Beyond this task, they would only fill the quota
+        #: Uploads keep their blobs until the leader has seen the steps. After this task, they would only use up quota
         self._uploads: list[object] = []
 
     def close(self) -> None:
@@ -46,13 +46,14 @@ class Store:
         if isinstance(data, bytes):
             return data
         if self._blob_dir:
-            with suppress(OSError):  # the function would take it for the exception of a step
+            with suppress(OSError):  # the function would mistake this error for a step's exception
                 return packing.read_file(self._blob_dir, data)
         return self._with_retries(partial(_download, self._project, data))
 
     def success(self, encoded: bytes) -> Outcome:
         data = self.keep(encoded)
-        return Outcome(data, text=texts.result_text(encoded) if isinstance(data, Blob) else "")
+        text = texts.result_text(encoded) if isinstance(data, Blob) else ""
+        return Outcome(data, text=text)
 
     def failure(self, raised: Raised) -> Outcome:
         data = self.keep(raised.encode())
@@ -74,7 +75,7 @@ class Store:
             time.sleep(0.5)
 
     def _upload(self, data: bytes) -> Blob:
-        upload = _own_upload(self._project).another()  # one that has failed stays so
+        upload = _own_upload(self._project).another()  # a fresh upload, because a failed upload stays failed
         blob = upload.add(data, name="a value of a step")
         upload.flush()
         self._uploads.append(upload)

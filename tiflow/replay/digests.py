@@ -31,12 +31,13 @@ from tiflow.replay.closures import SCALARS, Changeable, bound_values, class_name
 _MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identity of objects
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the default `repr`
 _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
-#: of any worker process, because a recorded value may name the directory of another one; see `exec.data.layout`
+#: matches the directory of any worker process, since a recorded value may mention another worker's; see
+#: `exec.data.layout`
 _WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/\d+/w\d+\b")
 #: names of attributes that are caches, or that only say which release of a library has pickled the object
 _CACHE = re.compile(r"_.*cache|_memo$|_hash$|fields_cache$|_(django|sklearn)_version$")
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
-_LONG = 100  #: items from which the hash of a container is remembered
+_LONG = 100  #: the hash of a container is cached if it has at least this many items
 _REMEMBERED_MAX = 1_000
 
 #: Hashes of long containers, by `_pickle_key`. Many steps often get the same table, and pickle reads it much faster.
@@ -80,8 +81,8 @@ class _Node:
 
 
 class Digest:
-    """Reads a value. Objects of the classes in `skipped` count only by their class. The directory `root` counts
-    as the working directory of a worker.
+    """Computes the digest of a value. For objects of the classes in `skipped`, only the class counts. The directory
+    `root` is treated as a worker's working directory.
 
     Attributes:
         number: The digest, below 2^63.
@@ -92,7 +93,7 @@ class Digest:
         self._root = root
         self.uncompared: set[str] = set()
         self._skipped = skipped
-        self._samples: dict[str, object] = {}  #: one object of each class that pickles itself in its own way
+        self._samples: dict[str, object] = {}  #: one object of each class that has custom pickling
         self.number = int.from_bytes(self._hash(value)[:8]) >> 1
 
     @classmethod
@@ -206,7 +207,7 @@ def _pickle_key(label: str, parts: list[Any]) -> bytes:
 
 
 def _known_parts(value: Any) -> list[Any] | None:
-    """Return the parts of a value whose pickle has more than its content, or None."""
+    """Return the parts of a value whose pickle contains more than its content, or None for other values."""
     kind = type(value)
     if kind in SCALARS:
         return [value]
@@ -274,8 +275,8 @@ def _equals_copy(value: object) -> bool:
 
 
 def _hash_cycles(nodes: list[_Node]) -> bytes:
-    """Return the hash of the last node. Each round hashes all nodes with the previous hashes of their parts, until a
-    round tells no more nodes apart (color refinement). The order of the visits has no effect."""
+    """Return the hash of the last node, by color refinement. Each round hashes every node with the previous hashes of
+    its parts, until a round distinguishes no more nodes. The order in which nodes were visited has no effect."""
     distinct = 0
     while True:
         hashes = [node.next_hash() for node in nodes]

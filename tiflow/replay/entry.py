@@ -66,7 +66,7 @@ def run_job(
         workflow_runner.set(replay)
         try:
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
-            if attempt.spec.cause is not None and _takes_argument(function):  # of on_failure
+            if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
                 args = [json.loads(os.environ[EVENT_VARIABLE])]
             value = _run_round(process, replay, function, *replay.begin(args, kwargs))
             result = calls.encode(value)
@@ -180,17 +180,17 @@ def _takes_argument(function: Callable[..., Any]) -> bool:
 def _run_step(
     process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
 ) -> bytes:
-    """A small outcome is the result of the task, which is faster. Others are recorded first."""
+    """Run a step. A small outcome is returned as the task's result, which is faster. Others are recorded first."""
     known: list[Step] = []
     while (item.inputs or attempt.number > 1) and len(known) <= item.inputs:
         known += ask(process, StepRequest(len(known))).steps
-    if known and known[0].outcome is not None:  # an earlier attempt was lost just after it had recorded this
+    if known and known[0].outcome is not None:  # an earlier attempt was lost just after it recorded the outcome
         outcome = known[0].outcome
     else:
         retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
         inputs = known[1 : 1 + item.inputs]
         number = 1 + item.earlier
-        if known:  # the attempts of a group continue the numbers of the job
+        if known:  # attempts in a group are numbered after the attempts that ran in the workflow's process
             number += attempt.number - known[0].attempt
         outcome = perform(
             function, item.step, item.path, number, store.read(item.pickled), inputs, retry, process, attempt, store

@@ -1,4 +1,4 @@
-"""The futures of steps and signals, and how a workflow waits for them. Each answer is the same in every replay."""
+"""The futures of steps and signals, and how a workflow waits for them. Every replay gets the same answers."""
 
 from bisect import insort
 from collections import Counter, defaultdict, deque
@@ -24,8 +24,8 @@ _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.ga
 
 
 class StepFuture(Input, Summarized, Future[Any]):
-    """What `submit` returns in a workflow. Its state comes from the recorded step, so the fields of the standard
-    class are left out, and code that needs them fails."""
+    """What `submit` returns in a workflow. Its state comes from the recorded step, so it lacks the fields of the
+    standard class, and code that needs those fields fails."""
 
     def __init__(self, waiter: "Waiter", number: int) -> None:
         self.number = number
@@ -87,9 +87,10 @@ class StepFuture(Input, Summarized, Future[Any]):
 class SignalFuture(StepFuture):
     """What `tiflow.signal` returns. Its `number` is 0 until it has taken a step of the kind SIGNAL.
 
-    The steps with one name receive the signals with that name, in order. A future takes the oldest free step only
-    when a wait reports the future as done, or when the future becomes an argument. So a future that loses a race or
-    times out leaves its signal to the next future. So does the argument of a call that is canceled while it waits.
+    Steps with a given name receive the signals with that name, in order. A future claims the oldest free step only
+    when a wait reports the future as done, or when the future is passed as an argument. So a future that loses a race
+    or times out leaves its signal to the next future. The same applies to a future that was passed to a call, if that
+    call is canceled while it waits.
     """
 
     def __init__(self, waiter: "Waiter", name: str, serial: int) -> None:
@@ -98,7 +99,7 @@ class SignalFuture(StepFuture):
         self._hash = serial
 
     def cancel(self, force: bool = False) -> bool:
-        """Return False. There is nothing to stop, because a future that nothing waits for takes no signal."""
+        """Return False. There is nothing to stop, because a future only consumes a signal when it is waited for."""
         return False
 
     def step_number(self) -> int:
@@ -136,12 +137,13 @@ class Waiter:
         self._ledger, self._store, self._flush = ledger, store, flush
         self.seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
         self.given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
-        self.expired: dict[int, int] = {}  #: by timer: the same, when the timer has ended a wait
+        self.expired: dict[int, int] = {}  #: by timer: `Ledger.count` when the timer ended a wait
         self.was_read: set[int] = set()  #: steps whose outcome the function has received
         self.signals: WeakSet[SignalFuture] = WeakSet()  #: the futures of signals that have no step yet
-        #: by signal step that the function has only used as an argument: the steps that have this argument
+        #: for each signal step that the function has only used as an argument: the steps that received it
         self._receivers: dict[int, set[int]] = {}
-        self.forwarded: WeakValueDictionary[int, SignalFuture] = WeakValueDictionary()  #: the futures of these keys
+        #: the futures of the signal steps above
+        self.forwarded: WeakValueDictionary[int, SignalFuture] = WeakValueDictionary()
         self._signal_count = 0
         self._free: defaultdict[str, list[int]] = defaultdict(list)  #: by name: signal steps that have no future
 
@@ -155,7 +157,7 @@ class Waiter:
 
     def cancel(self, future: StepFuture, *, force: bool) -> None:
         ledger, number = self._ledger, future.number
-        self.was_read.add(number)  # the function has no use for its failure either
+        self.was_read.add(number)  # the function does not need to see its failure either
         if number in self.seen:
             return
         count = ledger.count
@@ -199,7 +201,7 @@ class Waiter:
         return future
 
     def offer(self, futures: Sequence[SignalFuture]) -> dict[int, SignalFuture]:
-        """Return the futures by the step that each one has or would take. Begin the steps that are missing."""
+        """Return the futures, keyed by the step that each has claimed or would claim. Begin any missing steps."""
         offered, counts = {}, Counter[str]()
         for future in futures:
             number = future.number
@@ -225,7 +227,7 @@ class Waiter:
             future.number = 0
 
     def forward(self, future: SignalFuture) -> None:
-        """Give a step to a future that becomes an argument."""
+        """Assign a step to a future that is passed as an argument."""
         (number,) = self.offer([future])
         self.take(future, number)
         self._receivers[number] = set()
@@ -264,7 +266,7 @@ class Waiter:
         return 0
 
     def completed(self, futures: Sequence[Any], timeout_ms: Millis | None) -> Iterator[StepFuture]:
-        """Yield the futures in the order of their ends. Raises TimeoutError if a timer has ended before them."""
+        """Yield the futures in the order in which they ended. Raises TimeoutError if the timer ended first."""
         ledger = self._ledger
         ledger.check_caller()
         signals = sorted((one for one in futures if isinstance(one, SignalFuture)), key=hash)
@@ -301,10 +303,10 @@ class Waiter:
             yield future
 
     def _first_signal(self, offered: dict[int, SignalFuture], ended: deque[int]) -> int:
-        """Return the step of the signal that has arrived first, or 0 if another step has ended before all signals.
+        """Return the step of the signal that arrived first, or 0 if another step ended before any signal.
 
-        Signals that were waiting for the workflow end in the order in which their steps begin, so `Step.order`
-        cannot rank them among each other.
+        Signals that arrived before the workflow asked for them end in the order in which their steps begin, so
+        `Step.order` cannot rank them against each other.
         """
         ledger = self._ledger
         arrived = list(filter(ledger.has_ended, offered))
@@ -341,7 +343,7 @@ class Waiter:
         self.was_read.add(number)
         try:
             return value_of(self._ledger.steps[number], self._store), None
-        except Canceled as error:  # the step has read a canceled result, which is not a cancel of this job
+        except Canceled as error:  # the step read a canceled result, which does not mean that this job was canceled
             return None, CancelledError(*error.args)
         except BaseException as error:  # noqa: BLE001  what the step has raised
             self._ledger.check_caller()  # the store may have told the process to leave

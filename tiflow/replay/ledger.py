@@ -1,4 +1,4 @@
-"""The steps of a job as its job master knows them, and its requests to the leader."""
+"""A workflow's copy of its recorded steps, and its requests to the leader."""
 
 import os
 import threading
@@ -49,12 +49,13 @@ _decode_reply: Callable[[bytes], StepReply] = decoder(StepReply)
 
 
 def ask(process: Process, request: StepRequest) -> StepReply:
-    """Send a request to the leader. The process exits if the reply says so, or has an error that cannot pass."""
+    """Send a request to the leader. The process exits if the reply says so, or reports a permanent error."""
     share_defaults(request)
-    if len(data := _encode(request)) > REQUEST_BYTES_MAX:
+    data = _encode(request)
+    if len(data) > REQUEST_BYTES_MAX:
         process.leave(
             f"step {request.begin[0].number}, {request.begin[0].name}: its function has {len(data)} bytes with the "
-            f"globals that it uses, and may have {REQUEST_BYTES_MAX}; pass large values as arguments"
+            f"globals that it uses, and the limit is {REQUEST_BYTES_MAX}; pass large values as arguments"
         )
     reply = _decode_reply(process.ask(data))
     if reply.must_exit:
@@ -69,16 +70,17 @@ def _rejection(request: StepRequest, reply: StepReply) -> str:
 
 
 class Ledger:
-    """Always has all changes up to some `Step.order`, so steps end in the same order in each replay."""
+    """Always holds every change up to some `Step.order`, so steps end in the same order in each replay."""
 
     def __init__(self, process: Process, *, is_first_attempt: bool) -> None:
         global _has_replayed
-        self._began_s = time.process_time() if _has_replayed else 0.0  # the first one has also imported the modules
+        # the first replay also pays for importing the modules
+        self._began_s = time.process_time() if _has_replayed else 0.0
         _has_replayed = True
         self.steps: dict[int, Step] = {}  #: by number
         self.ended: list[int] = []  #: numbers, in the order in which they have ended
-        self.count = 0  #: steps that the function has come to
-        self._counts: Counter[tuple[str, str]] = Counter()  #: the same by kind and name
+        self.count = 0  #: number of steps that the function has reached
+        self._counts: Counter[tuple[str, str]] = Counter()  #: like `count`, by kind and name
         self._process = process
         self._order = 0
         self._renewals: tuple[Renewal, ...] = ()
@@ -89,17 +91,17 @@ class Ledger:
         self.round = 0  #: see `StepSpec`
         self.local_root = ""  #: in a replay outside the cluster: the directory of the project
         self.callers = Callers()
-        self.is_active = True  #: whether the function runs, and none of its steps
+        self.is_active = True  #: whether the function is running outside of its steps
         self._caller = os.getpid(), threading.get_ident()
         self._began_in_loop = running_loop() is not None  #: as in an async test; then no other loop can run
-        self._replay_s = 0.0  #: CPU time that this process has needed to come to the last recorded step
+        self._replay_s = 0.0  #: CPU time that this process took to reach the last recorded step
         if not is_first_attempt:
             self.send()
         self._recorded = max(self.steps, default=0)
 
     @property
     def linger_ms(self) -> Millis:
-        """How long to wait for a step before the job is suspended: about what it would cost to continue it."""
+        """How long to wait for a step before suspending the job: roughly what it would cost to resume the job."""
         return min(max(LINGER_MS_MIN, int(2_000 * self._replay_s)), LINGER_MS_MAX)
 
     def check_caller(self) -> None:
@@ -119,15 +121,15 @@ class Ledger:
         return bool(self.cancel_order) and not self.has_raised
 
     def is_late(self, number: int) -> bool:
-        """Whether the job was canceled before this step had ended. A call that has finished nevertheless is in time,
-        so that the function can undo it. All calls have stopped before the replay, so the answer never changes."""
+        """Whether the job was canceled before this step ended. A call that finished anyway does not count as late, so
+        that the function can undo it. All calls have stopped before the replay, so the answer never changes."""
         step = self.steps.get(number)
         if step is None or step.outcome in (None, JOB_CANCELED):
             return True
         return step.order >= self.cancel_order and step.spec.kind != CALL
 
     def check_canceled(self) -> None:
-        """Raise `Canceled` if the function has taken all steps from before that, and record the position.
+        """Raise `Canceled`, and record the position, once the function has taken all steps from before the cancel.
 
         This is called before each step, and instead of each wait for a late step.
         """
@@ -147,7 +149,7 @@ class Ledger:
         return self.steps[number].order
 
     def next(self, kind: str, name: str = "", digest: int = 0, wait_ms: Millis | None = None) -> StepSpec:
-        """Return the next step of the function. If another one was recorded, the job fails."""
+        """Return the function's next step. If a different step was recorded, the job fails."""
         self.check_caller()
         if kind not in (END, CONTINUE):
             self.check_canceled()
@@ -163,8 +165,10 @@ class Ledger:
             self._replay_s = time.process_time() - self._began_s
         known = self.steps.get(self.count)
         if known is not None and (known.spec.kind, known.spec.name, known.spec.digest) != (kind, spec.name, digest):
-            is_same = (known.spec.kind, known.spec.name) == (kind, spec.name)
-            self.diverge(known, _shown(spec) + " with other arguments" * is_same)
+            instead = _shown(spec)
+            if (known.spec.kind, known.spec.name) == (kind, spec.name):
+                instead += " with other arguments"
+            self.diverge(known, instead)
         if known is None and self.must_raise and kind in (CALL, JOB):  # it was submitted, but not yet sent
             self.send(begin=(spec,), outcome=JOB_CANCELED)
         return spec
@@ -182,7 +186,11 @@ class Ledger:
     def send(self, **fields: Any) -> str:
         """Send a `StepRequest`, and read all changes. If the job or its project is full, wait for room. Return the
         error if the id of a child is taken, and otherwise ""."""
-        while (reply := ask(self._process, request := StepRequest(self._order, **fields))).error:
+        while True:
+            request = StepRequest(self._order, **fields)
+            reply = ask(self._process, request)
+            if not reply.error:
+                break
             if reply.is_taken:
                 return reply.error
             first = request.begin[0].number

@@ -1,4 +1,4 @@
-"""Runs a call as a step, in the process of its job or in a task of its own."""
+"""Runs a call as a step, either in the workflow's process or in a separate task."""
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError
@@ -32,10 +32,10 @@ def perform(
     attempt: Attempt,
     store: data.Store,
 ) -> Outcome:
-    """Call a function with pickled arguments, unless one of its `inputs` has failed: then the step is skipped.
+    """Call a function with pickled arguments. If one of its `inputs` has failed, the step is skipped instead.
 
     Raises:
-        CallFailed: It has raised an exception that `retry` includes. `retry` is None in the last attempt.
+        CallFailed: The function raised an exception that `retry` covers. `retry` is None in the last attempt.
         TaskStopped: The task was stopped.
     """
     if skipped := outcome_if_skipped(inputs):
@@ -85,10 +85,10 @@ def value_of(step: Step, store: data.Store) -> Any:
     assert step.outcome is not None
     if step.outcome.is_canceled:
         raise CancelledError(step.outcome.error)
-    if step.outcome == Outcome():  # of a timer
+    if step.outcome == Outcome():  # the outcome of a timer
         return None
     if not step.outcome.data:
-        # with its project, because the error may be read in another one
+        # include the project, because the error may be read from another project
         variables = task_variables()
         own_id = key_of(variables.get("TIFLOW_PROJECT", DEFAULT_PROJECT), variables.get("TIFLOW_JOB_ID", ""))
         job_id = step.child_id or own_id

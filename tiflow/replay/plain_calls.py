@@ -23,8 +23,8 @@ from tiflow.replay.digests import Digest
 
 
 class _Snapshot(Digest):
-    """The data of a value, without what may change when a step only reads the value: the private attributes of the
-    objects of libraries, the position of a buffer, and the attributes that were filled lazily since `before`."""
+    """The data of a value, excluding anything that may change when a step merely reads the value: private attributes
+    of library objects, the position of a buffer, and attributes that were filled lazily since `before`."""
 
     def __init__(self, value: object, skipped: Collection[str] = (), before: "_Snapshot | None" = None) -> None:
         self._before = before

@@ -1,4 +1,4 @@
-"""Runs the function of a workflow from its top. Steps that were recorded return their outcomes at once."""
+"""Runs a workflow function from the beginning. Recorded steps return their outcomes immediately."""
 
 import pickle
 import sys
@@ -50,7 +50,7 @@ from tiflow.spec.steps import (
 
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
-#: a plain call of a task with other options than these runs in a task of its own
+#: if a task has any option other than these, a plain call of it runs in a separate task
 _LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "show_values"})
 
 
@@ -71,10 +71,12 @@ class Replay:
         self.ledger = ledger or Ledger(process, is_first_attempt=attempt.number == 1)
         self._process, self._attempt, self._store = process, attempt, store
         self._waiter = Waiter(self.ledger, store, self.flush)
-        self._threads = threading.enumerate()  #: as of the last step; the function has started any newer thread
+        #: the threads as of the last step; any newer thread was started by the function
+        self._threads = threading.enumerate()
         self._unsent: dict[object, _Unsent] = {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
-        self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
+        #: for each step, the steps whose futures are among its arguments
+        self._inputs: dict[int, tuple[int, ...]] = {}
 
     def begin(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
         """Return the arguments of this round. In a canceled job, first wait until the calls have stopped."""
@@ -112,7 +114,7 @@ class Replay:
         retry = retry_policy(options) if options.get("retries") else None
         crash, run_ms = self.ledger.crash, 0
         number = 1 + self.ledger.losses  # a lost process may have begun this step, which it records only at the end
-        if crash is not None and crash.step == spec.number:  # it has killed the previous process
+        if crash is not None and crash.step == spec.number:  # the step killed the previous process
             if retry is None:
                 self.ledger.send(begin=(spec,), outcome=Outcome.of_error(crash.error))
                 return
@@ -155,7 +157,7 @@ class Replay:
         return outcome
 
     def submit(self, function: Function, calls: Iterable[tuple[Any, Any]]) -> list[Any]:
-        """Begin calls in tasks of their own, which are sent when the function next waits, or start children."""
+        """Start child workflows, or begin calls in separate tasks, which are sent when the function next waits."""
         if function.is_workflow:
             return [self._start_child(function, *call) for call in calls]
         return [self._submit(function, *call) for call in calls]
@@ -166,7 +168,8 @@ class Replay:
         keys = KeyReader(task, options).keys(args, kwargs)
         spec = self._next(CALL, task, args, kwargs)
         given = args, kwargs, self.ledger.callers.shared_variables() if is_plain else None
-        if (known := self.ledger.steps.get(spec.number)) is not None:
+        known = self.ledger.steps.get(spec.number)
+        if known is not None:
             self._inputs[spec.number] = known.spec.needs
         elif (dumped := self._dump(spec, given)) and (unsent := self._unsent_for(spec, function, options)):
             self._inputs[spec.number] = dumped[1]
@@ -216,7 +219,7 @@ class Replay:
         return self._unsent[key]
 
     def _fail(self, spec: StepSpec, error: BaseException) -> None:
-        """Record that a step cannot begin. A replay does not try it again, so it must be its outcome."""
+        """Record that a step cannot begin. A replay does not try again, so the error must be the step's outcome."""
         self.ledger.send(begin=(spec,), outcome=self._store.failure(Raised.capture(error, self._attempt.mask)))
 
     def _add(self, unsent: _Unsent, spec: StepSpec, pickled: bytes, inputs: int) -> None:
@@ -242,7 +245,7 @@ class Replay:
     # ---- other steps
 
     def _start_child(self, function: Function, args: Any, kwargs: Any, kind: str = JOB) -> StepFuture:
-        """Start another job, when the futures among its arguments have ended."""
+        """Start another job, once the futures among its arguments have ended."""
         spec = self._next(kind, function, args, kwargs)
         if spec.number not in self.ledger.steps and (dumped := self._dump(spec, (args, kwargs))):
             self._waiter.wait_for_all(dumped[1])
@@ -313,7 +316,7 @@ class Replay:
     # ---- the end
 
     def continue_as_new(self, args: Any, kwargs: Any) -> Never:
-        """Wait for all calls and children here, where the function can still handle `Canceled`, and leave it."""
+        """Wait for all calls and children while the function can still handle `Canceled`, and then unwind it."""
         self._wait_for_steps(())
         raise Continuing(args, kwargs)
 
@@ -328,15 +331,15 @@ class Replay:
             self.ledger.send(awaits=ANY)
 
     def _wait_for_steps(self, others: Iterable[int]) -> None:
-        """Wait for all calls and children. `Canceled` is raised if one of them or of the other steps is late."""
+        """Wait for all calls and children. Raises `Canceled` if any of them, or any step in `others`, is late."""
         if self.ledger.must_raise and any(map(self.ledger.is_late, (*self._inputs, *others))):
             self.ledger.check_canceled()
         self.flush()
         self._waiter.wait_for_all([number for number in self.ledger.running() if number <= self.ledger.count])
 
     def finish(self, value: Any, end: str) -> Any:
-        """Wait for all steps, and return the value with the values of its futures. Raises the first exception of a
-        step that nothing has read. `end` describes how the function has ended, in case that was too early."""
+        """Wait for all steps, and return the value with its futures resolved. Raises the first step exception that
+        was never retrieved. `end` describes how the function ended, for the error if it ended too early."""
         self.ledger.check_caller()
         pickled, numbers = b"", tuple[int, ...]()
         if type(value) not in (type(None), bool, int, float, str, bytes):
@@ -355,7 +358,7 @@ class Replay:
         return value
 
     def finish_calls(self) -> None:
-        """Wait for the calls of a function that has raised an exception. Some may be there to clean up."""
+        """Wait for the calls of a function that raised an exception, because some of them may be cleaning up."""
         self.flush()
         running_steps = self.ledger.running()
         # signals and timers that are open, children that are not cleaning up, and the calls that wait for them
@@ -375,12 +378,17 @@ class Replay:
         ledger = self.ledger
         timers = (number for number, seen_at in self._waiter.expired.items() if seen_at < ledger.count)
         needs = tuple(sorted(self._kept_failures().union(timers))[:NEEDS_MAX])
-        if (spec := ledger.next(END)).number not in ledger.steps:
+        spec = ledger.next(END)
+        if spec.number not in ledger.steps:
             ledger.send(begin=(replace(spec, needs=needs, unclaimed=self.unclaimed_signals()),), outcome=make())
 
     def _kept_failures(self) -> set[int]:
-        """Return the failed steps that the function has seen, or stopped waiting for, before it began another step,
-        and their failed inputs. If it has met none since its last step, a retry ends the same, so all are kept."""
+        """Return the failed steps that a retry must keep.
+
+        These are the failed steps that the function saw, or stopped waiting for, before it began another step, and
+        their failed inputs. If the function has seen no failure since its last step, a retry would end the same way,
+        so all failures are kept.
+        """
         count, failed = self.ledger.count, set(filter(self.failed, self.ledger.ended))
         met_at = self._waiter.given_up | self._waiter.seen
         if count not in self._waiter.expired.values() and not any(met_at.get(number) == count for number in failed):

@@ -1,4 +1,4 @@
-"""The specs of the tasks and jobs that a workflow starts. They get its code, files, packages and secrets."""
+"""The specs of the tasks and jobs that a workflow starts. They inherit its code, files, packages and secrets."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -22,7 +22,7 @@ from tiflow.spec.validate import check_starts_at_once
 
 
 def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
-    """Name a function if the code of the job has it, and otherwise pickle it. Raises the errors of pickling."""
+    """Refer to a function by name if it is in the job's code, or else pickle it. Raises the errors of pickling."""
     module, name = getattr(function, "__module__", ""), getattr(function, "__qualname__", name_of(function))
     is_in_code = calls.has_name(function) or (module == "__main__" and attempt.definitions.get(name) is function)
     functions = () if is_in_code else (pickler.dump_for_call(function)[0],)
@@ -89,7 +89,7 @@ def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: st
 
 
 def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> Call | None:
-    """Return what moves a job to another version of its app. The leader looks up the name of the function."""
+    """Return the `Call` that lets a job move to another version of its app. The leader looks up the function name."""
     if not work.deployed:
         return None
     own = {name: given[name] for name in function.caller_options if name in given}

@@ -21,7 +21,7 @@ def test_a_program_sends_code_files_and_paths(run: Run):
     done = run("main.py")
 
     assert done.returncode == 0, done.stderr
-    assert "a local cluster needs Linux, and this is Windows; name a cluster" in done.stdout
+    assert "a local cluster needs Linux, and this is Windows; specify a cluster" in done.stdout
 
 
 def test_commands_work_or_refuse(cluster: Cluster, run: Run):

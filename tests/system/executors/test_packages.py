@@ -288,14 +288,14 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
         for size in (1, 100_000):
             error = pool.submit(len, numpy.ones(size)).exception(60)
             assert "the executor has numpy==0.1, which lacks" in str(error)
-            assert "name another version in `packages`" in str(error)
+            assert "specify another version in `packages`" in str(error)
 
         error = pool.submit(__import__, "later").exception(60)
         assert repr(error) == """ModuleNotFoundError("No module named 'later'")"""
         assert (
             "add its package to packages = [numpy==0.1]; if it is your own code, connect again" in error.__notes__[0]
         )
-        assert "name it in `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
+        assert "add it to `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
         assert not hasattr(pool.submit(open, "/a.csv").exception(60), "__notes__")
     with pytest.raises(
         ModuleNotFoundError, match=r'in `packages`; if it is your own code, send it with working_dir="."'

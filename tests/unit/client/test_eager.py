@@ -89,7 +89,7 @@ def test_a_test_fails_where_the_cluster_would(tiflow_eager):
         tiflow.task(lambda: (x for x in "ab")).submit().result()
     with pytest.raises(InvalidArgument, match="does not apply to submit"):
         echo.options(id="x").submit(1)
-    with pytest.raises(FailedPrecondition, match="would escape the limit"):
+    with pytest.raises(FailedPrecondition, match="would bypass the limit"):
         tiflow.task(lambda: echo.options(concurrency=1)(1)).start().result()
     with pytest.raises(tiflow.TaskFailed, match="the replay differs"):
         unrepeatable.start().result()

@@ -16,13 +16,13 @@ from tiflow.spec.options import Duration
 
 
 class AuditLines(tuple[AuditLine, ...]):
-    """Lines of the audit logs, the oldest first."""
+    """Lines of the audit logs, oldest first."""
 
     missing: tuple[str, ...] = ()  #: a message for each master whose log cannot be read
 
 
 class Audit:
-    """The audit logs. Each master has the calls that it has answered. All methods need the role admin."""
+    """The audit logs. Each master logs the calls that it answers. All methods require the admin role."""
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
@@ -30,13 +30,13 @@ class Audit:
     def read(
         self, *, since: Duration = "1d", by: str = "", project: str = "", refused: bool = False, limit: int = 1_000
     ) -> AuditLines:
-        """Return the newest lines of all masters.
+        """Return the newest lines from the audit logs of all masters.
 
         Args:
-            since: Only lines that are at most this old, in seconds or as in "2h".
-            by: Only lines of the caller with this name.
-            project: Only lines about this project.
-            refused: Only calls that were refused because of their caller.
+            since: Only include lines that are at most this old, in seconds or as a string such as "2h".
+            by: Only include calls made by the caller with this name.
+            project: Only include calls that concern this project.
+            refused: Only include calls that were refused because of who made them.
             limit: Maximum number of lines; 0 means unlimited.
         """
         since_s = duration_ms(since, "since", 0, 1 << 53) / 1_000
@@ -78,7 +78,7 @@ class Audit:
         return tuple(checks)
 
     def _open(self, address: str, since_ms: int) -> tuple[str, Iterator[bytes]]:
-        """Return the digest of the last line of a master, and its lines."""
+        """Return the digest of the last line in a master's log, and the lines of that log."""
         parts = self._masters.stream(lambda: api.ReadAudit(address, since_ms), limit_s=None)
 
         def lines() -> Iterator[bytes]:

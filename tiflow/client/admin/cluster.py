@@ -25,7 +25,7 @@ from tiflow.views.health import leader_of
 from tiflow.views.overview import ClusterOverview, Dashboard, Problem
 from tiflow.views.records import ExecutorInfo, HoldInfo, MasterInfo
 
-OVERVIEW_S_MAX = 2.5  #: a master waits 1 s for others that hang
+OVERVIEW_S_MAX = 2.5  #: a master waits up to 1 s for other masters that hang
 TASKS_PER_PAGE = 1_000
 
 
@@ -41,15 +41,15 @@ class Admin:
         return self._masters.call(api.GetCaller())
 
     def revoke_certificates(self, name: str) -> int:
-        """Refuse all certificates of the user or the executor with this name.
+        """Revoke all certificates of the user or executor with this name.
 
         Returns:
-            The number with which `tiflow cert issue --after-revocation` creates a valid one again.
+            The number to pass to `tiflow cert issue --after-revocation` to issue a valid certificate again.
         """
         return self._masters.call(api.RevokeCertificates(name))
 
     def close_joining(self) -> None:
-        """End the hour in which executors can join a new cluster without a token. This cannot be undone."""
+        """Stop executors from joining without a token, which a new cluster allows for an hour. This is permanent."""
         self._masters.call(api.CloseJoining())
 
     def executors(
@@ -58,8 +58,8 @@ class Admin:
         """List the registered executors, including those that are gone.
 
         Args:
-            state: Only executors in one of these states: alive, draining, drained or gone.
-            labels: Only executors with all of these labels.
+            state: Only list executors in one of these states: alive, draining, drained or gone.
+            labels: Only list executors that have all of these labels.
         """
         check_type("state", state, str | Sequence[str])
         check_type("labels", labels, Mapping[str, str] | None)
@@ -69,7 +69,7 @@ class Admin:
         return tuple(one for one in self._masters.call(api.ListExecutors()) if matches(one, states, labels or {}))
 
     def executor_tasks(self, name: str) -> tuple[PlacedTask, ...]:
-        """List the tasks of your projects that are placed on an executor, the oldest first. Raises NotFound."""
+        """List the tasks of your projects that are placed on an executor, oldest first. Raises NotFound."""
         tasks = page = self._masters.call(api.ListExecutorTasks(name, limit=TASKS_PER_PAGE))
         while len(page) == TASKS_PER_PAGE:
             start = page[-1].placement, page[-1].index + 1
@@ -77,7 +77,7 @@ class Admin:
         return tasks
 
     def executor_log(self, name: str) -> str:
-        """Return the last 256 KiB of an executor's own log. This needs the role admin, but no leader.
+        """Return the last 256 KiB of an executor's own log. Requires the admin role, and works without a leader.
 
         Raises:
             NotFound: The executor does not exist.
@@ -86,16 +86,19 @@ class Admin:
         host = self._masters.call(api.ReportExecutor(name))
         if host.error:
             raise FailedPrecondition(
-                f"the log of executor {name} cannot be read: {host.error}; read it on its machine, {host.address}"
+                f"cannot read the log of executor {name}: {host.error}; read it on its machine, {host.address}"
             )
         return host.log or ""
 
     def diagnose(self, *, data_dir: str = "", bundle: str = "") -> Diagnosis:
-        """Check the masters, the executors and this client, as `tiflow doctor` does. An outage raises no error.
+        """Check the masters, the executors and this client, as `tiflow doctor` does.
+
+        An outage is reported in the result, and does not raise an exception.
 
         Args:
             data_dir: Also check this machine, and the disk of this directory.
-            bundle: Also write a .tar.gz archive for a bug report to this file. What looks like a secret is masked.
+            bundle: Also write a .tar.gz archive for a bug report to this path. Anything that looks like a secret is
+                masked.
 
         Raises:
             FailedPrecondition: The bundle cannot be written.
@@ -107,14 +110,14 @@ class Admin:
         return diagnose(self._masters, data_dir, bundle)
 
     def drain(self, name: str, *, deadline: Duration | None = None) -> ExecutorInfo:
-        """Place no more tasks on an executor, also after a restart, until `undrain`.
+        """Stop placing tasks on an executor until `undrain` is called, even if the executor restarts.
 
         The members of long-running jobs are moved to other executors at once.
 
         Args:
             name: Name of the executor.
             deadline: Time after which running tasks are stopped and placed elsewhere. This does not count as a
-                failure. Default: they run to their end. A repeated call can only shorten the deadline.
+                failure. By default, they run to completion. Calling `drain` again can only shorten the deadline.
 
         Raises:
             NotFound: The executor does not exist.
@@ -123,7 +126,7 @@ class Admin:
         return self._masters.call(api.DrainExecutor(name=name, deadline_ms=deadline_ms))
 
     def undrain(self, name: str) -> ExecutorInfo:
-        """Place tasks on a drained executor again. Raises NotFound."""
+        """Resume placing tasks on a drained executor. Raises NotFound."""
         return self._masters.call(api.UndrainExecutor(name=name))
 
     def raft_status(self) -> tuple[MasterInfo, ...]:
@@ -131,10 +134,10 @@ class Admin:
         return race(self._masters, api.RaftStatus(all=True), lambda found: leader_of(found) is not None)
 
     def overview(self) -> ClusterOverview:
-        """Return the masters, what needs attention, and whether work is going through.
+        """Return the state of the masters, the problems that need attention, and whether work is progressing.
 
-        Without a leader, a master answers from its own copy, and the result is `stale`. Masters that hang delay the
-        answer by about a second.
+        If there is no leader, a master answers from its own copy of the state, and the result is marked `stale`.
+        Unresponsive masters delay the answer by about a second.
 
         Raises:
             Unavailable: No master answers within 2.5 s.
@@ -143,38 +146,39 @@ class Admin:
         return replace(found, alerts=alerts_of(found))
 
     def acknowledge(self, name: str) -> tuple[Problem, ...]:
-        """Take the failures of a job or a schedule out of the overview, for everybody, and return them.
+        """Dismiss the failures of a job or schedule from the overview for all users, and return those failures.
 
-        For a run of a schedule, that includes the runs that failed before it. Later failures show again. The job
-        itself does not change.
+        Acknowledging a scheduled run also dismisses the runs that failed before it. Later failures appear in the
+        overview again. The job itself does not change.
 
         Raises:
             NotFound: There is no such job or schedule.
-            FailedPrecondition: It has no failure. A job that waits, for example, needs attention until it runs.
+            FailedPrecondition: There is no failure to acknowledge. A waiting job, for example, needs attention until
+                it runs.
         """
         return self._masters.call(api.Acknowledge(name))
 
     def acknowledge_executor(self, name: str) -> tuple[Problem, ...]:
-        """Like `acknowledge`, for an executor that was lost. This needs the role operator."""
+        """Like `acknowledge`, but for a lost executor. Requires the operator role."""
         return self._masters.call(api.AcknowledgeExecutor(name))
 
     def acknowledge_all(self) -> None:
-        """Acknowledge all failures so far in your projects. With the role operator, that includes lost executors."""
+        """Acknowledge all current failures in your projects. For operators, this includes lost executors."""
         self._masters.call(api.AcknowledgeAll(self._masters.call(api.GetOverview()).revision or 0))
 
     def cluster_events(
         self, *, job: str | Sequence[str] = "", tail: int = 100, follow: bool = False
     ) -> Iterator[ClusterEvent]:
-        """Yield the recent events of jobs, executors, schedules and the leader, the oldest first.
+        """Yield recent events about jobs, executors, schedules and the leader, oldest first.
 
-        Any master answers, also without a leader. Each keeps 10,000 events in memory; `Job.history` has all events
-        of a job.
+        Any master can answer, even if there is no leader. Each master keeps 10,000 events in memory. For the complete
+        history of a job, use `Job.history`.
 
         Args:
-            job: Only the events of the job with this id, or of several jobs.
+            job: Only yield events about the job with this id, or about the jobs with these ids.
             tail: Maximum number of past events.
-            follow: Whether to wait for new events forever, also while no master answers. No event is lost or
-                repeated when a master fails, unless the event "reset" says so.
+            follow: Keep waiting for new events, even while no master answers. No event is lost or repeated when a
+                master fails, unless a "reset" event reports it.
         """
         from tiflow.client.admin.events import EventReader
 
@@ -187,7 +191,7 @@ class Admin:
 
         Args:
             job: Id of the job to show. Default: the overview.
-            with_token: Whether to add an address that logs in. It contains the token of this client.
+            with_token: Also return an address that logs you in. That address contains this client's token.
 
         Raises:
             FailedPrecondition: No master has an HTTP port.
@@ -198,8 +202,9 @@ class Admin:
         return find_dashboard(self._masters, self.raft_status(), job, with_token=with_token)
 
     def finalize_upgrade(self) -> int:
-        """Finalize an upgrade, if one is pending, and return the format of the log. This enables the new features,
-        and masters can no longer go back to the previous release.
+        """Finalize a pending upgrade, if there is one, and return the format version of the log.
+
+        This enables the new features. Afterwards, masters can no longer be downgraded to the previous release.
 
         Raises:
             FailedPrecondition: A master runs an older release or is unreachable. Nothing has changed.
@@ -207,30 +212,34 @@ class Admin:
         return self._masters.call(api.FinalizeUpgrade())
 
     def backup(self) -> Iterator[bytes]:
-        """Yield the parts of a backup of the masters' state. `tiflow cluster backup` writes them to a file."""
+        """Yield a backup of the masters' state in chunks. `tiflow cluster backup` writes them to a file."""
         with closing(self._masters.stream(api.BackupCluster, limit_s=None)) as parts:
             yield from parts
 
     def hold(
         self, duration: Duration, *, new_masters: str | Sequence[str] = (), timeout: Duration = 15.0
     ) -> HoldInfo:
-        """Let executors keep their tasks even if all masters stop. Check `unconfirmed` of the result before that.
+        """Let executors keep running their tasks even if all masters stop.
 
-        A hold can be extended, but not ended early. The tasks of a machine that dies meanwhile wait for its end.
+        Check the `unconfirmed` field of the result before you stop the masters. A hold can be extended, but not ended
+        early. If a machine dies during the hold, its tasks wait until the hold ends.
 
         Args:
-            duration: Duration from now, at most one hour.
-            new_masters: Further addresses at which executors look for masters.
+            duration: How long the hold lasts from now, at most one hour.
+            new_masters: Additional addresses at which executors look for masters.
             timeout: Time limit for executors to confirm the hold.
 
         Raises:
-            FailedPrecondition: The hold was over before all executors had confirmed it.
+            FailedPrecondition: The hold ended before all executors had confirmed it.
         """
         hold_ms = duration_ms(duration, "duration", api.HOLD_MS_MIN, api.HOLD_MS_MAX)
         timeout_ms = duration_ms(timeout, "timeout")
         self._masters.call(api.HoldCluster(hold_ms, tuple(split_commas(new_masters))))
         until_s = time.monotonic() + timeout_ms / 1_000
-        while (hold := self._masters.call(api.GetOverview()).hold) is not None:
+        while True:
+            hold = self._masters.call(api.GetOverview()).hold
+            if hold is None:
+                break
             if not hold.unconfirmed or time.monotonic() >= until_s:
                 return hold
             time.sleep(0.2)
@@ -246,13 +255,14 @@ class Admin:
             InvalidArgument: `to` is not a master of the cluster.
             Unavailable: The master did not become the leader in time.
         """
-        for master in self.raft_status() if to else ():
-            if to in (master.name, master.address):
-                to = master.address
+        if to:
+            for master in self.raft_status():
+                if to in (master.name, master.address):
+                    to = master.address
         return self._masters.call(api.RaftTransfer(to=to)).address
 
     def raft_snapshot(self) -> dict[str, int]:
-        """Let all reachable masters write a snapshot. Return the last log index in each one, by master address."""
+        """Make all reachable masters write a snapshot. Return each snapshot's last log index, by master address."""
         indexes = {}
         for master in self.raft_status():
             if master.role != "unreachable":

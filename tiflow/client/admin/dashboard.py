@@ -16,8 +16,11 @@ CONNECT_S = 1.0
 
 
 def login_url(dashboard: str, token: str, job: str = "") -> str:
-    """Browsers do not send the fragment of an address to the server."""
-    return f"{dashboard}#/login?{urlencode({'token': token} | ({'job': job} if job else {}))}"
+    """Return a URL that logs in. The token is in the fragment, which browsers do not send to the server."""
+    query = {"token": token}
+    if job:
+        query["job"] = job
+    return f"{dashboard}#/login?{urlencode(query)}"
 
 
 def find_dashboard(channel: MasterChannel, masters: Sequence[MasterInfo], job: str, *, with_token: bool) -> Dashboard:
@@ -25,7 +28,7 @@ def find_dashboard(channel: MasterChannel, masters: Sequence[MasterInfo], job: s
         job = qualified(job, channel.project)
     serving = [one for one in masters if one.http_address]
     if not serving:
-        raise FailedPrecondition("no master that answers has a dashboard; start one with --http-addr HOST:10250")
+        raise FailedPrecondition("no reachable master serves a dashboard; start one with --http-addr HOST:10250")
     problems = []
     # browsers keep a session for each address, so the order does not depend on the leader
     for master in sorted(serving, key=lambda one: not channel.trusts(one.address)):
@@ -36,14 +39,21 @@ def find_dashboard(channel: MasterChannel, masters: Sequence[MasterInfo], job: s
                 f"{master.name} serves only its own machine (`ssh -L {port}:{master.http_address} {own}`)"
             )
             continue
-        for name in dict.fromkeys((own, used) if is_wildcard(host) else (own, host) if channel.tls else (host,)):
+        if is_wildcard(host):
+            names = [own, used]
+        elif channel.tls:
+            names = [own, host]
+        else:
+            names = [host]
+        for name in dict.fromkeys(names):
             address = format_address(name, port)
             try:
                 _connect(channel, name, port)
             except OSError as error:
                 problems.append(f"{address}: {error.strerror or error}")
                 continue
-            base = f"{'https' if channel.tls else 'http'}://{address}/"
+            scheme = "https" if channel.tls else "http"
+            base = f"{scheme}://{address}/"
             # as for all calls, a token is sent only with TLS or on loopback
             is_safe = channel.trusts(master.address) and (channel.uses_tls or is_loopback(name))
             header = dict(channel.metadata(channel.preferred)).get(AUTHORIZATION, "") if with_token else ""
@@ -54,15 +64,16 @@ def find_dashboard(channel: MasterChannel, masters: Sequence[MasterInfo], job: s
 
 
 def _connect(channel: MasterChannel, host: str, port: int) -> None:
-    """Check the certificate, too: people accept any in a browser that does not know the CA. Raises OSError."""
+    """Connect, and verify the certificate, because users click through a browser's warning. Raises OSError."""
     with socket.create_connection((host, port), CONNECT_S) as connection:
         if channel.tls:
             channel.tls.context(server_side=False).wrap_socket(connection, server_hostname=host).close()
 
 
 def _is_this_machine(host: str) -> bool:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+        socket.create_server((host, 0), family=family).close()
     except OSError:
         return False
     return True

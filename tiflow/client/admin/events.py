@@ -1,4 +1,4 @@
-"""Reads the events of the cluster from any master, and continues at another one if that fails."""
+"""Reads the events of the cluster from any master, and switches to another master if that one fails."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -19,17 +19,19 @@ TAIL_MAX = 10_000
 
 
 class EventReader:
-    """The position in the events is a revision. Leaders are not in the log, so their position is a term."""
+    """Tracks its position by revision. Changes of leader are not in the log, so it tracks those by term."""
 
     def __init__(self, masters: MasterChannel, job: str | Sequence[str], tail: int) -> None:
         self._masters = masters
-        self._jobs = set(filter(None, [job] if isinstance(job, str) else job))
+        if isinstance(job, str):
+            job = [job]
+        self._jobs = set(filter(None, job))
         self._tail = tail
         self._revision: int | None = None
         self._term = 0
         self._leader: str | None = None  #: "": none; None: not asked yet
         self._cluster_id = ""
-        self._names: dict[str, str] = {}  #: of the masters, by address
+        self._names: dict[str, str] = {}  #: the names of the masters, by address
 
     def read(self, *, follow: bool) -> Iterator[ClusterEvent]:
         is_connected, until_s = True, time.monotonic() + self._masters.timeout_s
@@ -61,7 +63,7 @@ class EventReader:
             time.sleep(PAUSE_S)
 
     def _read_from(self, master: MasterInfo) -> Iterator[list[ClusterEvent]]:
-        """Yield new events until the master has another leader. Raises Unavailable after STREAM_S."""
+        """Yield new events until the master sees a different leader. Raises Unavailable after STREAM_S."""
         if self._cluster_id and master.cluster_id not in ("", self._cluster_id):
             self._revision, self._term = 0, 0
             yield [_now("stream", "", "reset", "this is another cluster; its events follow")]
@@ -76,7 +78,7 @@ class EventReader:
             if self._revision is None:
                 events = events[max(0, len(events) - self._tail) :]
             if batch.has_gap:
-                text = f"events may be missing: {master.name} no longer has all after revision {self._revision}"
+                text = f"events may be missing: {master.name} has dropped some events after revision {self._revision}"
                 events.insert(0, _now("stream", "", "reset", text))
             self._revision, is_first = batch.revision, False
             yield events
@@ -88,7 +90,7 @@ class EventReader:
         masters, kind = self._masters, api.WatchEvents
         events: list[ClusterEvent] = []
         address, request = masters.preferred, kind(self._revision, self._tail, next(iter(self._jobs), ""))
-        if filters := len(self._jobs) > 1:  # a master selects only one job
+        if filters := len(self._jobs) > 1:  # a master can filter by only one job
             request = kind(self._revision, self._tail and TAIL_MAX)
         method = masters.channel(address).unary_stream(api.path(kind))
         call = method(api.encode_request(request), timeout=STREAM_S, metadata=masters.metadata(address))
@@ -113,7 +115,7 @@ class EventReader:
             yield ClusterEvent(at_ms, "leader", self._names[name], "elected", f"term {term}")
         if not master.leader and self._leader != "":
             name = self._names.get(master.leaders[-1][1], "") if master.leaders else ""
-            # by the master's clock, and after the election, so that the events stay in order
+            # use the master's clock, and a time after the election, so that the events stay in order
             at_ms = master.clock_at_ms - (master.leader_contact_ms or 0)
             at_ms = max([at_ms, *(elected_ms for _, _, elected_ms in master.leaders)])
             yield ClusterEvent(at_ms, "leader", name, "lost", f"{master.name} has no leader; see `tiflow status`")

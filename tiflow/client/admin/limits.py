@@ -19,10 +19,10 @@ class Limits:
         self._client = client
 
     def list(self, name: str = "") -> tuple[LimitInfo, ...]:
-        """List the limits of all projects that you may see, with their use and queues, sorted by project and name.
+        """List the limits in all projects that you can see, with their usage and queues, sorted by project and name.
 
         Args:
-            name: Only the limits with this name. More keys of their queues are read then.
+            name: Only list the limits with this name. Their queues are then listed with more keys.
         """
         check_type("name", name, str)
         return self._client._masters.call(api.ListLimits(name))
@@ -37,16 +37,16 @@ class Limits:
         reset: bool = False,
         project: str = "",
     ) -> LimitInfo:
-        """Create, change, pause or resume a limit. Arguments that are None do not change.
+        """Create, change, pause or resume a limit. Settings that you leave as None are not changed.
 
-        The values win over those in the code until they are reset. Attempts that are running continue.
+        These values override the values declared in code until you reset them. Running attempts are not affected.
 
         Args:
             name: Name of the limit.
             concurrency: Number of attempts that may run at the same time. 0 means unlimited.
             rate: Starts per window, such as ``"10/s"``. ``""`` means unlimited.
-            paused: Whether no attempts start.
-            reset: Return to the declared concurrency and rate. This does not end a pause.
+            paused: Whether the limit is paused. No attempts start while it is paused.
+            reset: Restore the concurrency and rate that the code declares. This does not resume a paused limit.
             project: Default: the current project.
 
         Raises:

@@ -11,7 +11,7 @@ from tiflow.views.records import ProjectInfo
 
 
 class Projects:
-    """The projects of a cluster. Jobs of a project share its quotas and its part of the slots.
+    """The projects of a cluster. The jobs in a project share the project's quotas and its share of the slots.
 
     Example::
 
@@ -32,18 +32,19 @@ class Projects:
         data_max: int | str | None = None,
         memory_max: int | str | None = None,
     ) -> ProjectInfo:
-        """Create or change a project. Arguments that are None do not change.
+        """Create or change a project. Settings that you leave as None are not changed.
 
         Args:
             name: Name of the project.
-            slots: Quota of tasks that run at the same time; others wait. 0 means unlimited.
-            tasks: Quota of waiting tasks. A job that would exceed it is refused. 0 means unlimited.
-            jobs: Quota of jobs that have not ended. A job that would exceed it is refused. 0 means unlimited.
+            slots: Maximum number of tasks that run at the same time. Other tasks wait. 0 means unlimited.
+            tasks: Maximum number of waiting tasks. A job that would exceed it is rejected. 0 means unlimited.
+            jobs: Maximum number of unfinished jobs. A job that would exceed it is rejected. 0 means unlimited.
             weight: Share of the slots relative to other projects, between 1 and 1000.
-            data_max: Quota of large values, items and files, in bytes or as a text such as ``"100GiB"``. Data that
-                would exceed it is refused. 0 means ``data.quota`` of the masters.
-            memory_max: Quota of the masters' memory for its jobs, results, steps, schedules and secrets, like
-                `data_max`. New jobs are refused near it, and running jobs wait at it. 0 means the default.
+            data_max: Storage quota for large values, items and files, in bytes or as a string such as ``"100GiB"``.
+                Data that would exceed it is rejected. 0 means the masters' ``data.quota`` setting.
+            memory_max: How much of the masters' memory the project's jobs, results, steps, schedules and secrets may
+                use, in the same format as `data_max`. New jobs are rejected when usage nears this quota, and running
+                jobs wait when it is reached. 0 means the default.
 
         Raises:
             InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.
@@ -75,11 +76,13 @@ class Projects:
         raise NotFound(f"project {name} not found; `tiflow project list` lists the projects")
 
     def delete(self, name: str) -> None:
-        """Delete a project with its tokens, secrets, schedules and ended jobs. A token with several projects loses
-        this one. The default project is reset to its default quotas instead.
+        """Delete a project with its tokens, secrets, schedules and ended jobs.
+
+        A token that covers several projects only loses access to this project. The default project is reset to its
+        default quotas instead.
 
         Raises:
-            FailedPrecondition: Jobs of the project have not ended.
+            FailedPrecondition: The project has unfinished jobs.
         """
         self._masters.call(api.DeleteProject(name=name), done_if=NotFound)
 

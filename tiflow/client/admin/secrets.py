@@ -9,7 +9,7 @@ from tiflow.views.records import SecretInfo
 
 
 class Secrets:
-    """Values that only tasks can read, as environment variables. All methods need the role admin.
+    """Secret values that only tasks can read, as environment variables. All methods require the admin role.
 
     Example::
 
@@ -24,7 +24,7 @@ class Secrets:
         """Create or replace a secret. Tasks that are already placed keep the old value.
 
         Args:
-            name: PROJECT/NAME. All jobs of this project can use it, and no others.
+            name: PROJECT/NAME. Only the jobs of that project can use the secret.
             value: Text of at most 32 KiB.
 
         Raises:
@@ -32,7 +32,7 @@ class Secrets:
             NotFound: The project does not exist.
         """
         check_type("name", name, str)
-        if not isinstance(value, str):  # without its value
+        if not isinstance(value, str):  # the message must not show the value
             raise InvalidArgument(f"value: must be a string, got {type(value).__name__}")
         return self._masters.call(api.PutSecret(name, checked_value(value, "value")))
 

@@ -14,7 +14,7 @@ from tiflow.spec.options import Duration
 
 
 class Tokens:
-    """The tokens of a cluster. All methods need the role admin.
+    """The tokens of a cluster. All methods require the admin role.
 
     Example::
 
@@ -27,15 +27,15 @@ class Tokens:
     def create(
         self, name: str, role: str, *, projects: Sequence[str] = (), ttl: Duration | None = DEFAULT_TTL_S
     ) -> str:
-        """Return a new token. It cannot be read again, because the masters get only a digest of it.
+        """Create a token and return it. It cannot be retrieved later, because the masters only store its digest.
 
         With TLS, the token carries the fingerprint of the CA, so its holder needs no `ca_path`.
 
         Args:
-            name: Name of its user, for the history of jobs and the audit log.
+            name: Name of the token's user, as shown in job histories and the audit log.
             role: viewer, submitter, operator, admin, or metrics.
             projects: Projects to which the role is limited. Default: all.
-            ttl: Time after which it expires. Default: 90 days. None: never.
+            ttl: Time after which the token expires. Default: 90 days. With None, it never expires.
 
         Raises:
             InvalidArgument: An argument is invalid.
@@ -45,10 +45,10 @@ class Tokens:
         return self._create("tf", name, role, tuple(projects), ttl)
 
     def create_for_executor(self, name: str, *, ttl: Duration = 900.0) -> str:
-        """Return a token with which one executor can join under this name, within `ttl`.
+        """Return a token that lets one executor join under this name before `ttl` has passed.
 
         Raises:
-            FailedPrecondition: The masters sign no certificates.
+            FailedPrecondition: The masters do not sign certificates.
         """
         return self._create("tj", name, JOIN, (), ttl)
 
@@ -64,11 +64,13 @@ class Tokens:
         return self._masters.call(api.ListTokens())
 
     def revoke(self, id: str) -> TokenInfo:
-        """Refuse a token from now on, and end its open streams. `id` may also be the token. Raises NotFound."""
+        """Revoke a token and close its open streams. `id` is its id, or the token itself. Raises NotFound."""
         check_type("id", id, str)
         id = parse(id)[0] or id
         if not re.fullmatch(ID, id):
             own = ", ".join(one.id for one in self.list() if one.name == id and one.state == "valid")
-            remedy = f"that is the name of the tokens {own}" if own else "`tiflow token list` shows them"
-            raise NotFound(f"token not found: name it by its id, which has 12 characters; {remedy}")
+            remedy = "run `tiflow token list` to see the ids"
+            if own:
+                remedy = f"the tokens with this name are {own}"
+            raise NotFound(f"token not found: specify its 12-character id; {remedy}")
         return self._masters.call(api.RevokeToken(id))

@@ -1,4 +1,4 @@
-"""Deploys and manages apps: `client.apps`. `tiflow.spec.deployed.apps` has the records, and decision 68 the reasons.
+"""Deploys and manages apps: `client.apps`. The records are in `tiflow.spec.deployed.apps`; see also decision 68.
 
 A deploy (`manager.Apps.deploy`) takes these steps:
 

@@ -21,9 +21,9 @@ from tiflow.spec.deployed.apps import VERSION_ID_CHARS, AppVersion
 from tiflow.spec.model import Files, GroupSpec, Python
 from tiflow.spec.options import with_call_options
 
-LARGE_BYTES = 5 << 20  #: a larger file is named in a warning, unless `inputs` sends it on purpose
+LARGE_BYTES = 5 << 20  #: a larger file causes a warning, unless it is listed in `inputs`
 _NAMED_MAX = 5
-#: stands in for the directory of the app, so that a version is the same wherever it is deployed from
+#: replaces the app's directory, so that the version does not depend on where the app is deployed from
 _ROOT = "/app"
 _is_runtime_data = re.compile(r"\.((sqlite3?|db|duckdb)([-.](wal|shm|journal))?|log(\.\d+)?|pid|rdb|swp)\Z").search
 
@@ -54,7 +54,7 @@ def ship_code(settings: AppSettings, upload: Upload) -> AppVersion:
 
 
 def with_packages(group: GroupSpec, settings: AppSettings, upload: Upload) -> GroupSpec:
-    """Send the file that names the packages of a group, if it has one, and remove this machine's path from it."""
+    """Upload the group's package file, if it has one, and remove this machine's path from the group."""
     if group.packages is None or not group.packages.file:
         return group
     root = str(settings.root)
@@ -64,7 +64,7 @@ def with_packages(group: GroupSpec, settings: AppSettings, upload: Upload) -> Gr
 
 
 def _list_files(settings: AppSettings) -> list[Source]:
-    """Return what is deployed, ordered by name. Raises InvalidArgument and OSError."""
+    """Return the files to deploy, ordered by name. Raises InvalidArgument and OSError."""
     root, patterns = str(settings.root), tuple(settings.options.get("inputs", ()))
     for pattern in patterns:
         if placeholders.has_any(pattern):
@@ -77,7 +77,7 @@ def _list_files(settings: AppSettings) -> list[Source]:
     runtime_data = [name for name in files if _is_runtime_data(name)]
     if runtime_data:
         log.warning(
-            "databases and logs are not deployed: %s; list them in .gitignore, or name them in inputs to deploy them",
+            "databases and logs are not deployed: %s; list them in .gitignore, or add them to inputs to deploy them",
             ", ".join(runtime_data[:_NAMED_MAX]),
         )
     for name in runtime_data:

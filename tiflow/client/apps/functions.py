@@ -25,9 +25,9 @@ from tiflow.spec.steps import GRACE
 _DEPLOYED_TASK = START._replace(name="a deployed task", options=START.options | frozenset(SCHEDULE_KINDS))
 #: the options that a deployed function cannot have, and what to do instead
 _REFUSED = {
-    "id": "each call has its own; pass it to options(id=...)",
+    "id": "each call has its own id; pass it to options(id=...)",
     "working_dir": "all calls run in a copy of the app's directory; remove it",
-    "inputs": "all calls get the files of the app; name further files in `inputs` of [tool.tiflow]",
+    "inputs": "all calls get the files of the app; list additional files in `inputs` of [tool.tiflow]",
 }
 
 
@@ -46,7 +46,7 @@ def build_functions(settings: AppSettings, found: Mapping[str, Found], upload: U
 
 
 def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: Upload, depth: int) -> JobSpec:
-    """Return a call of a function without arguments."""
+    """Return the spec of a job that calls a function without arguments."""
     if depth > DEPTH_MAX:
         raise InvalidArgument(TOO_DEEP)
     function = found[name]

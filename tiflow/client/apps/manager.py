@@ -36,21 +36,21 @@ class Apps:
         dry_run: bool = False,
         timeout: float | str | timedelta = "10m",
     ) -> Deployment:
-        """Make an app match its files, and return what has changed. This process does not import the app.
+        """Deploy an app from its files, and return what changed. The app is not imported in this process.
 
         The new version is imported on an executor first. Then it becomes current, together with its schedules and
         limits. If the files have not changed, nothing happens.
 
         Args:
-            directory: The directory whose pyproject.toml has ``[tool.tiflow]``, or a directory below it.
+            directory: The directory whose pyproject.toml contains ``[tool.tiflow]``, or a subdirectory of it.
             project: Default: the project in ``[tool.tiflow]``, or the current project.
             dry_run: Upload and import the version, and return what would change, without making it current.
             timeout: How long to wait for the import, which includes the installation of packages.
 
         Raises:
-            InvalidArgument: The settings or options are invalid, or the code cannot be imported. In that case, a note
-                of the error has the traceback.
-            FailedPrecondition: No executor has imported the version in time, or another deploy has come first.
+            InvalidArgument: The settings or options are invalid, or the code cannot be imported. For an import
+                error, the traceback is attached as a note.
+            FailedPrecondition: No executor imported the version in time, or a concurrent deploy finished first.
         """
         from tiflow.client.apps import check, code, functions, settings
 
@@ -59,14 +59,14 @@ class Apps:
         client, app = self._client, settings.read_settings(directory)
         project = project or app.options.get("project") or client.project
         name = names.qualified(app.name, project)
-        project = project or DEFAULT_PROJECT  # for which the masters take the project of the token
+        project = project or DEFAULT_PROJECT  # the masters replace the default with the token's project
         try:
             known = self.get(name)
         except NotFound:
             known = None
         with client._new_upload(project) as upload:
             version = code.ship_code(app, upload)
-            upload.flush()  # also for the current version, whose files may have been lost with their machines
+            upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
                 return Deployment(known.name, version.id, version.id)
             found = check.find_functions(client, app.name, project, version, timeout_ms)
@@ -81,11 +81,11 @@ class Apps:
         return self._client._masters.call(api.GetApp(name))
 
     def function(self, name: str, *, minutes: int = 15) -> FunctionDetails:
-        """Return a function with its parameters, its recent calls, and its failures by error.
+        """Return a function with its parameters, its recent calls, and its failures grouped by error.
 
         Args:
             name: APP/FUNCTION.
-            minutes: How far the numbers go back, from 1 to 60.
+            minutes: How many minutes of history the statistics cover, from 1 to 60.
 
         Raises:
             NotFound: There is no such app or function.
@@ -95,7 +95,7 @@ class Apps:
         return self._client._masters.call(api.GetFunction(app, function, minutes))
 
     def rollback(self, name: str, version: str = "", *, dry_run: bool = False) -> Deployment:
-        """Make an earlier version current again, with its schedules and limits. Return what has changed.
+        """Make an earlier version current again, with its schedules and limits. Return what changed.
 
         Args:
             version: The id of a version that `get` lists. Default: the version that was current before.
@@ -103,7 +103,7 @@ class Apps:
 
         Raises:
             NotFound: There is no such app or version.
-            FailedPrecondition: The app has only one version, or a deploy has come first.
+            FailedPrecondition: The app has only one version, or a concurrent deploy finished first.
         """
         check_type("version", version, str)
         app = self.get(name)
@@ -118,7 +118,7 @@ class Apps:
         """Delete an app with its versions and schedules.
 
         Args:
-            force: Delete it even if some of its jobs have not ended. Calls that wait then fail.
+            force: Delete the app even if it has unfinished jobs. Its waiting calls then fail.
 
         Raises:
             NotFound: There is no such app.

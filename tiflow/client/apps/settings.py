@@ -72,7 +72,7 @@ def _parse(root: Path, table: Any) -> AppSettings:
             raise InvalidArgument(f"unknown key {key} = {show(value)}; {suggest(key, _KEYS)}")
     for key in ("app", "modules"):
         if not table.get(key):
-            raise InvalidArgument(f"{key}: is missing; {_EXAMPLE}")
+            raise InvalidArgument(f"{key}: is required; {_EXAMPLE}")
     check_type("app", table["app"], str)
     check_app_name("app", table["app"])
     check_type("modules", table["modules"], list[str])
@@ -80,7 +80,7 @@ def _parse(root: Path, table: Any) -> AppSettings:
         raise InvalidArgument(f"modules: must have at most {MODULES_MAX} entries; split the app")
     for module in table["modules"]:
         if not all(map(str.isidentifier, module.split("."))) or module.endswith(".py"):
-            raise InvalidArgument(f'modules: {show(module)} must be a name as after `import`, such as "shop.tasks"')
+            raise InvalidArgument(f'modules: {show(module)} must be a dotted module name, such as "shop.tasks"')
     check_type("inputs", table.get("inputs", []), list[str])
     options = check_options({key: table.get(key) for key in _OPTIONS}, START)
     return AppSettings(root, table["app"], tuple(sorted(set(table["modules"]))), options)

@@ -36,7 +36,7 @@ T = TypeVar("T")
 class Executor(standard.Executor):
     """Runs calls on the cluster, as a `ProcessPoolExecutor` runs them on one machine. Thread-safe.
 
-    It makes the same calls as `Task.submit`. A task keeps its options, which win over the options of the executor.
+    Calls behave as they do with `Task.submit`. A task keeps its own options, which override the executor's options.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Executor(standard.Executor):
 
     @property
     def id(self) -> str:
-        """The id of the job that has the latest calls, or "" before the first call. This waits for the leader."""
+        """The id of the job with the most recent calls, or "" before the first call. This waits for the leader."""
         job = self._queue.newest
         if job is None:
             return ""
@@ -113,7 +113,7 @@ class Executor(standard.Executor):
         if chunksize > 1 and any({**self._options, **options_of(fn)}.get(name) for name in PER_CALL):
             raise InvalidArgument(
                 f"chunksize = {chunksize}: the options retries, timeout, isolated and limit would apply to whole "
-                "chunks; leave it out"
+                "chunks; remove chunksize"
             )
         timeout_s = seconds_of(timeout)
         end_s = None if timeout_s is None else timeout_s + time.monotonic()
@@ -135,9 +135,10 @@ class Executor(standard.Executor):
     ) -> list[CallFuture]:
         refuse_in_workflow()
         if any(map(is_workflow, layers(named))):
-            raise TypeError(f"{name_of(named)} is a workflow, so an executor cannot run it; use its start")
+            raise TypeError(f"{name_of(named)} is a workflow, so an executor cannot run it; use its start method")
         options: Mapping[str, Any] = self._options
-        if own := {key: value for key, value in options_of(named).items() if key not in SCHEDULE_KINDS}:
+        own = {key: value for key, value in options_of(named).items() if key not in SCHEDULE_KINDS}
+        if own:
             options = self._options | check_options(own, EXECUTOR)
         futures = self._runner.send(self._queue, named, function, options, arguments, is_wanted=is_wanted)
         if self._queue.templates.initializer is not None:
@@ -146,10 +147,10 @@ class Executor(standard.Executor):
         return futures
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Accept no more calls, and end the job when all calls have ended.
+        """Stop accepting calls, and end the job once all calls have ended.
 
         Args:
-            wait: Return after all calls have ended.
+            wait: Block until all calls have ended.
             cancel_futures: Cancel the calls that have not started.
         """
         _close(self._queue)
@@ -206,7 +207,7 @@ def _results(futures: list[CallFuture], end_s: float | None) -> Generator[Any, N
             future.cancel(force=True)
         raise
     finally:
-        for future in futures:  # the last one first, so that no waiting call takes the place of a canceled one
+        for future in futures:  # cancel from the end, so that no waiting call starts in place of a canceled call
             future.abandon()
         futures.clear()
 

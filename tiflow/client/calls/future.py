@@ -20,7 +20,7 @@ from tiflow.python import calls
 from tiflow.python.future import seconds_of
 from tiflow.spec.failures import describe
 
-UNREAD_KINDS_MAX = 10  #: types of exceptions that are reported
+UNREAD_KINDS_MAX = 10  #: maximum number of exception types that are reported
 _IMMUTABLE = frozenset({bytes, str, int, float, bool, type(None)})
 
 
@@ -44,7 +44,7 @@ class Unread:
             self._counts[type(error)] -= 1
 
     def take_lines(self) -> list[str]:
-        """Return a warning for each of the most frequent types, once."""
+        """Return a warning for each of the most frequent exception types. Each warning is returned only once."""
         with self._lock:
             counts, self._counts = +self._counts, Counter()
         lines = []
@@ -55,16 +55,17 @@ class Unread:
 
 
 class CallFuture(InputFuture):
-    """The future of a call. For the standard class it is pending until it is done, so it can always be canceled."""
+    """The future of a call. The base class sees it as pending until it is done, so it can always be canceled."""
 
     job: Any = None  #: the `CallsJob` that has the call
     group: Any = None  #: the `SentGroup` of the call; None: it was not sent
     index = 0  #: position in the group
-    added: threading.Event  #: once it has a group: set when the masters have answered the request with the call
+    #: exists once the call has a group; set when the masters have answered the request that added the call
+    added: threading.Event
     is_claimed = False  #: whether a thread has taken over ending the future
     is_started = False
     is_wanted = True  #: whether a large result is fetched at once, and not only after `prefetch`
-    kept: Outcome | None = None  #: has the location of a large result that is not wanted yet
+    kept: Outcome | None = None  #: the location of a large result that has not been requested yet
     _unread: BaseException | None = None
 
     def __init__(self, queue: Any, lane: Any, function_name: str) -> None:
@@ -90,7 +91,7 @@ class CallFuture(InputFuture):
                     error = TaskFailed(outcome.error, self.job.id, outcome.group, outcome.index, self.function_name)
             elif isinstance(outcome, Outcome):
                 value = self._decode(cast("bytes", outcome.data))
-        except BaseException as problem:  # noqa: BLE001  whatever its pickle raises
+        except BaseException as problem:  # noqa: BLE001  unpickling may raise anything
             error = problem
         if error is None:
             self.set_result(value)
@@ -101,7 +102,7 @@ class CallFuture(InputFuture):
         self.set_exception(error)
 
     def _decode(self, encoded: bytes) -> Any:
-        """Return the value. Later calls get the encoded outcome, because the program may change the value."""
+        """Return the value. Dependent calls receive the encoded outcome, because the program may mutate the value."""
         value = calls.decode(encoded)
         self.outcome = None if type(value) in _IMMUTABLE else encoded
         return value
@@ -127,8 +128,10 @@ class CallFuture(InputFuture):
             error = super().exception(0)
         except CancelledError:
             raise CallCanceled(f"the call of {self.function_name} was canceled") from None
-        if error is not None and (unread := vars(self).pop("_unread", None)) is not None:
-            self.queue.unread.remove(unread)
+        if error is not None:
+            unread = vars(self).pop("_unread", None)
+            if unread is not None:
+                self.queue.unread.remove(unread)
         return error
 
     def _wait(self, timeout_s: float | None) -> None:
@@ -162,14 +165,14 @@ class CallFuture(InputFuture):
         def call(future: Any) -> None:
             try:
                 future.fetch_deferred()
-            except Exception as error:  # noqa: BLE001  also whatever its pickle raises
+            except Exception as error:  # noqa: BLE001  unpickling may raise anything
                 future._exception = error
             fn(future)
 
         super().add_done_callback(call)
 
     def remove_done_callback(self, fn: object) -> int:
-        """For `asyncio.wait`, whose callback does no harm after it has returned."""
+        """Exists for `asyncio.wait`, whose callback is harmless once the wait has returned."""
         return 0
 
     def fetch_deferred(self) -> None:
@@ -184,8 +187,8 @@ class CallFuture(InputFuture):
     def cancel(self, force: bool = False) -> bool:
         """Without `force`, True means that the call never runs. Only the leader can promise this for a sent call.
 
-        The callbacks of an event loop, through which `asyncio.wrap_future` cancels, must not wait for the leader.
-        There, a sent call is stopped unless it is known to be running, and the answer is False.
+        `asyncio.wrap_future` cancels from an event loop callback, which must not wait for the leader. In such a
+        callback, a sent call is stopped unless it is known to be running, and this method returns False.
         """
         if not force and self.group is not None and not self.done() and _is_in_loop_callback():
             self.abandon()

@@ -22,13 +22,13 @@ class Call(Struct, gc=False):
     """A call that was not sent yet."""
 
     function: Any  #: bytes, once the call is ready; before that it may be Packed
-    arguments: Any  #: the same
+    arguments: Any  #: bytes or Packed, like `function`
     future: Any  #: its `CallFuture`
     template: Template
-    keys: tuple[str, ...]  #: one for each of its limits that has keys
-    text: str = ""  #: its arguments, for users
+    keys: tuple[str, ...]  #: one key for each of the call's keyed limits
+    text: str = ""  #: the arguments, formatted for display
     blobs: Sequence[Blob] = ()
-    packed: Sequence[Packed] = ()  #: keeps the blobs until the job does
+    packed: Sequence[Packed] = ()  #: keeps the blobs alive until the job refers to them
     is_in_order: bool = False  #: whether later calls of its queue must stay behind it
 
     def waits_for(self) -> set[Future[Any]]:
@@ -53,7 +53,7 @@ class Inputs:
             Future.add_done_callback(future, partial(self._take, [call], left))  # it does not need the result
 
     def _take(self, box: list[Call], left: set[Future[Any]], done: Future[Any]) -> None:
-        """A future keeps its callbacks, so the call is in a box that is emptied."""
+        """Handle a finished input. Futures keep their callbacks, so the call is in a box that can be emptied."""
         call = box.pop()
         with self._lock:
             is_first = done in left
@@ -79,18 +79,22 @@ class Inputs:
             packer.upload = packer.upload.another()
         for step in (_encode, _upload):
             for call in calls:
-                if not call.future.is_claimed and (error := _error_of(step, call)) is not None:
+                if call.future.is_claimed:
+                    continue
+                error = _error_of(step, call)
+                if error is not None:
                     call.future.queue.finish(call.future, error)
         for call in calls:
             call.future.queue.take_prepared(call)
 
 
 def _error_of(step: Any, call: Call) -> BaseException | None:
-    """The error of an input is not raised here, because each call of a chain would add frames to it."""
+    """Return the error of an input or of `step`. If it were raised, each call in a chain would add frames to it."""
     for future in (future for one in call.packed for future in one.waits_for() if future.done()):
         if future.cancelled():
             return CallCanceled("a future among the arguments was canceled")
-        if (error := future.exception()) is not None:
+        error = future.exception()
+        if error is not None:
             return error
     try:
         step(call)

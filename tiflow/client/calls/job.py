@@ -1,4 +1,4 @@
-"""An open job, to which calls are added in groups, and whose rows are their outcomes.
+"""An open job. Calls are added to it in groups, and their outcomes are read from its rows.
 
 A job has no thread. The threads of its link call `step` when `due_s` says so, and `take` for each update.
 """
@@ -45,16 +45,17 @@ from tiflow.spec.model import (
 from tiflow.views.records import JobUpdate, PoolInfo
 
 COLLECT_S = 0.005  #: maximum time for collecting calls into a request
-BUSY_COLLECT_S, BUSY_CALLS = 0.05, 32  #: the same while the cluster has this many calls to work on
+BUSY_COLLECT_S, BUSY_CALLS = 0.05, 32  #: a longer time, used while the cluster has this many calls to work on
 COLLECT_STEP_S = 0.0005  #: time without a new call after which the request is sent early
 REQUEST_BYTES = 2 << 20  #: size at which a request is sent
 REQUEST_CALLS_MAX = 100_000
 GROUP_BLOBS = 256  #: number of blobs at which a request is sent
-CALL_BYTES_MAX = SPEC_BYTES_MAX - (256 << 10)  #: size of a function and its arguments
-KEPT_GROUPS_MAX, KEPT_BYTES_MAX = 200, 16 << 20  #: groups that stay for their errors or logs, until the job is full
+CALL_BYTES_MAX = SPEC_BYTES_MAX - (256 << 10)  #: maximum size of a function and its arguments
+#: a job is full once it keeps this many groups for their errors or logs
+KEPT_GROUPS_MAX, KEPT_BYTES_MAX = 200, 16 << 20
 GROUPS_MAX = POOL_GROUPS_MAX - 2 * api.ADDED_GROUPS_MAX  #: groups of the job, with a reserve
 GROUPS_BYTES_MAX = POOL_BYTES_MAX - 2 * SPEC_BYTES_MAX  #: size of these groups, with a reserve
-LEFT_BYTES_MIN = 1 << 20  #: a larger result that is an argument of other calls is only fetched if it is read
+LEFT_BYTES_MIN = 1 << 20  #: a larger result that is passed to other calls is only fetched if the program reads it
 QUOTA_RETRY_S = 0.1
 REASON_S_MAX = 1.0  #: time limit for asking why calls wait
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
@@ -66,22 +67,22 @@ class Lane:
     """The calls of a queue that have the same job options. They go to one job at a time."""
 
     spec: JobSpec
-    name: str  #: of the first function, with which generated job ids begin
+    name: str  #: name of the first function, used as the prefix of generated job ids
     job: "CallsJob | None" = None  #: the newest one
     is_retired: bool = False  #: whether its job ends when it has no calls, to make room for other lanes
     in_order: int = 0  #: number of calls in `Inputs` that later calls must stay behind
 
 
 class SentGroup:
-    """Calls with the same template that were sent together, or appended to those. Their futures keep it alive."""
+    """Calls with the same template that were sent together, or appended later. Their futures keep it alive."""
 
     def __init__(self, template: Template, name: str) -> None:
         self.name = name
-        self.futures: dict[int, CallFuture] = {}  #: by index, those that are not done
+        self.futures: dict[int, CallFuture] = {}  #: the futures that are not done, by index
         self.size_bytes = self.items_bytes = 0
         self.started = 0  #: index up to which all calls were placed
         self.is_kept = not template.shows_output  #: whether it stays in the job, for its errors or its logs
-        #: whether calls may be appended. That delays the drop of the group, so it must not have large data
+        #: whether calls may be appended. Appending delays dropping the group, so the group must not hold large data
         self.can_grow = not template.group.limits
 
 
@@ -92,7 +93,7 @@ class _Draft:
     template: Template
     group: SentGroup
     main: bytes = field(default_factory=pickler.dump_main)
-    functions: dict[bytes, int] = field(default_factory=dict)  #: the position of each
+    functions: dict[bytes, int] = field(default_factory=dict)  #: the position of each pickled function
     start: int = 0  #: index of the first call; if it is not 0, the masters have the group
     calls: list[Call] = field(default_factory=list)  #: they keep their blobs in the cluster
     attachments: Attachments = field(default_factory=Attachments)
@@ -143,7 +144,7 @@ class _Draft:
 
 
 class CallsJob:
-    """Methods that say so expect the caller to hold the lock of the connection."""
+    """An open job of a lane. Some methods expect the caller to hold the connection's lock, and say so."""
 
     reader: OutcomeReader  #: exists once the job has a uid
 
@@ -153,20 +154,21 @@ class CallsJob:
         self.accepts_calls = True
         self.is_aborted = False
         self.pending: deque[Call] = deque()
-        self.last_error: Exception | None = None  #: for the remaining calls, once all rows were read
+        #: the error that the remaining calls fail with, once all rows have been read
+        self.last_error: Exception | None = None
         self._link, self.lane, self._queue, self._lock = link, lane, link.queue, link.lock
         self._client, self._masters = link.client, link.client._masters
         self._renew_s = link.renew_s
-        self._renewed_s = self._ready_s = time.monotonic()  #: the second is the earliest time of the next request
-        self._refused_s = math.inf  #: since when a quota refuses the next request
+        self._renewed_s = self._ready_s = time.monotonic()  #: `_ready_s` is the earliest time of the next request
+        self._refused_s = math.inf  #: when a quota first rejected the next request
         self._groups: dict[str, SentGroup] = {}  #: groups with calls that are not done
-        self._unsent: deque[list[_Draft]] = deque()  #: requests, of which the first may have taken effect
-        self._continuation: _Draft | None = None  #: of the newest group, so that calls keep their order
+        self._unsent: deque[list[_Draft]] = deque()  #: queued requests; the first may already have taken effect
+        self._continuation: _Draft | None = None  #: continues only the newest group, so that calls keep their order
         self._droppable: set[str] = set()
         self._kept_groups = self._kept_bytes = 0
         self._to_cancel: set[tuple[str, int]] = set()
         self._added = 0  #: number of the last addition that the masters have
-        self._call_count = 0  #: by which output is numbered
+        self._call_count = 0  #: numbers the calls in printed output
         self._shown_reasons: set[str] = set()
         self._has_outcome = False  #: whether a call has succeeded or failed
         self._is_sealed = False  #: whether the masters know that no more groups follow
@@ -222,7 +224,7 @@ class CallsJob:
         for key, future in sent.items():
             by_request.setdefault(future.added, []).append(key)
         try:
-            # calls that the masters have come first, because the others may wait for their room in a quota
+            # start with calls that the masters already have, because the others may be waiting for their quota
             for added in sorted(by_request, key=Event.is_set, reverse=True):
                 if not added.wait(CANCEL_S_MAX):
                     raise Unavailable("the masters do not answer")
@@ -231,7 +233,7 @@ class CallsJob:
                     for first, end in self._masters.call(request, timeout_s=CANCEL_S_MAX):
                         for index in range(first, end):
                             self._queue.finish(sent[name, index], None)
-        except TiflowError as error:  # no outcome would follow if the leader has canceled them
+        except TiflowError as error:  # if the leader did cancel these calls, no outcome would ever arrive
             for future in futures:
                 self._queue.finish(future, CallCanceled(f"the call is stopped, but may have started: {error}"))
             with self._lock:
@@ -259,7 +261,7 @@ class CallsJob:
         return self._must_seal()
 
     def _must_seal(self) -> bool:
-        """The job ends only after all results have arrived here, because an ended job computes no lost result."""
+        """The job only ends after all results have arrived, because an ended job cannot recompute lost results."""
         if self._is_sealed or self.has_calls():
             return False
         return not self.accepts_calls or self.lane.is_retired or self._queue.is_drained()
@@ -280,7 +282,7 @@ class CallsJob:
                 self._link.end_idle_jobs()
 
     def _waits_for_quota(self) -> bool:
-        """Return whether to repeat a refused request. A quota has the time of a lease to make room for it."""
+        """Return whether to retry a rejected request. The client waits up to one lease duration for quota."""
         now_s = time.monotonic()
         self._refused_s = min(self._refused_s, now_s)
         self._ready_s = now_s + QUOTA_RETRY_S
@@ -344,7 +346,7 @@ class CallsJob:
         return reply
 
     def _show_why_calls_wait(self) -> None:
-        """Nothing was sent for a while. If no call has started either, the user may wait forever."""
+        """Called when nothing has been sent for a while. If no call has started either, the user may wait forever."""
         with self._lock:
             waits = self._groups and not any(future.is_started for future in self.futures())
         if waits and self._link.output.is_shown:
@@ -371,7 +373,7 @@ class CallsJob:
             if draft.template.shows_output:
                 self._link.output.add_group(draft.group.name, draft.template.name, self._call_count - draft.start)
                 self._call_count += len(draft.calls)
-            if draft.template.group.packages is not None:  # the replies tell of builds
+            if draft.template.group.packages is not None:  # the replies report environment builds
                 self._renew_s = min(self._renew_s, 2.0)
         if drafts:
             self._unsent.append(drafts)
@@ -428,7 +430,7 @@ class CallsJob:
     def _add_groups(self) -> None:
         """Send the first of the unsent requests."""
         drafts, refused = self._unsent[0], []
-        with self._lock:  # a group whose calls were all canceled on their way is dropped by a later request
+        with self._lock:  # a group whose calls were all canceled in flight is dropped by a later request
             drop = tuple(self._droppable - {draft.group.name for draft in drafts})
         try:
             kept = self._call(self._request(drafts, drop)).kept

@@ -1,7 +1,7 @@
 """The threads that connect the jobs of a queue to the cluster. Their number does not depend on the number of jobs.
 
-A few senders make the requests of the jobs, each of which has at most one request at a time. One reader follows the
-rows of all jobs in one stream, and ends the futures. More threads fetch large results while there are any.
+A few sender threads make the jobs' requests, at most one at a time per job. One reader thread follows the rows of all
+jobs in a single stream, and resolves the futures. Additional threads fetch large results as needed.
 """
 
 import itertools
@@ -42,8 +42,8 @@ class Link:
         self.group_numbers = itertools.count(1)  #: the names of groups are unique across jobs, for their output
         self.output = ShownOutput(client._executors)
         self.fetchers = Threads("tiflow-fetch", FETCH_THREADS)
-        self.stopped = threading.Event()  #: set when it accepts no more jobs, and makes no more requests
-        self.ended = threading.Event()  #: set when the remaining output was printed, too
+        self.stopped = threading.Event()  #: set once the link stops accepting jobs and making requests
+        self.ended = threading.Event()  #: set once the remaining output has been printed as well
         self._due = threading.Condition(lock)  #: notified when a job has something to send
         self._changed = threading.Condition(lock)  #: notified when the reader or a fetch may continue
         self._busy: set[Any] = set()  #: the jobs that senders are serving
@@ -52,9 +52,9 @@ class Link:
         self._watch = Stop()  #: ends the current stream
         self._is_following = False  #: whether that stream has delivered the outcomes that existed at its start
         self._is_outdated = False  #: whether the jobs have changed since it was opened
-        self.receivers = {_start(self._read)}  #: the threads on which further results depend
+        self.receivers = {_start(self._read)}  #: the threads that must keep running for more results to arrive
 
-    # ---- the caller holds the lock, as when it creates the link
+    # ---- the caller must hold the lock for these methods, and for the constructor
 
     def add(self, job: Any) -> None:
         if not self.jobs:
@@ -176,7 +176,7 @@ class Link:
     # ---- the reader
 
     def watch_again(self) -> None:
-        """Open a stream for the current jobs. Each stream first catches up, so that new jobs starve no others."""
+        """Open a stream for the current jobs. Each stream catches up first, so new jobs do not starve older jobs."""
         with self.lock:
             self._is_outdated = True
             self._changed.notify_all()
@@ -195,7 +195,7 @@ class Link:
         self.ended.set()
 
     def _next_watched(self) -> dict[int, Any]:
-        """Wait for jobs whose rows must be read, and return them by uid; none when the link has stopped."""
+        """Wait for jobs whose rows must be read, and return them by uid. The dict is empty once the link stops."""
         with self.lock:
             while not self.stopped.is_set():
                 jobs = [job for job in list(self.jobs) if job.uid and job.last_error is None]

@@ -20,9 +20,9 @@ from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import Stop
 from tiflow.spec.packages import BUILDING
 
-EXECUTORS_MAX = 64  #: executors whose output is printed; other output is only in the logs
-GROUPS_MAX = 10_000  #: the same for groups; the newest ones are printed
-PREPARATIONS_MAX = 10  #: lines about what executors prepare
+EXECUTORS_MAX = 64  #: maximum number of executors whose output is printed; other output is only in the logs
+GROUPS_MAX = 10_000  #: maximum number of groups whose output is printed; the newest groups are printed
+PREPARATIONS_MAX = 10  #: maximum number of lines about what executors are preparing
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0  #: each attempt to reach a gone executor is work for the masters
 LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls have ended
 
@@ -34,7 +34,7 @@ class ShownOutput:
         self.reader = os.urandom(16).hex()  #: see `Python.reader`
         self.is_shown = False  #: whether a group was added
         self._executors = executors
-        self._job_uid = 0  #: of the job that was active last; executors check the right to read that job
+        self._job_uid = 0  #: the most recently active job; executors check the permission to read that job
         self._lock = threading.Lock()
         self._readers: dict[str, tuple[threading.Thread, Stop]] = {}  #: by address of the executor
         self._groups: OrderedDict[str, tuple[str, int]] = OrderedDict()  #: function name, number of the first call
@@ -59,8 +59,10 @@ class ShownOutput:
                 self._readers[address] = thread, stop
 
     def show_preparations(self, lines: Iterable[str], shown: set[str]) -> None:
-        """Print why the calls of a job do not start yet: the build of each executor, and the first of all other
-        reasons. `shown` remembers what was printed for that job."""
+        """Print why the calls of a job have not started: each executor's build, and the first other reason.
+
+        `shown` remembers what has been printed for that job.
+        """
         for line in lines:
             key = line.partition(BUILDING)[0] if BUILDING in line else ""
             if self.is_shown and key not in shown and len(shown) < PREPARATIONS_MAX:
@@ -69,8 +71,7 @@ class ShownOutput:
                     print(f"tiflow: {escape(line)}", file=sys.stderr, flush=True)
 
     def stop(self, *, read_rest: bool) -> None:
-        """Stop waiting for output. With `read_rest`, the existing output is printed, which takes a few seconds at
-        most."""
+        """Stop waiting for output. With `read_rest`, first print the existing output, for a few seconds at most."""
         self._closed |= not read_rest
         readers = list(self._readers.values())
         for _, stop in readers:

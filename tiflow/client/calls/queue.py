@@ -23,22 +23,22 @@ from tiflow.spec.job_file import job_spec
 from tiflow.spec.validate import check_job
 
 CLIENT_TTL_S = 30.0
-LANES_MAX = 100  #: sets of job options whose jobs stay open while they have no calls
+LANES_MAX = 100  #: maximum number of lanes whose jobs stay open while they have no calls
 LABEL_CHARS_MAX = 60
-ABORT_S_MAX = 2.0  #: canceling is given up if no job ends for this long
+ABORT_S_MAX = 2.0  #: canceling gives up if no job ends for this long
 
 
 class Queue:
     """The calls of `submit` and `map` through a connection, or the calls of an executor. Thread-safe.
 
-    It passes each call to the job of its lane, and starts the next job when that one is full or has failed.
+    The queue passes each call to the job of its lane, and starts a new job when that job is full or has failed.
     """
 
     def __init__(self, client: Connection, lock: Any, unread: Unread, client_ttl_s: float = CLIENT_TTL_S) -> None:
         self.templates = Templates(client._blobs)
         self.unread = unread
-        self.max_workers: int | None = None  #: of an executor: calls beyond this number are held back, in order
-        self.refusal: Exception | None = None  #: what further calls raise
+        self.max_workers: int | None = None  #: for an executor: calls beyond this number are held back, in order
+        self.refusal: Exception | None = None  #: the error that new calls raise
         self.tally = Tally()  #: empty outside of notebooks, because counting takes time
         self.is_closed = False  #: whether the jobs end when the calls have ended
         self.open: dict[CallFuture, None] = {}  #: a future is removed after its callbacks have run
@@ -50,7 +50,7 @@ class Queue:
         self._id_counts: Counter[str] = Counter()  #: number of jobs for each id that the user has chosen
         self._link: Link | None = None
         self._running: set[CallFuture] = set()  #: the calls that count toward `max_workers`
-        self._held: deque[Call] = deque()  #: the calls that wait for one of those to end
+        self._held: deque[Call] = deque()  #: the calls that wait for a running call to end
 
     def lane_for(self, name: str, options: dict[str, Any]) -> Lane:
         """Return the lane for job options. The caller holds the lock. Raises InvalidArgument."""
@@ -113,7 +113,7 @@ class Queue:
         return job
 
     def release(self, future: CallFuture) -> None:
-        """Let other calls run in place of one that has ended. The caller holds the lock."""
+        """Start held calls in place of a call that has ended. The caller holds the lock."""
         if self.max_workers is None:
             return
         self._running.discard(future)
@@ -121,12 +121,12 @@ class Queue:
             self.advance(self._held.popleft())
 
     def finish(self, future: CallFuture, outcome: Any) -> None:
-        """End a future, unless another thread does. For `outcome`, see `CallFuture.resolve`."""
+        """End a future, unless another thread is already ending it. For `outcome`, see `CallFuture.resolve`."""
         if self._claim([future]):
             self._resolve(future, outcome)
 
     def finish_all(self, futures: Sequence[CallFuture], error: BaseException) -> None:
-        """End futures together, so that the callback of one does not wait to cancel the others."""
+        """End futures together, so that one future's callback does not block while canceling the others."""
         for future in self._claim(futures):
             self._resolve(future, error)
 
@@ -215,7 +215,7 @@ class Queue:
             self._link.wake_all()
 
     def close(self, refusal: Exception | None = None) -> None:
-        """End the jobs once all calls have ended. Further calls raise the first `refusal`, if there is one."""
+        """End the jobs once all calls have ended. New calls raise the first `refusal`, if there is one."""
         with self._lock:
             self.refusal = self.refusal or refusal
             self.is_closed = True
@@ -261,7 +261,7 @@ class Queue:
                 future.fetch_deferred()
 
     def detach(self, error: BaseException) -> None:
-        """Disable the queue in a forked child, which has none of its threads. The calls continue in the parent."""
+        """Disable the queue in a forked child, which does not inherit its threads. The parent continues the calls."""
         self._lock = threading.RLock()  # another thread may have held it during the fork
         self._emptied = threading.Condition(self._lock)
         futures, self.open, self._link, self.is_closed = self.open, {}, None, True

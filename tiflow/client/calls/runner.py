@@ -35,8 +35,8 @@ class ClusterRunner:
         self.client = client
         self.lock = threading.RLock()  #: reentrant, because the garbage collector closes executors
         self.unread = Unread()
-        self._queues: list[Queue] = []  #: until they have ended, and their results were fetched
-        self.queue = self.new_queue(CLIENT_TTL_S)  #: of `submit` and `map`
+        self._queues: list[Queue] = []  #: kept until they have ended and their results have been fetched
+        self.queue = self.new_queue(CLIENT_TTL_S)  #: the queue for `submit` and `map`
         self._inputs = Inputs()
         self._refusal = ""
         self._is_closing = False
@@ -128,7 +128,8 @@ class ClusterRunner:
             raise type(queue.refusal)(*queue.refusal.args)
         if self._refusal:
             raise FailedPrecondition(self._refusal)
-        if self._is_closing and queue is not self.queue:  # as after `shutdown`; joblib would submit without end
+        # as after `shutdown`; otherwise joblib would keep submitting forever
+        if self._is_closing and queue is not self.queue:
             raise FailedPrecondition(CLOSED)
 
     def close(self, *, cancel: bool, fetch: bool) -> None:
@@ -148,7 +149,7 @@ class ClusterRunner:
                 queue.fetch_left()
 
     def _wait(self) -> None:
-        """Wait for all calls, also for those that their callbacks submit. Executors accept no more calls."""
+        """Wait for all calls, including calls submitted by callbacks. Executors stop accepting calls."""
         self._is_closing = True
         while queues := [queue for queue in self._queues if not queue.has_ended()]:
             for queue in queues:

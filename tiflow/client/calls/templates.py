@@ -35,7 +35,7 @@ class Template:
 
     name: str  #: name of the function
     group: GroupSpec  #: its work is an attached `Python` without functions
-    upload: Upload | None  #: has the blobs of `group`, and must be flushed before the first call is sent
+    upload: Upload | None  #: holds the blobs of `group`, and must be flushed before the first call is sent
     shows_output: bool
 
 
@@ -45,7 +45,7 @@ class Templates:
 
     blobs: Blobs
     path: tuple[str, ...] | None = None  #: import path of the workers; None: the path of this process
-    initializer: Any = None  #: the function of an executor that prepares each worker process, with its arguments
+    initializer: Any = None  #: the executor's initializer for worker processes, with its arguments
     _shipped: dict[object, tuple[GroupSpec, Upload | None]] = field(default_factory=dict)
     _complete: dict[object, Template] = field(default_factory=dict)
     _paths: dict[object, tuple[str, ...]] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Templates:
         base, upload = shipped
         others = {key: value for key, value in options.items() if key not in _SHIPPED}
         group = with_call_options(base, others, current_directory())
-        if "selectors" in others:  # they have replaced the selector of the Python version
+        if "selectors" in others:  # the user's selectors have replaced the selector for the Python version
             group = replace(group, selectors=group.selectors + base.selectors)
         return _remember(self._complete, key, _checked(name, group, upload, options))
 
@@ -106,7 +106,7 @@ class Templates:
     def _work(self, path: tuple[str, ...], current: Program, upload: Upload) -> tuple[Python, tuple[Attachment, ...]]:
         work = Python("", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON)
         attachments = Attachments()
-        if self.initializer is not None:  # as in a process pool, other calls must not see what it has done
+        if self.initializer is not None:  # as in a process pool, other calls must not see the initializer's effects
             pickled = calls.dump_item(self.initializer, Packer(upload), "the initializer")
             work = replace(work, program=replace(current, id=""), initializer=attachments.encode(pickled))
         return work, attachments.result()
@@ -120,7 +120,7 @@ def _checked(name: str, group: GroupSpec, upload: Upload | None, options: Mappin
 
 
 def _is_usable(upload: Upload | None, files: Mapping[str, Any]) -> bool:
-    """A working directory is not sent again just in case, because its files may have been edited since."""
+    """A working directory is never re-sent as a precaution, because its files may have been edited since."""
     if upload is None:
         return True
     if upload.error is not None:

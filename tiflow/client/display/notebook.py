@@ -1,7 +1,7 @@
 """Shows jobs, connections, executors and futures in a notebook, as tables that update themselves.
 
-A table is plain HTML without colors or scripts, so it needs no extension and fits each theme. No cell waits for the
-cluster: only the table of a job asks the masters, in its own thread.
+A table is plain HTML without colors or scripts, so it needs no extension and works with any theme. Cells never wait
+for the cluster: only the table of a job queries the masters, and it does so in its own thread.
 """
 
 import sys
@@ -21,7 +21,7 @@ from tiflow.spec.failures import describe
 from tiflow.views.records import JobInfo
 
 REFRESH_S = 0.5
-LIVE_MAX = 16  #: tables that are updated, each by a thread; a further one stops the oldest
+LIVE_MAX = 16  #: only this many of the newest tables keep updating, each in its own thread
 SILENCE_S_MAX = 300.0  #: time without an answer after which the table of a job is no longer updated
 STOPPED = "no longer updated; show it again"
 TEXT_MAX = 300  #: characters of a name or a note
@@ -104,7 +104,7 @@ def render(table: Table) -> dict[str, str]:
     if body:
         html += f'<table style="margin-left: 0">{_cells("th", COLUMNS)}{body}</table>'
     html += "".join(f"<pre>{escape(note)}</pre>" for note in notes)
-    html = f'<div class="tex2jax_ignore mathjax_ignore">{html}</div>'  # text between two $ is no formula
+    html = f'<div class="tex2jax_ignore mathjax_ignore">{html}</div>'  # text between two $ signs is not a formula
     return {"text/plain": "\n".join(filter(None, lines + notes)), "text/html": html}
 
 
@@ -135,7 +135,7 @@ class _Display:
                 return
             try:
                 table = self._read()
-            except Exception as error:  # noqa: BLE001  such as that of a deleted job
+            except Exception as error:  # noqa: BLE001  for example, the job was deleted
                 table = self._shown._replace(notes=[describe(error), STOPPED], is_final=True)
             if not table.is_final and self not in _live[-LIVE_MAX:]:
                 table = table._replace(notes=[*table.notes, STOPPED], is_final=True)
@@ -148,6 +148,6 @@ class _Display:
             while not self._shown.is_final:
                 began_s = time.thread_time()
                 self.update()
-                time.sleep(REFRESH_S + 20 * (time.thread_time() - began_s))  # counting many futures takes long
+                time.sleep(REFRESH_S + 20 * (time.thread_time() - began_s))  # counting many futures is slow
         finally:
             _live.remove(self)

@@ -9,7 +9,7 @@ from tiflow.views.records import JobInfo
 
 LINE_EVERY_S = 3.0
 LINE_EVERY_S_MAX = 60.0  #: the pause between lines grows to this, because a job may run for months
-FORGET_S = 60.0  #: a message that was gone for this long is new again; a retry hides a message only briefly
+FORGET_S = 60.0  #: a message is printed again after being absent this long; a retry hides a message only briefly
 
 
 def follow(updates: Iterable[JobInfo], *, retries: bool = True) -> JobInfo:
@@ -62,7 +62,7 @@ def counts(info: JobInfo) -> str:
 
 
 def how_far(info: JobInfo) -> str:
-    """Return the end of a message about a job that has not ended in time."""
+    """Return a note on the job's progress, for the end of a timeout message."""
     if info.durable:
         return f" ({info.waiting[0]})" if info.waiting else ""
     return f" ({_ended(info)} of {info.total} tasks have ended)"

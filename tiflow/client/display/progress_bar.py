@@ -49,7 +49,7 @@ class ProgressBar:
         self._state = done, total, text
 
     def say(self, message: str) -> None:
-        """Print a message above the bar. Further lines are indented, so that they cannot imitate another message."""
+        """Print a message above the bar. Continuation lines are indented, so they cannot imitate another message."""
         with hidden():
             print(escape(message, keep="\n\t").replace("\n", "\n  "), file=sys.stderr, flush=True)
 

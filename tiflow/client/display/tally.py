@@ -1,5 +1,8 @@
-"""Counts futures by function and state for the tables of notebooks. The masters cannot do that: a table may show any
-list of futures, and a call that waits for its arguments does not exist for them yet."""
+"""Counts futures by function and state, for the tables in notebooks.
+
+The masters cannot do this: a table may show any list of futures, and the masters do not know about a call that is
+still waiting for its arguments.
+"""
 
 import threading
 from collections.abc import Iterable
@@ -9,7 +12,7 @@ from typing import Any
 
 from tiflow.spec.failures import describe
 
-ROWS_MAX = 20  #: further functions share one row
+ROWS_MAX = 20  #: any additional functions share one row
 
 
 @dataclass
@@ -20,7 +23,7 @@ class Row:
     succeeded: int = 0
     failed: int = 0
     canceled: int = 0
-    error: str = ""  #: the first one
+    error: str = ""  #: the first error
 
     @property
     def ended(self) -> int:
@@ -28,7 +31,7 @@ class Row:
 
 
 class Tally:
-    """Thread-safe. It keeps no future that is done, fetches no result, and does not mark errors as read."""
+    """Counts futures without keeping finished ones, fetching results, or marking errors as read. Thread-safe."""
 
     def __init__(self, futures: Iterable[Future[Any]] = ()) -> None:
         self._lock = threading.Lock()
@@ -59,7 +62,8 @@ class Tally:
     def _count(self, future: Future[Any]) -> None:
         error = CancelledError() if future.cancelled() else Future.exception(future)
         with self._lock:
-            if (row := self._open.pop(future, None)) is None:
+            row = self._open.pop(future, None)
+            if row is None:
                 return
             if error is None:
                 row.succeeded += 1

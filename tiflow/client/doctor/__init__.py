@@ -1,4 +1,4 @@
-"""Diagnoses a cluster: `facts` asks, `checks` judges, and `bundle` packs a bug report."""
+"""Diagnoses a cluster: `facts` gathers data, `checks` evaluates it, and `bundle` packs it for a bug report."""
 
 import sys
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ from tiflow.views.diagnosis import FAIL, Diagnosis
 
 
 def diagnose(masters: MasterChannel | str, data_dir: str = "", bundle: str = "") -> Diagnosis:
-    """See `Admin.diagnose`. `masters` may be the reason why there is no client."""
+    """See `Admin.diagnose`. If no client could be created, `masters` is the error message instead."""
     if data_dir:
         require_linux("the check of a data directory", "run it on the machine of the master or executor")
     facts = Facts(client_error=masters) if isinstance(masters, str) else gather(masters)

@@ -22,11 +22,11 @@ from tiflow.views.diagnosis import Finding, HostInfo
 from tiflow.views.overview import Overview
 from tiflow.views.records import JobPage
 
-EXECUTORS_MAX = 10  #: whose settings and logs are included; those with the worst findings first
+EXECUTORS_MAX = 10  #: how many executors' settings and logs are included, starting with the worst findings
 
 
 def write_bundle(path: str, masters: MasterChannel | None, facts: Facts, findings: tuple[Finding, ...]) -> list[str]:
-    """Write the archive, and return what it lacks. Raises FailedPrecondition."""
+    """Write the archive, and return a list of the parts that are missing from it. Raises FailedPrecondition."""
     missing: list[str] = []
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=1) as archive:
@@ -41,13 +41,13 @@ def write_bundle(path: str, masters: MasterChannel | None, facts: Facts, finding
         write_output(Path(path), buffer.getvalue())
     except OSError as error:
         raise FailedPrecondition(
-            f"bundle = {path}: cannot be written ({error.strerror}); name another file"
+            f"bundle = {path}: cannot be written ({error.strerror}); choose another file"
         ) from None
     return missing
 
 
 def _add(archive: tarfile.TarFile, name: str, value: Any) -> None:
-    """Everything passes here, so that no part can miss the masking."""
+    """Add a part to the archive. All parts go through this function, so that all of them are masked."""
     if isinstance(value, str):
         data = masked_text(value).encode(errors="replace")
     else:
@@ -58,7 +58,7 @@ def _add(archive: tarfile.TarFile, name: str, value: Any) -> None:
 
 
 def _parts(masters: MasterChannel | None, facts: Facts, findings: tuple[Finding, ...]) -> Iterator[tuple[str, Any]]:
-    """Yield the name of each part, and its content or why there is none."""
+    """Yield the name of each part, with its content or the error that prevented reading it."""
     yield "findings.json", findings
     yield (
         "client.json",
@@ -100,8 +100,8 @@ def _parts(masters: MasterChannel | None, facts: Facts, findings: tuple[Finding,
 
 
 def _without_task_output(reply: Any) -> Any:
-    """Errors end with the last line that a task has printed, which may show its environment. Commands and arguments
-    are the user's data, which a report must not pass on."""
+    """Remove user data, which a report must not pass on: commands, arguments and errors. An error ends with the
+    last line that the task printed, which may reveal its environment."""
     if isinstance(reply, JobPage):
         jobs = (replace(job, command="", arguments="") for job in reply.jobs)
         return [replace(job, error=job.error and MASK, waiting=(), members=(), spec=None) for job in jobs]

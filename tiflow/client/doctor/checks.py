@@ -23,7 +23,7 @@ def judge(facts: Facts) -> tuple[Finding, ...]:
 
 def _split(text: str) -> tuple[str, str]:
     """Split an error of tiflow into the problem and the remedy."""
-    text = text.rpartition("; last error: ")[2]  # of gRPC, whose first part says nothing
+    text = text.rpartition("; last error: ")[2]  # a gRPC error, whose first part is not informative
     problem, _, remedy = text.partition("; ")
     return problem, remedy
 
@@ -39,9 +39,9 @@ def connection(facts: Facts) -> Iterator[Result]:
             name = one.own.name if one.own else one.address
             yield Result("connection", OK, "reachable from this client", "", MASTER, name)
         elif not reached:
-            remedy = remedy or "start the masters, or name the right ones with --master-addrs or --context"
+            remedy = remedy or "start the masters, or specify the right ones with --master-addrs or --context"
             if problem == "no answer in time":
-                remedy = "check whether its process or its machine hangs, and the firewall"
+                remedy = "check whether its process or machine is hanging, and check the firewall"
             yield Result("connection", FAIL, problem, remedy, MASTER, one.address)
         elif master is None or master.reachable:  # `peers` reports one that is down
             remedy = remedy or "correct the address or open the port; other masters forward requests meanwhile"
@@ -50,7 +50,7 @@ def connection(facts: Facts) -> Iterator[Result]:
     clusters = {one.own.cluster_id: one.address for one in facts.contacts if one.own and one.own.cluster_id}
     if len(clusters) > 1:
         text = f"{' and '.join(clusters.values())} belong to different clusters"
-        yield Result("connection", FAIL, text, "name only the masters of one cluster", CLIENT)
+        yield Result("connection", FAIL, text, "specify only the masters of one cluster", CLIENT)
 
 
 def credentials(facts: Facts) -> Iterator[Result]:
@@ -59,20 +59,27 @@ def credentials(facts: Facts) -> Iterator[Result]:
         problem, remedy = _split(one.error)
         remedy = remedy or "use a valid token (--token-file) or certificate with at least the role viewer"
         yield Result("credentials", FAIL, problem, remedy, MASTER, one.address)
-    if caller := facts.caller:
-        text = f"{caller}" + f", role {caller.role}" * bool(caller.role)
+    caller = facts.caller
+    if caller:
+        text = str(caller)
+        if caller.role:
+            text += f", role {caller.role}"
         left_ms = caller.expires_at_ms - facts.now_ms
         has_end = caller.proof == "token" and caller.expires_at_ms > 0
-        text += f"; the token expires in {time_left(left_ms)}" if has_end else ""
+        if has_end:
+            text += f"; the token expires in {time_left(left_ms)}"
         status = WARN if has_end and left_ms < EXPIRY_WARNING_MS else OK
         yield Result("credentials", status, text, "get a new one from `tiflow token create`", CLIENT)
 
 
 def quorum(facts: Facts) -> Iterator[Result]:
     if not facts.masters:
-        is_refused = any(one.is_refused for one in facts.contacts)
-        why = "the masters refuse this client" if is_refused else "no master answers"
-        why = "the settings of this client are invalid" if facts.client_error else why
+        if facts.client_error:
+            why = "the settings of this client are invalid"
+        elif any(one.is_refused for one in facts.contacts):
+            why = "the masters refuse this client"
+        else:
+            why = "no master answers"
         yield Result("quorum", UNKNOWN, f"the cluster was not checked: {why}")
     elif trouble := diagnose(facts.masters):
         problem, remedy = _split(trouble)
@@ -86,10 +93,12 @@ def quorum(facts: Facts) -> Iterator[Result]:
 
 
 def peers(facts: Facts) -> Iterator[Result]:
+    if len(facts.masters) <= 1:
+        return
     names = {master.address: master.name or master.address for master in facts.masters}
     followers = {peer.name: peer for master in facts.masters if master.role == "leader" for peer in master.peers}
     own_errors = {one.address: one.error for one in facts.contacts}
-    for master in facts.masters if len(facts.masters) > 1 else ():
+    for master in facts.masters:
         name, peer = names[master.address], followers.get(master.address) or followers.get(master.name)
         cut_off = [
             one.own.name
@@ -99,16 +108,18 @@ def peers(facts: Facts) -> Iterator[Result]:
         if not master.reachable:
             problem, remedy = _split(own_errors.get(master.address) or master.error)
             status, text = FAIL, f"does not answer: {problem}"
-            remedy = remedy or "start it; if it runs, check whether it hangs, and its log and the network"
+            remedy = remedy or "start it; if it is running, check whether it hangs, then its log and the network"
         elif cut_off:
             status, text = FAIL, f"runs, but {', '.join(cut_off)} cannot reach it"
             remedy = "check the network and the certificates between the masters"
         elif peer and not peer.connected:
             status, text = FAIL, "answers, but gets no log from the leader"
-            remedy = "open the port of [raft] port between the masters; see its log"
+            remedy = "open the Raft port ([raft] port) between the masters; see its log"
         elif master.learner or (peer and peer.lag > BEHIND_MAX):
-            status, text = WARN, "lost its data, and catches up" if master.learner else "is far behind the leader"
-            remedy = "stop no other master until `tiflow raft status` shows no lag"
+            status, text = WARN, "is far behind the leader"
+            if master.learner:
+                text = "lost its data, and is catching up"
+            remedy = "do not stop another master until `tiflow raft status` shows no lag"
         elif any(other.reachable and other is not master for other in facts.masters):
             status, text, remedy = OK, "reachable from the other masters", ""
         else:
@@ -128,13 +139,13 @@ def executors(facts: Facts) -> Iterator[Result]:
                 remedy = "start it again, unless it was stopped on purpose; the log on its machine says why"
                 yield Result("executors", WARN, "gone within the last hour", remedy, EXECUTOR, one.name)
         elif not one.connected:
-            remedy = "check that it runs, and that it reaches the masters"
+            remedy = "check that it is running and can reach the masters"
             yield Result("executors", WARN, "has no session with the leader", remedy, EXECUTOR, one.name)
         elif trouble := one.trouble or one.unhealthy or one.stuck:
             remedy = "see `tiflow executor get NAME` and `tiflow executor get NAME --log`"
             yield Result("executors", WARN, trouble, remedy, EXECUTOR, one.name, 0)
         elif one.relay:
-            remedy = "repair the network between it and the leader; it gets tasks meanwhile"
+            remedy = "repair the network between it and the leader; it still receives tasks meanwhile"
             yield Result("executors", WARN, f"its session is relayed by {one.relay}", remedy, EXECUTOR, one.name)
     counts = Counter(one.state for one in listed)
     text = ", ".join(f"{count} {state}" for state, count in sorted(counts.items())) or "none has registered"
@@ -166,7 +177,7 @@ def metadata(facts: Facts) -> Iterator[Result]:
     else:
         yield Result("metadata", OK, f"{place} is available")
     if store.backup_error:
-        yield Result("backup", FAIL, store.backup_error, "check [backup] to in the settings of the masters")
+        yield Result("backup", FAIL, store.backup_error, "check the masters' `[backup] to` setting")
     elif store.backup_at_ms:
         yield Result("backup", OK, f"the last one is {time_left(facts.now_ms - store.backup_at_ms)} old")
 
@@ -183,12 +194,16 @@ def versions(facts: Facts) -> Iterator[Result]:
     for kind, name, version in others:
         remedy = "install the same release everywhere, first on the masters"
         yield Result("versions", WARN, f"has {version}; most masters have {usual}", remedy, kind, name)
-    if upgrade := facts.cluster and pending_upgrade(facts.cluster.format or 0, facts.masters):
+    upgrade = facts.cluster and pending_upgrade(facts.cluster.format or 0, facts.masters)
+    if upgrade:
         remedy = "finish it, then run `tiflow cluster finalize-upgrade`"
         why = obstacles(upgrade)
-        yield Result("versions", WARN, "an upgrade is not finalized" + f": {why}" * bool(why), remedy)
+        text = "an upgrade is not finalized"
+        if why:
+            text += f": {why}"
+        yield Result("versions", WARN, text, remedy)
     elif not others:
-        yield Result("versions", OK, f"all that answer have {usual}")
+        yield Result("versions", OK, f"all reachable processes run {usual}")
 
 
 def security(facts: Facts) -> Iterator[Result]:

@@ -1,4 +1,4 @@
-"""Gathers the facts about a cluster. All questions have short time limits, and an error is a fact, too."""
+"""Gathers facts about a cluster. All requests have short timeouts, and errors are recorded as facts too."""
 
 import socket
 import threading
@@ -22,7 +22,7 @@ from tiflow.views.overview import Overview
 from tiflow.views.records import ExecutorInfo, MasterInfo
 
 CONTACT_S = 3.0  #: time limit for a master's own status
-ANSWER_S = 5.0  #: the same for questions that it passes on
+ANSWER_S = 5.0  #: time limit for requests that a master forwards
 PORT_S = 1.0
 EXECUTOR_PORTS_MAX = 20  #: a sample is enough, because masters relay for a client that cannot reach executors
 
@@ -35,7 +35,7 @@ class Contact(Struct, frozen=True):
 
     address: str
     own: MasterInfo | None = None
-    view: tuple[MasterInfo, ...] = ()  #: all masters, as this one reaches them
+    view: tuple[MasterInfo, ...] = ()  #: all masters, as seen from this master
     clock_ms: int | None = None  #: how far this client's clock is ahead
     error: str = ""
     is_refused: bool = False  #: whether the master has refused the credentials
@@ -46,7 +46,7 @@ class Contact(Struct, frozen=True):
 
 
 class Facts(Struct):
-    """All that the checks know. None: unknown."""
+    """Everything that the checks know. None means unknown."""
 
     now_ms: int = 0
     client_error: str = ""  #: why there is no client
@@ -58,7 +58,7 @@ class Facts(Struct):
     masters: tuple[MasterInfo, ...] = ()
     cluster: Overview | None = None
     executors: tuple[ExecutorInfo, ...] | None = None
-    leader_error: str = ""  #: why these two are unknown
+    leader_error: str = ""  #: why the two fields above are unknown
     master_hosts: tuple[HostInfo, ...] = ()
     executor_hosts: tuple[HostInfo, ...] = ()
     executor_hosts_error: str = ""
@@ -74,7 +74,7 @@ def gather(masters: MasterChannel) -> Facts:
     others = {master.address for one in contacts.values() for master in one.view} - reached - contacts.keys()
     contacts |= at_once({address: partial(_contact, masters, address) for address in sorted(others)})
     facts.contacts = tuple(contacts.values())
-    # a follower spares the leader the work
+    # ask a follower, to spare the leader the work
     answered = sorted(
         (not one.own.leader, one.own.role == "leader", one.address) for one in facts.contacts if one.own
     )
@@ -99,7 +99,7 @@ def ask(
 
 
 def at_once(calls: Mapping[K, Callable[[], T]], timeout_s: float = 60.0) -> dict[K, T]:
-    """Return the values of the calls that end in time. A hanging thread, as for a host name, is left behind."""
+    """Return the values of the calls that finish in time. A thread that hangs, as in a DNS lookup, is abandoned."""
     values: dict[K, T] = {}
     bugs: list[Exception] = []
 
@@ -135,7 +135,7 @@ def _contact(masters: MasterChannel, address: str) -> Contact:
 
 
 def _merge(first: Contact, contacts: tuple[Contact, ...]) -> tuple[MasterInfo, ...]:
-    """Return the masters of the cluster of `first`. One is unreachable only if no other reaches it either."""
+    """Return the masters in the cluster of `first`. A master is unreachable only if no other master reaches it."""
     views = [master for one in (first, *contacts) for master in one.view or filter(None, [one.own])]
     merged = {master.address: master for master in first.view or views}
     for master in views:
@@ -159,19 +159,24 @@ def _ask_cluster(masters: MasterChannel, facts: Facts) -> None:
         facts.leader_error = "there is no leader"
     replies = at_once(calls)
     for key in ("caller", "cluster", "executors"):
-        if not isinstance(reply := replies.get(key), TiflowError):
+        reply = replies.get(key)
+        if not isinstance(reply, TiflowError):
             setattr(facts, key, reply)
         elif key != "caller":
             facts.leader_error = "the leader does not answer" if isinstance(reply, Unavailable) else str(reply)
-    hosts = ((one, replies.get(one.address, "no answer in time")) for one in up)
-    facts.master_hosts = tuple(
-        reply if isinstance(reply, HostInfo) else HostInfo(one.name, one.address, str(reply)) for one, reply in hosts
-    )
+    for one in up:
+        reply = replies.get(one.address, "no answer in time")
+        if not isinstance(reply, HostInfo):
+            reply = HostInfo(one.name, one.address, str(reply))
+        facts.master_hosts += (reply,)
 
 
 def _ask_executors(masters: MasterChannel, facts: Facts) -> None:
     after = ""
-    while not isinstance(page := ask(masters, facts.via, api.InspectExecutors(after)), TiflowError):
+    while True:
+        page = ask(masters, facts.via, api.InspectExecutors(after))
+        if isinstance(page, TiflowError):
+            break
         facts.executor_hosts += tuple(page)
         if len(page) < api.HOSTS_PER_PAGE:
             return

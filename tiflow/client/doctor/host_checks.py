@@ -10,9 +10,10 @@ from tiflow.views.diagnosis import FAIL, OK, UNKNOWN, WARN, HostInfo
 
 CLOCK_FAIL_MS = 60_000  #: new certificates are refused, and schedules are off by a whole minute
 DISK_WARN_BYTES = 1 << 30
-FSYNC_WARN_MS, FSYNC_FAIL_MS = 100, 1_000  #: as the alert TiflowSlowDisk; longer than an election timeout
+#: the threshold of the TiflowSlowDisk alert, and a time longer than an election timeout
+FSYNC_WARN_MS, FSYNC_FAIL_MS = 100, 1_000
 FILES_MIN = 4_096  #: a master with fewer cannot serve a few thousand connections
-FILES_WARN, FILES_FAIL = 0.8, 0.95  #: shares of the limit
+FILES_WARN, FILES_FAIL = 0.8, 0.95  #: fractions of the limit
 
 
 def time_left(ms: int) -> str:
@@ -30,11 +31,13 @@ def _hosts(facts: Facts) -> Iterator[tuple[str, HostInfo]]:
 
 
 def _status(*, fails: bool, warns: bool) -> str:
-    return FAIL if fails else WARN if warns else OK
+    if fails:
+        return FAIL
+    return WARN if warns else OK
 
 
 def machines(facts: Facts) -> Iterator[Result]:
-    """Say which machines the other checks lack."""
+    """Report the machines that the other checks could not cover."""
     for kind, host in _hosts(facts):
         if host.error and kind == MASTER:
             remedy = "run `tiflow doctor` again"
@@ -65,16 +68,20 @@ def clock(facts: Facts) -> Iterator[Result]:
     for executor in facts.executors or ():
         if executor.connected and reference.role == "leader":
             yield compare(EXECUTOR, executor.name, executor.clock_offset_ms, title)
-    if offsets := [(abs(one.clock_ms), one.clock_ms) for one in facts.contacts if one.clock_ms is not None]:
+    offsets = [(abs(one.clock_ms), one.clock_ms) for one in facts.contacts if one.clock_ms is not None]
+    if offsets:
         yield compare(CLIENT, "", min(offsets)[1], "the masters")  # a master with a wrong clock is reported above
 
 
 def disk(facts: Facts) -> Iterator[Result]:
     def judge(kind: str, name: str, free: int, reserve: int, *, is_full: bool = False) -> Result:
         status = _status(fails=is_full or free < reserve, warns=free < max(DISK_WARN_BYTES, 1.5 * reserve))
-        text = f"{size(free)} free" + ("" if status == OK else f"; below {size(reserve)} it accepts no new work")
+        text = f"{size(free)} free"
+        if status != OK:
+            text += f"; below {size(reserve)} it accepts no new work"
         remedy = "free space in the data directory, or enlarge its volume"
-        remedy += "; [retention] limits the logs of tasks" if kind == EXECUTOR else ""
+        if kind == EXECUTOR:
+            remedy += "; [retention] limits the logs of tasks"
         return Result("disk", status, text, remedy, kind, name, -free)
 
     for one in facts.masters:
@@ -85,16 +92,18 @@ def disk(facts: Facts) -> Iterator[Result]:
             yield judge(kind, host.name, host.disk_free_bytes, host.disk_reserve_bytes)
         elif kind != MASTER and not host.error:
             yield Result("disk", FAIL, "the data directory cannot be read", "check its disk", kind, host.name)
-    if (machine := facts.machine) and machine.write_error:
+    machine = facts.machine
+    if machine and machine.write_error:
         text = f"cannot write to {machine.directory}: {machine.write_error}"
-        remedy = "name a writable directory with --data-dir, or run this as the user of tiflow"
+        remedy = "specify a writable directory with --data-dir, or run this as the user that runs tiflow"
         yield Result("fsync", FAIL if machine.is_data_dir else UNKNOWN, text, remedy, MACHINE)
 
 
 def fsync(facts: Facts) -> Iterator[Result]:
     remedy = "look for other writers with `iostat -x 1`; give the data directory of a master its own SSD"
     for kind, host in _hosts(facts):
-        if (ms := host.fsync_ms) is not None:
+        ms = host.fsync_ms
+        if ms is not None:
             status = _status(fails=ms > FSYNC_FAIL_MS, warns=ms > FSYNC_WARN_MS)
             text = f"99 % within {ms:g} ms since the start" if ms < float("inf") else "1 % take more than 5 s"
             if facts.machine and kind == MACHINE:
@@ -111,9 +120,12 @@ def certificate(facts: Facts) -> Iterator[Result]:
             left_ms = host.certificate_end_ms - facts.now_ms
             status = _status(fails=left_ms <= 0, warns=host.certificate_is_due)
             text = f"expires in {time_left(left_ms)}" if left_ms > 0 else f"expired {time_left(left_ms)} ago"
-            text = text if status == OK else f"the certificate or its CA {text}"
-            joined = "; if it has joined with a token, its log says why it has not renewed it" * (kind == EXECUTOR)
-            yield Result("certificate", status, text, remedy + joined, kind, host.name, -left_ms)
+            if status != OK:
+                text = f"the certificate or its CA {text}"
+            advice = remedy
+            if kind == EXECUTOR:
+                advice += "; if the executor joined with a token, its log says why the renewal failed"
+            yield Result("certificate", status, text, advice, kind, host.name, -left_ms)
 
 
 def open_files(facts: Facts) -> Iterator[Result]:
@@ -147,7 +159,7 @@ def set_aside(facts: Facts) -> Iterator[Result]:
             paths = f"blobs/*.{history}"
             if kind == EXECUTOR:
                 paths = f"*/*.{history} public/{paths}"
-            text = f"data of history {history} is set aside: of another cluster, or from before a restore"
+            text = f"data of history {history} is set aside: it is from another cluster, or from before a restore"
             remedy = (
                 f"if those masters never return, run `rm -rf {paths}` in the data directory; `du -sch` with these "
                 "paths shows the size"
@@ -173,7 +185,7 @@ def ports(facts: Facts) -> Iterator[Result]:
     if facts.machine and not facts.masters:
         used = ", ".join(map(str, facts.machine.ports_in_use))
         text = f"default ports in use: {used}" if used else "the default ports are free"
-        remedy = "`ss -ltnp` shows by what; a new master or executor needs other ones (--addr, --http-addr)"
+        remedy = "`ss -ltnp` shows what uses them; a new master or executor needs other ports (--addr, --http-addr)"
         yield Result("ports", WARN if used else OK, text, remedy, MACHINE)
 
 

@@ -1,4 +1,4 @@
-"""Inspects this machine, as one that is about to run a master or an executor."""
+"""Inspects whether this machine is fit to run a master or an executor."""
 
 import os
 import socket
@@ -12,13 +12,13 @@ from tiflow.rpc.host import host_info
 from tiflow.views.diagnosis import NO_MEMORY_CONTROLLER, HostInfo
 
 PORTS = (10240, 10241, 10250)  #: the defaults of a master, an executor, and the HTTP server of a master
-DISK_RESERVE_BYTES = 64 << 20  #: the default of both
+DISK_RESERVE_BYTES = 64 << 20  #: the default for both masters and executors
 SYNCS_MAX, SYNCS_S_MAX = 20, 1.0
 
 
 class Machine(Struct, frozen=True):
     host: HostInfo
-    directory: str  #: whose disk was measured
+    directory: str  #: the directory whose disk was measured
     write_error: str = ""
     is_data_dir: bool = False  #: whether the user has named the directory
     ports_in_use: tuple[int, ...] = ()
@@ -48,7 +48,7 @@ def inspect_machine(data_dir: str) -> Machine:
 
 
 def _fsync_ms(directory: str) -> float:
-    """Return the second longest time of a few syncs: a single pause says little."""
+    """Return the second longest time of a few syncs, because a single slow sync means little."""
     import tempfile
 
     times_s: list[float] = []
@@ -65,11 +65,11 @@ def _cgroups() -> str:
     with suppress(OSError):
         controllers = Path("/sys/fs/cgroup/cgroup.controllers").read_text().split()
         return "on" if "memory" in controllers else NO_MEMORY_CONTROLLER
-    return "/sys/fs/cgroup is not of version 2"
+    return "/sys/fs/cgroup is not cgroup v2"
 
 
 def _is_in_use(port: int) -> bool:
-    # not by binding it, which could make a master fail that starts at this moment
+    # do not bind the port, because that could break a master that is starting right now
     with suppress(OSError), socket.create_connection(("127.0.0.1", port), 0.2):
         return True
     return False

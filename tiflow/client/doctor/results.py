@@ -16,7 +16,7 @@ class Result(Struct, frozen=True):
     remedy: str = ""  #: ignored if the status is ok
     kind: str = CLUSTER
     name: str = ""
-    #: of a measured value: results that differ only in it are equal, and the highest is shown
+    #: how bad a measured value is. Results that differ only in this value are merged, and the worst is shown
     badness: float | None = None
 
 
@@ -30,6 +30,8 @@ def group(results: Iterable[Result]) -> tuple[Finding, ...]:
     for (check, status, kind, remedy, _), equal in groups.items():
         equal.sort(key=lambda one: -(one.badness or 0))
         worst, names = equal[0], tuple(dict.fromkeys(one.name for one in equal if one.name))
-        which = f" (worst: {worst.name})" if any(one.message != worst.message for one in equal) else ""
-        findings.append(Finding(check, status, kind, names, worst.message + which, remedy))
+        message = worst.message
+        if any(one.message != worst.message for one in equal):
+            message += f" (worst: {worst.name})"
+        findings.append(Finding(check, status, kind, names, message, remedy))
     return tuple(sorted(findings, key=lambda one: STATUSES.index(one.status)))

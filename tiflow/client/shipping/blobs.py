@@ -33,9 +33,9 @@ from tiflow.spec.model import DEFAULT_PROJECT, Blob
 Read: TypeAlias = Callable[[int, int], bytes]
 
 RETRY_S = 0.2
-FULL_S = 4.0  #: wait for room, because data that was released may not be removed yet
-REPORTED_S = 5.0  #: time in which holders report to a new leader
-WRITE_FAILURES_MAX = 2  #: of one holder; then another one is tried
+FULL_S = 4.0  #: how long to wait for disk space, because released data may not have been removed yet
+REPORTED_S = 5.0  #: time within which holders report to a new leader
+WRITE_FAILURES_MAX = 2  #: failures per holder, after which another holder is tried
 _WHY_GONE = "its machines are down, or this process has not reached the masters for longer than their data.lease"
 
 
@@ -45,7 +45,8 @@ class Blobs:
     def __init__(self, masters: MasterChannel, executors: ExecutorChannels) -> None:
         self.leases = Leases(masters)
         self.addresses = frozenset(masters.addresses)
-        #: see `program.stored`: by project and code, its blob and its upload; least recently used first
+        #: the blob and the upload of each stored code, by project and code, least recently used first; see
+        #: `program.stored`
         self.kept_code: dict[tuple[str, bytes], tuple[Blob, Any]] = {}
         self.code_lock = threading.Lock()
         self._masters = masters
@@ -56,17 +57,17 @@ class Blobs:
         self.leases.close()
 
     def resolve(self, project: str) -> str:
-        """Return the project that the masters use for this one: a token may replace the default project."""
+        """Return the project that the masters actually use, because a token may replace the default project."""
         if project == DEFAULT_PROJECT and not self._default_project:
             self._default_project = self._masters.call(api.GetCaller()).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
 
     def store(self, project: str, blobs: Mapping[Blob, Read], name: str) -> Lease:
-        """Return when the blobs are on two machines. Only those that the cluster lacks are sent.
+        """Store blobs, and return once they are on two machines. Only blobs that the cluster lacks are sent.
 
         Args:
             blobs: At most BLOBS_PER_REQUEST.
-            name: What they are, for the progress bar and for errors.
+            name: A description of the blobs, for the progress bar and for errors.
 
         Raises:
             ResourceExhausted: The quota of the project is reached, or disks are full.
@@ -91,7 +92,10 @@ class Blobs:
         failures: Counter[str] = Counter()
         failure: TiflowError | None = None
         problem_s = 0.0  # when the leader first had no holder for the next copy
-        while not (kept := self._keep(lease, request)).is_safe:
+        while True:
+            kept = self._keep(lease, request)
+            if kept.is_safe:
+                break
             if kept.target is not None:
                 missing = {request.blobs[at]: blobs[request.blobs[at]] for at in kept.missing}
                 try:
@@ -112,8 +116,9 @@ class Blobs:
                 time.sleep(RETRY_S)
 
     def confirm(self, lease: Lease) -> str:
-        """Return why the blobs of a lease are gone; "" if they are there. Raises TiflowError."""
-        if (request := self.leases.request_of(lease)) is None:
+        """Return why the blobs of a lease are gone, or "" if they still exist. Raises TiflowError."""
+        request = self.leases.request_of(lease)
+        if request is None:
             return "its client was closed, or the value was put before this process was forked"
         until_s = time.monotonic() + REPORTED_S
         while self.leases.may_have_expired(lease):
@@ -127,11 +132,14 @@ class Blobs:
         return ""
 
     def adopt(self, project: str, blob: Blob, result: ResultFile) -> Lease | None:
-        """Turn a result into a blob, which does not pass through this process. Return None if that fails."""
+        """Turn a result into a blob without passing it through this process. Return None if that fails."""
         lease = Lease()
         request = api.KeepBlobs(lease.id, project, (blob,), result=result)
         try:
-            while not (kept := self._keep(lease, request)).is_safe:
+            while True:
+                kept = self._keep(lease, request)
+                if kept.is_safe:
+                    break
                 if kept.missing or kept.problem:
                     return None
         except TiflowError:
@@ -161,7 +169,7 @@ class Blobs:
             try:
                 offset = self._executors.ask_holder(route, api.WriteBlobs(route.holder, project, tuple(parts)))
             except InvalidArgument as error:
-                raise InvalidArgument(f"it has changed meanwhile ({error})") from None
+                raise InvalidArgument(f"it changed while it was being sent ({error})") from None
             if offset < blob.size_bytes:
                 todo.append(blob)
             else:

@@ -20,11 +20,11 @@ from tiflow.spec.data.items import item_text
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import TASK_FILES_MAX, Files, GroupSpec
 
-FILES_MAX = 1_000_000  #: inputs of all tasks of a group that depend on the task
+FILES_MAX = 1_000_000  #: maximum number of per-task input files in a group
 
 
 def shared_inputs(files: Files, start: str) -> list[Source]:
-    """Return what all tasks get. `start`: where they start in their directory."""
+    """Return the inputs that all tasks share. `start` is where tasks start, relative to their own directory."""
     patterns = [_expanded(one, files.base) for one in files.inputs if not placeholders.has_any(one)]
     found = _matches(patterns, files.base, start)
     if files.stdin_data:
@@ -35,7 +35,7 @@ def shared_inputs(files: Files, start: str) -> list[Source]:
 
 
 def own_inputs(group: GroupSpec, files: Files, start: str) -> list[list[Source]]:
-    """Return what each task gets in addition; [] if nothing depends on the task."""
+    """Return the additional inputs of each task, or [] if no input depends on the task."""
     patterns = [_expanded(one, files.base) for one in files.inputs if placeholders.has_any(one)]
     has_stdin = placeholders.has_any(files.stdin + files.stdin_file)
     if not (patterns or has_stdin):
@@ -51,14 +51,17 @@ def own_inputs(group: GroupSpec, files: Files, start: str) -> list[list[Source]]
             text, file = (placeholders.fill(one, item, index) for one in (files.stdin, files.stdin_file))
             found += _stdin(text, file, files.base)
         tasks.append(found)
-        if (count := count + len(found)) > FILES_MAX or group.count > FILES_MAX:
+        count += len(found)
+        if count > FILES_MAX or group.count > FILES_MAX:
             raise InvalidField(key, f"must be at most {FILES_MAX} files for all tasks together; split the job")
     return tasks
 
 
 def _expanded(pattern: str, base: str) -> str:
-    """Replace `~`. Tasks know their files only by relative names."""
-    path = os.path.expanduser(pattern) if pattern.startswith("~") and "\0" not in pattern else pattern
+    """Expand `~`. Tasks refer to their files only by relative names."""
+    if not pattern.startswith("~") or "\0" in pattern:
+        return pattern
+    path = os.path.expanduser(pattern)
     return pattern if path == pattern else path.removeprefix(os.path.join(base, ""))
 
 
@@ -71,7 +74,9 @@ def _items(group: GroupSpec, templates: Sequence[str]) -> Iterator[str]:
             try:
                 yield _text(item)
             except (ValueError, TypeError, pickle.UnpicklingError):
-                raise InvalidField("items", "must be strings, paths or numbers, because inputs have {item}") from None
+                raise InvalidField(
+                    "items", "must be strings, paths or numbers, because inputs contain {item}"
+                ) from None
 
 
 def _text(item: Raw) -> str:
@@ -83,7 +88,7 @@ def _text(item: Raw) -> str:
 
 
 class _PathLoader(pickle.Unpickler):
-    """Loads only paths, because loading other items could run code of the user."""
+    """Loads only paths, because loading other items could run the user's code."""
 
     def find_class(self, module: str, name: str) -> Any:
         if module.partition(".")[0] != "pathlib":
@@ -93,7 +98,9 @@ class _PathLoader(pickle.Unpickler):
 
 def _stdin(text: str, file: str, base: str) -> list[Source]:
     if file:
-        if not stat.S_ISREG((status := os.stat(path := os.path.join(base, os.path.expanduser(file)))).st_mode):
+        path = os.path.join(base, os.path.expanduser(file))
+        status = os.stat(path)
+        if not stat.S_ISREG(status.st_mode):
             raise InvalidField("stdin_file", "must be a regular file", path)
         return [Source(packs.STDIN, "", path, status.st_size)]
     data = text.encode(errors="surrogateescape")
@@ -120,7 +127,7 @@ def _matches(patterns: Sequence[str], base: str, start: str) -> list[Source]:
 
 
 def _below(name: str, path: str) -> Iterator[Source]:
-    """Yield a file, or a directory with all that it contains. Links are followed."""
+    """Yield a file, or a directory and everything in it. Links are followed."""
     pending: list[tuple[str, str, tuple[tuple[int, int], ...]]] = [(name, path, ())]
     while pending:
         name, path, parents = pending.pop()
@@ -130,7 +137,7 @@ def _below(name: str, path: str) -> Iterator[Source]:
         elif not stat.S_ISDIR(status.st_mode):
             raise InvalidField("inputs", "must be a regular file or a directory", path)
         elif (identity := (status.st_dev, status.st_ino)) in parents:
-            raise InvalidField("inputs", "is a link to a directory that contains it; name the files instead", path)
+            raise InvalidField("inputs", "is a link to a directory that contains it; list the files instead", path)
         else:
             yield Source(packs.DIRECTORY, name)
             parents = (*parents, identity)

@@ -16,22 +16,22 @@ from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
 
-RENEWALS = 6  #: per duration of a lease; a new leader must hear of it within one
-END_S_MAX = 1.0  #: for the request that ends leases; else they expire
+RENEWALS = 6  #: renewals per lease duration, because a new leader must learn of a lease within that duration
+END_S_MAX = 1.0  #: time limit for the request that ends leases; if it fails, they expire
 COLLECT_S = 0.1
 
 
 class Lease:
-    """It lasts as long as this object, at most until its client is closed."""
+    """A lease lasts as long as this object exists, and at most until its client is closed."""
 
     def __init__(self) -> None:
         self.id = os.urandom(16).hex()
         self.outlives_client = False
-        self.was_interrupted = False  #: whether a leader did not know it, and may have removed its blobs
+        self.was_interrupted = False  #: whether a leader did not know the lease, and so may have removed its blobs
 
 
 class Leases:
-    """Renews leases in a thread, which runs while there are any. Thread-safe."""
+    """Renews leases in a thread that runs only while there are leases. Thread-safe."""
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
@@ -56,18 +56,21 @@ class Leases:
             if self._is_running:
                 return
             self._is_running, self._renewed_at_s = True, time.time()
-        # not under the lock, which may be older than the patches of gevent, and would then block all greenlets
+        # not under the lock: if the lock was created before gevent's patches, it would block all greenlets
         OwnThread(target=self._run, name="tiflow-leases", daemon=True).start()
 
     def may_have_expired(self, lease: Lease) -> bool:
         return lease.was_interrupted or time.time() - self._renewed_at_s > self._interval_s * RENEWALS / 2
 
     def request_of(self, lease: Lease) -> api.KeepBlobs | None:
-        """Return None if the lease has ended."""
-        return held[0] if (held := self._held.get(lease.id)) else None
+        """Return the request that renews a lease, or None if the lease has ended."""
+        held = self._held.get(lease.id)
+        if held is None:
+            return None
+        return held[0]
 
     def end(self, *ids: str) -> bool:
-        """End these leases, and those whose objects are gone. Return whether there were any."""
+        """End these leases, and any leases whose objects were garbage collected. Return whether any were ended."""
         with self._lock:
             while not self._dropped.empty():
                 with suppress(queue.Empty):

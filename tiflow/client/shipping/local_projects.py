@@ -1,8 +1,8 @@
 """Describes the projects on this machine that an environment installs: the job's own, and its path dependencies.
 
-Executors get only the pyproject.toml of each, with `exec.prepare.envs.backend` as its build backend. uv resolves them
-as it does here, and installs their metadata. Their code comes with `working_dir`, so an edit needs no new
-environment.
+Executors receive only each project's pyproject.toml, with `exec.prepare.envs.backend` as its build backend. uv
+resolves the projects as it does here, and installs their metadata. Their code is sent with `working_dir`, so editing
+it does not require a new environment.
 """
 
 import glob
@@ -21,7 +21,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.packages import BACKEND, FILES_BYTES_MAX, FILES_MAX, PROJECT, TREE
 
 UNKNOWN_VERSION = "0+unknown"
-#: the keys of [tool.uv] that describe a project. The others are settings
+#: the keys of [tool.uv] that describe a project. All other keys are settings
 OF_PROJECT = (
     *("sources", "workspace", "package", "managed", "conflicts", "environments", "required-environments"),
     *("dev-dependencies", "default-groups", "dependency-groups", "build-backend"),
@@ -29,8 +29,13 @@ OF_PROJECT = (
 
 
 class LocalProjects:
-    """`working_dir`: the directory that is sent; "": none. `own`: the project of the job, whose code tasks may not
-    need. `is_locked`: whether a lock file has all dependencies. Methods raise InvalidArgument."""
+    """Collects local projects. Methods raise InvalidArgument.
+
+    Args:
+        working_dir: The directory that is sent, or "".
+        own: The job's own project, whose code the tasks may not need.
+        is_locked: Whether a lock file lists all dependencies.
+    """
 
     def __init__(self, working_dir: str, own: str, *, is_locked: bool) -> None:
         self._own, self._is_locked = own, is_locked
@@ -38,7 +43,7 @@ class LocalProjects:
         self._files: dict[str, bytes] = {}  #: by absolute path
 
     def add(self, path: str) -> None:
-        """Add a project with those that it refers to, or a file. uv reports what does not exist, if it needs it."""
+        """Add a file, or a project and the projects it refers to. uv reports a missing path if it needs that path."""
         path = os.path.normpath(path)
         if len(self._files) > FILES_MAX:
             raise InvalidArgument(
@@ -46,7 +51,10 @@ class LocalProjects:
             )
         if os.path.isfile(path):
             self._files[path] = read_bytes(path)
-        elif is_project(path) and (file := f"{path}/{PROJECT}") not in self._files:
+        elif is_project(path):
+            file = f"{path}/{PROJECT}"
+            if file in self._files:
+                return
             document = read_toml(file)
             self._files[file] = tomlkit.dumps(self._stand_in(path, document)).encode()
             for other in _referred(path, document):
@@ -54,7 +62,7 @@ class LocalProjects:
             self.add(workspace_of(path))
 
     def name_of(self, path: str) -> str:
-        """Return the name of a path in the blob, when all have been added. It is the same for each checkout."""
+        """Return a path's name in the blob, which is the same in every checkout. Add all paths first."""
         top = os.path.commonpath([path, *map(os.path.dirname, self._files)])
         return with_slashes(os.path.normpath(f"{TREE}/{os.path.relpath(path, top)}"))
 
@@ -81,7 +89,9 @@ class LocalProjects:
             project["version"] = _installed_version(str(project.get("name")), directory)
         backend = {"requires": [], "build-backend": BACKEND, "backend-path": ["."]}
         rest["tool"]["tiflow"] = own
-        return {"build-system": backend, **({"project": project} if project else {}), **rest}
+        if not project:
+            return {"build-system": backend, **rest}
+        return {"build-system": backend, "project": project, **rest}
 
 
 def is_project(directory: str) -> bool:
@@ -89,31 +99,34 @@ def is_project(directory: str) -> bool:
 
 
 def workspace_of(directory: str) -> str:
-    """Return the root of the uv workspace to which a project belongs; the project itself if there is none."""
+    """Return the root of the uv workspace that contains a project, or the project itself if it is in no workspace."""
     for parent in (directory, *map(str, Path(directory).parents)):
         with suppress(InvalidArgument):
-            if "workspace" in table(document := read_toml(f"{parent}/{PROJECT}"), "tool", "uv"):
+            document = read_toml(f"{parent}/{PROJECT}")
+            if "workspace" in table(document, "tool", "uv"):
                 return parent if directory in _members(parent, document) else directory
     return directory
 
 
 def table(document: Any, *keys: str) -> dict[str, Any]:
-    """Return a nested table; an empty one if there is none."""
+    """Return a nested table, or an empty table if it does not exist."""
     for key in keys:
         document = document.get(key) if isinstance(document, dict) else None
     return document if isinstance(document, dict) else {}
 
 
 def read_toml(path: str) -> dict[str, Any]:
-    """Return {} if there is no such file. Raises InvalidArgument."""
+    """Parse a TOML file, or return {} if it does not exist. Raises InvalidArgument."""
+    if not os.path.exists(path):
+        return {}
     try:
-        return tomllib.loads(read_bytes(path).decode("utf-8-sig")) if os.path.exists(path) else {}
+        return tomllib.loads(read_bytes(path).decode("utf-8-sig"))
     except ValueError as error:
         raise InvalidArgument(f"packages: {path} is not valid TOML: {error}") from None
 
 
 def read_bytes(path: str) -> bytes:
-    """Raises InvalidArgument."""
+    """Return the content of a file. Raises InvalidArgument."""
     try:
         with open(path, "rb") as file:
             return file.read(FILES_BYTES_MAX + 1)
@@ -122,9 +135,11 @@ def read_bytes(path: str) -> bytes:
 
 
 def _referred(directory: str, document: dict[str, Any]) -> list[str]:
-    """An absolute path names a place on the executors."""
-    sources = table(document, "tool", "uv", "sources").values()
-    paths = [table(one).get("path") for source in sources for one in (source if type(source) is list else [source])]
+    """Return the local projects that a project refers to. Absolute paths are skipped: they refer to the executors."""
+    paths = []
+    for source in table(document, "tool", "uv", "sources").values():
+        alternatives = source if type(source) is list else [source]
+        paths += [table(one).get("path") for one in alternatives]
     relative = [f"{directory}/{path}" for path in paths if isinstance(path, str) and not os.path.isabs(path)]
     return [*relative, *_members(directory, document)]
 
@@ -132,14 +147,16 @@ def _referred(directory: str, document: dict[str, Any]) -> list[str]:
 def _members(directory: str, document: dict[str, Any]) -> list[str]:
     def matches(key: str) -> set[str]:
         patterns = table(document, "tool", "uv", "workspace").get(key)
-        found = (glob.glob(str(one), root_dir=directory) for one in (patterns if type(patterns) is list else ()))
+        if type(patterns) is not list:
+            return set()
+        found = (glob.glob(str(one), root_dir=directory) for one in patterns)
         return {os.path.normpath(os.path.join(directory, name)) for names in found for name in names}
 
     return sorted(filter(os.path.isdir, matches("members") - matches("exclude")))
 
 
 def _has_src(directory: str) -> bool:
-    """Whether the modules are in `src`, which may also be a package, or have only code in other languages."""
+    """Whether the modules are in `src`. That directory may instead be a package, or hold only non-Python code."""
     has_modules = next(Path(directory, "src").rglob("*.py"), None) is not None
     return has_modules and not os.path.exists(f"{directory}/src/__init__.py")
 

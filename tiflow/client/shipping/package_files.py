@@ -31,9 +31,9 @@ from tiflow.spec.packages import (
 )
 
 _INCLUDE = re.compile(r"(-r|-c|--requirement|--constraint)[\s=]*(?!\w+://)([^\s=]+)\s*(#.*)?")
-#: settings about the machine and its uv, and those of `uv pip`, which do not apply to projects
+#: settings that concern this machine and its uv, and the settings of `uv pip`, which do not apply to projects
 _OF_MACHINE = re.compile("pip|required-version|py(thon|py)-.*|cache-.*|no-cache|offline|(native-tls|system-certs)")
-#: a lock file has the effect of the others. Overrides would even replace its versions
+#: a lock file already reflects the other settings, and overrides would even replace its versions
 _OF_BUILDS = re.compile(".*(build|binary|config-settings).*|index|allow-insecure-host")
 
 
@@ -82,8 +82,8 @@ def _lists_dependencies(path: str) -> bool:
 
 
 def _settings(root: str, *, is_locked: bool) -> dict[str, str]:
-    """Return the files with the settings of a project. They get a file of their own, so that uv reads no other
-    settings on the executor, and reports those that it does not know."""
+    """Return the files that hold a project's settings. The settings go into a separate file, so that uv reads no
+    other settings on the executor, and reports any setting that it does not know."""
     found: dict[str, Any] = table(read_toml(f"{root}/{PROJECT}"), "tool", "uv") | read_toml(f"{root}/{SETTINGS}")
     found = {key: one for key, one in found.items() if key not in OF_PROJECT and not _OF_MACHINE.fullmatch(key)}
     if is_locked:
@@ -94,7 +94,7 @@ def _settings(root: str, *, is_locked: bool) -> dict[str, str]:
 
 
 def _with_local(lines: list[str], local: LocalProjects, bases: list[str]) -> list[str]:
-    """Add the projects and wheels that lines name by a relative path, and make the lines refer to their copies."""
+    """Add the projects and wheels that lines refer to by relative path, and point those lines at the copies."""
     found: dict[int, tuple[re.Match[str], str]] = {}
     for at, line in enumerate(lines):
         if match := LOCAL.fullmatch(line.strip()):
@@ -113,7 +113,7 @@ def _with_local(lines: list[str], local: LocalProjects, bases: list[str]) -> lis
 
 
 def _add_requirements(path: str, kind: str, lines: dict[str, list[str]], seen: set[tuple[str, str]]) -> None:
-    """Add the lines of a file and of those that it includes."""
+    """Add the lines of a file, and of the files that it includes."""
     if (kind, os.path.realpath(path)) in seen:
         return
     seen.add((kind, os.path.realpath(path)))

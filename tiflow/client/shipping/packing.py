@@ -1,4 +1,4 @@
-"""Puts files of this machine into packs (`tiflow.spec.data.packs`), and adds these to an upload."""
+"""Puts local files into packs (`tiflow.spec.data.packs`), and adds the packs to an upload."""
 
 import os
 import sys
@@ -17,29 +17,29 @@ PACK_BYTES, PACK_ENTRIES, PACKS_MAX = 1 << 20, 256, 500
 
 
 class Source(NamedTuple):
-    """Something that a task gets."""
+    """A file, link or directory that a task receives."""
 
     kind: str
     name: str
-    path: str = ""  #: of the file on this machine; for a link, its target
+    path: str = ""  #: the file's path on this machine, or the target of a link
     size_bytes: int = 0
     data: bytes = b""  #: the content, if there is no file
 
     def read(self) -> bytes:
-        """Raises OSError."""
+        """Return the content. Raises OSError."""
         if not self.path:
             return self.data
         with open(self.path, "rb") as file:
             data = file.read(self.size_bytes + 1)
         if len(data) > self.size_bytes:
-            raise OSError(0, "it has grown while it was read", self.path)
+            raise OSError(0, "it grew while it was being read", self.path)
         return data
 
 
 def file_source(name: str, path: str, status: os.stat_result) -> Source:
-    """Raises OSError."""
+    """Describe a local file. Raises OSError."""
     is_program = bool(status.st_mode & 0o100)
-    if sys.platform == "win32":  # has no such permission
+    if sys.platform == "win32":  # Windows has no execute permission
         with open(path, "rb") as file:
             is_program = file.read(4).startswith((b"#!", b"\x7fELF"))
     return Source(packs.PROGRAM if is_program else packs.FILE, name, path, status.st_size)
@@ -56,12 +56,12 @@ class Packer:
         self._large: dict[Source, Blob] = {}
 
     def add_shared(self, sources: Sequence[Source], label: str) -> None:
-        """Add what all tasks get. `label` is for progress and errors."""
+        """Add the files that all tasks share. `label` is shown in progress bars and errors."""
         self._add(packs.ALL, sources, label)
         self._end_pack(label)
 
     def add_each(self, tasks: Sequence[Sequence[Source]]) -> None:
-        """Add what each task gets."""
+        """Add the files of each individual task."""
         total = sum(min(sum(one.size_bytes for one in sources), COPIED_BYTES_MAX) for sources in tasks)
         pack_bytes = max(PACK_BYTES, total // PACKS_MAX)
         entries = max(PACK_ENTRIES, sum(map(len, tasks)) // PACKS_MAX)
@@ -72,7 +72,7 @@ class Packer:
         self._end_pack("inputs")
 
     def finish(self) -> None:
-        """Add an empty pack if there is none: masters take a group without one for a description that lacks them."""
+        """Add an empty pack if there are no packs, or the masters would assume that the files were not sent."""
         if not self.attachments:
             self._attach(self._upload.add(packs.encode_index(())), "pack", packs.ALL, packs.ALL)
 
@@ -101,9 +101,10 @@ class Packer:
     def _add_large(self, source: Source) -> Blob:
         if source not in self._large:
             name, upload = source.name or "stdin", self._upload
-            self._large[source] = (
-                upload.add_file(source.path, name) if source.path else upload.add(source.data, name=name)
-            )
+            if source.path:
+                self._large[source] = upload.add_file(source.path, name)
+            else:
+                self._large[source] = upload.add(source.data, name=name)
         return self._large[source]
 
     def _end_pack(self, label: str) -> None:

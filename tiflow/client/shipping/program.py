@@ -1,7 +1,7 @@
-"""The program of this process: what identifies the version of its code, where it imports from, and its modules.
+"""The program that this process runs: the id of its code version, its import path, and its modules.
 
-Executors reuse worker processes for all jobs with the same `Program`. Its id is random, so a script that runs again
-is another program. The id also changes in a forked child, and when one of the user's modules is reloaded.
+Executors reuse worker processes for all jobs with the same `Program`. Its id is random, so each run of a script is a
+different program. The id also changes in a forked child, and when one of the user's modules is reloaded.
 """
 
 import os
@@ -20,12 +20,12 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import code, versions
 from tiflow.spec.model import Attachment, Blob, Program
 
-CODE_INLINE_BYTES_MAX = 3 << 10  #: each job has a copy of it in the memory of each master
+CODE_INLINE_BYTES_MAX = 3 << 10  #: inline code is copied for each job, in the memory of every master
 UPLOADS_KEPT = 32
 SOURCES_BYTES_MAX = 32 << 20
 
-_specs: dict[str, object] = {}  #: of the user's modules, by name; a reload replaces the spec of a module
-_sources: code.Sources = {}  #: as they were first sent, because a later edit does not change what this process runs
+_specs: dict[str, object] = {}  #: the specs of the user's modules, by name; reloading a module replaces its spec
+_sources: code.Sources = {}  #: the sources as first sent, because a later edit does not change what this process runs
 
 
 def current(path: tuple[str, ...]) -> Program:
@@ -40,12 +40,12 @@ def current(path: tuple[str, ...]) -> Program:
 
 
 def has_imported(module: str) -> bool:
-    """Whether this process has imported a part of the user's package that has this module. Call `current` first."""
+    """Whether this process has imported any part of the user's package with this module. Call `current` first."""
     return module.partition(".")[0] in {name.partition(".")[0] for name in _specs.copy()}
 
 
 def renew() -> None:
-    """Make this process another program, whose calls start from clean worker processes."""
+    """Give this process a new program id, so that its calls start in clean worker processes."""
     for cached in (_program, _watch, _pack):
         cached.cache_clear()
 
@@ -54,7 +54,7 @@ def renew() -> None:
 def _program() -> Program:
     roots = _installation_roots()
     installed = [one for one in map(os.path.abspath, sys.path) if one in roots and one.endswith("-packages")]
-    on_executors = tuple(one for one in installed if one.startswith("/"))  # without the directories of Windows
+    on_executors = tuple(one for one in installed if one.startswith("/"))  # drops Windows directories
     return Program(os.urandom(16).hex(), on_executors, versions.PYTHON)
 
 
@@ -98,8 +98,8 @@ def _pack(path: tuple[str, ...], _module_count: int) -> bytes:
     size_bytes = sum(len(source) for _, source in found.values())
     if size_bytes > SOURCES_BYTES_MAX:
         raise InvalidArgument(
-            f"the modules of this program have {terminal.size(size_bytes)}, and a job can have "
-            f"{terminal.size(SOURCES_BYTES_MAX)} of them; set working_dir or packages instead"
+            f"the modules of this program take up {terminal.size(size_bytes)}, but the limit for a job is "
+            f"{terminal.size(SOURCES_BYTES_MAX)}; set working_dir or packages instead"
         )
     return code.pack(found)
 
@@ -113,7 +113,7 @@ def stored(data: bytes, upload: Upload) -> tuple[bytes | Blob, tuple[Attachment,
 
 
 def _kept_blob(data: bytes, upload: Upload) -> Blob:
-    """The client keeps its newest code in the cluster, so that further jobs need no upload."""
+    """The client keeps its newest code in the cluster, so that later jobs do not have to upload it again."""
     kept = upload.blobs.kept_code
     with upload.blobs.code_lock:
         known = kept.pop((upload.project, data), None)

@@ -26,16 +26,18 @@ else:  # commands that submit a job do not need it
 
 T = TypeVar("T")
 
-HANDLE_BYTES_MAX = 128  #: of the part of a handle that each call repeats in the log
-BLOBS_MAX = ATTACHMENTS_MAX - 1_500  #: of the values of a job; the others are for its items and its code
+HANDLE_BYTES_MAX = 128  #: maximum size of the part of a handle that each call repeats in the log
+#: maximum number of values in a job; the remaining attachments are for its items and its code
+BLOBS_MAX = ATTACHMENTS_MAX - 1_500
 _NOT_SHARED = (int, float, type(None), packing.Reference, Future)  #: not worth a section of their own
 
 
 class Ref(packing.Reference, Summarized, Generic[T]):
     """A value that is stored in the cluster, returned by `Client.put`.
 
-    Pass it to tasks like the value itself, also inside of lists or objects. Each task gets its own copy of the value.
-    The cluster keeps the value until the handle is deleted or its client is closed, and its jobs no longer need it.
+    Pass it to tasks as you would pass the value, even inside lists or other objects. Each task gets its own copy of
+    the value. The cluster keeps the value while the reference exists and its client is open, and after that for as
+    long as a job needs it.
     """
 
     def __init__(self, package: Package, upload: Upload) -> None:
@@ -44,7 +46,7 @@ class Ref(packing.Reference, Summarized, Generic[T]):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the stored value."""
+        """The size of the stored value, in bytes."""
         inline = (len(one) for one in self._package.sections if isinstance(one, bytes))
         return sum(inline) + sum(blob.size_bytes for blob in self._package.blobs())
 
@@ -52,14 +54,14 @@ class Ref(packing.Reference, Summarized, Generic[T]):
         """Fetch a copy of the value.
 
         Raises:
-            NotFound: The cluster no longer has it.
-            Unavailable: The machines that have it do not answer.
+            NotFound: The value is no longer in the cluster.
+            Unavailable: The machines that store the value do not answer.
         """
         value: T = calls.unpack(self._package, partial(self._upload.blobs.read, self._upload.project))
         return value
 
     def read_outcome(self) -> bytes:
-        """Fetch the encoded outcome of a call, for which `of_outcome` has made this object."""
+        """Fetch the encoded outcome of a call. Only for handles that `of_outcome` created."""
         return packing.content(self._package, partial(self._upload.blobs.read, self._upload.project))
 
     def __repr__(self) -> str:
@@ -69,7 +71,7 @@ class Ref(packing.Reference, Summarized, Generic[T]):
 def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Ref[T]:
     """Add a value to an upload, which the caller must flush. Raises TiflowError."""
     if isinstance(value, Ref):
-        raise InvalidArgument(f"value = {value!r}: is in the cluster already; pass the handle to tasks")
+        raise InvalidArgument(f"value = {value!r}: is already in the cluster; pass the handle to tasks")
     try:
         package = pickler.pack(value, packing.Writer(upload, "the value"))
     except TiflowError:
@@ -94,7 +96,7 @@ class InputFuture(future.Future[Any]):
     """A future that can provide its value for other calls without pickling it again."""
 
     is_input = False  #: whether a call waits for it
-    outcome: bytes | Ref[Any] | None = None  #: what the call has returned, unless that value cannot change
+    outcome: bytes | Ref[Any] | None = None  #: what the call returned; not kept if the value is immutable
 
 
 class Packed:
@@ -140,7 +142,8 @@ class Packed:
             return source
         if isinstance(source, _Bridge) and not source.done() and source.loop is asyncio._get_running_loop():
             raise InvalidArgument("waiting for a future of asyncio would block its event loop; await it first")
-        if (error := Future.exception(source)) is not None:
+        error = Future.exception(source)
+        if error is not None:
             raise error
         outcome = source.outcome if isinstance(source, InputFuture) else None
         if isinstance(outcome, Ref) and _is_same_place(outcome._upload, self.upload):
@@ -169,7 +172,7 @@ class Packed:
 
 
 class _Bridge(Future[Any]):
-    """A future that ends with one of asyncio."""
+    """A future that mirrors an asyncio future."""
 
     def __init__(self, source: "asyncio.Future[Any]") -> None:
         super().__init__()
@@ -182,8 +185,8 @@ class _Bridge(Future[Any]):
     def _copy(self, source: "asyncio.Future[Any]") -> None:
         if source.cancelled():
             self.cancel()
-        elif (error := source.exception()) is not None:
-            self.set_exception(error)
+        elif source.exception() is not None:
+            self.set_exception(source.exception())
         else:
             self.set_result(source.result())
 
@@ -228,13 +231,13 @@ class Attachments:
         return len(self._ranges)
 
     def add(self, blobs: Iterable[Blob], index: int | None = None) -> None:
-        """Note that a task, or with None all of them, need blobs. Indexes must not decrease."""
+        """Record that a task needs blobs, or that all tasks do if `index` is None. Indexes must not decrease."""
         for blob in blobs:
             start, stop = self._ranges.get(blob, (index or 0, 1))
             self._ranges[blob] = (0, 0) if index is None or not stop else (start, index + 1)
 
     def encode(self, pickled: Packed | bytes, index: int | None = None) -> bytes:
-        """Return the bytes for a spec, and add their blobs. Raises as `Packed.encode`."""
+        """Return the bytes for a spec, and add their blobs. Raises the same errors as `Packed.encode`."""
         data, blobs = (pickled, []) if isinstance(pickled, bytes) else pickled.encode()
         self.add(blobs, index)
         if len(self) > BLOBS_MAX:

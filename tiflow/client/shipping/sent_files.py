@@ -1,4 +1,4 @@
-"""Sends `working_dir`, `inputs` and `stdin` of a group, and makes its paths refer to the copies of its tasks."""
+"""Sends a group's `working_dir`, `inputs` and `stdin`, and rewrites its paths to point at the tasks' copies."""
 
 import importlib.util
 import marshal
@@ -25,7 +25,7 @@ from tiflow.spec.model import Command, Files, GroupSpec, Python, Work
 from tiflow.spec.validate import check_files
 
 COMPILED_BYTES_MIN = 32 << 10  #: a smaller module takes a worker only milliseconds to compile
-COMPILED_BYTES_MAX = 8 << 20  #: of all modules, because the submission waits for them
+COMPILED_BYTES_MAX = 8 << 20  #: total for all modules, because the submission waits while they are compiled
 _CHECKED_BY_HASH = (0b11).to_bytes(4, "little")  #: flags of a bytecode file; see PEP 552
 
 
@@ -38,12 +38,17 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
     places, packer = _Places(files), Packer(upload)
     try:
         shared = inputs.shared_inputs(files, places.start)
-        code = working_dir.list_files(places.root, {one.name for one in shared}) if files.working_dir else []
+        code = []
+        if files.working_dir:
+            code = working_dir.list_files(places.root, {one.name for one in shared})
         own = inputs.own_inputs(group, files, places.start)
-        work = places.map_work(group.work, [code, shared, *own]) if files.has_directory else group.work
+        work = group.work
+        if files.has_directory:
+            work = places.map_work(work, [code, shared, *own])
         code, shared, own = _merge(places.root, code, shared, own)
         if files.has_directory:
-            packer.add_shared([*code, *[Source(packs.DIRECTORY, places.start)] * bool(places.start)], "working_dir")
+            start = [Source(packs.DIRECTORY, places.start)] if places.start else []
+            packer.add_shared([*code, *start], "working_dir")
         if isinstance(work, Python):
             packer.add_shared(list(_bytecode(code)), "bytecode")
         packer.add_shared(shared, "inputs")
@@ -64,20 +69,26 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
 def _merge(
     root: str, code: list[Source], shared: list[Source], own: list[list[Source]]
 ) -> tuple[list[Source], list[Source], list[list[Source]]]:
-    """Return the same files so that none replaces another. An input behind a link of `code` goes where the link
-    leads. If that is outside of the copy, the input is sent instead of the link."""
+    """Return the same files, arranged so that no file replaces another. An input behind a link in `code` is placed
+    at the link's target. If the target is outside the copy, the input is sent instead of the link."""
     links = {one.name for one in code if one.kind == packs.LINK}
     replaced: set[str] = set()
 
     def place(source: Source) -> Source:
+        if not links:
+            return source
         parts, at = source.name.split("/"), 0
-        while links and (at := at + 1) <= len(parts):
-            if (link := "/".join(parts[:at])) in links:
-                if not (target := PurePath(os.path.realpath(f"{root}/{link}"))).is_relative_to(root):
-                    replaced.add(link)
-                    break
-                parts, at = [*target.relative_to(root).parts, *parts[at:]], 0
-        return source._replace(name="/".join(parts)) if links else source
+        while at < len(parts):
+            at += 1
+            link = "/".join(parts[:at])
+            if link not in links:
+                continue
+            target = PurePath(os.path.realpath(f"{root}/{link}"))
+            if not target.is_relative_to(root):
+                replaced.add(link)
+                break
+            parts, at = [*target.relative_to(root).parts, *parts[at:]], 0
+        return source._replace(name="/".join(parts))
 
     def new(sources: list[Source], known: set[str]) -> list[Source]:
         placed = {one.name: one for one in map(place, sources) if one.name or one.kind == packs.STDIN}
@@ -95,9 +106,10 @@ class _Places:
 
     def __init__(self, files: Files) -> None:
         self._files = files
-        #: the directory of which the own directory of a task is a copy
+        #: the directory that each task gets a copy of
         self.root = os.path.realpath(files.working_dir or files.base)
-        self.start = "" if (name := self._name_of(files.base)) in (None, ".") else str(name)
+        name = self._name_of(files.base)
+        self.start = "" if name in (None, ".") else str(name)
 
     def map_work(self, work: Work, sent: Sequence[Sequence[Source]]) -> Work:
         names = {source.name for sources in sent for source in sources}
@@ -107,13 +119,15 @@ class _Places:
 
     def _map_command(self, work: Command, names: set[str]) -> Command:
         program, cwd = work.argv[0], work.cwd
-        if (name := self._name_of(program)) is not None:
+        name = self._name_of(program)
+        if name is not None:
             if name in names or placeholders.has_any(name):
                 program = f"./{self._from_start(name)}"
             elif self._files.working_dir:
-                reason = "is not among the files that are sent; if it exists but is ignored, name it in inputs"
+                reason = "is not among the files that are sent; if it exists but is ignored, add it to inputs"
                 raise InvalidField("argv", reason, program)
-        if (name := self._name_of(cwd)) is not None:
+        name = self._name_of(cwd)
+        if name is not None:
             cwd = self._from_start(name)
         elif os.path.isabs(cwd) or is_of_executors(cwd):
             raise InvalidField("cwd", f"must be in {self.root}, of which tasks get a copy", cwd)
@@ -122,7 +136,7 @@ class _Places:
     def _map_path(self, path: Sequence[str], names: set[str]) -> tuple[str, ...]:
         own = [name for name in map(self._name_of, path) if name is not None]
         own += [".", *["src"] * _has_src(names)]
-        # through a parent of the directory, tasks would import the original
+        # with a parent of the directory on the path, tasks would import the original instead of the copy
         others = [one for one in path if not PurePath(self.root).is_relative_to(os.path.realpath(one))]
         others = [one for one in others if self._name_of(one) is None]
         return (*dict.fromkeys(map(self._from_start, own)), *others)
@@ -132,9 +146,10 @@ class _Places:
         if not os.path.isabs(path) or is_of_executors(path):
             return None
         path = os.path.normpath(path)
-        # `root` has no links, and `path` may have some on its way there
+        # `root` contains no links, but `path` may reach it through links
         for parent in reversed([PurePath(path), *PurePath(path).parents]):
-            if (real := PurePath(os.path.realpath(parent))).is_relative_to(self.root):
+            real = PurePath(os.path.realpath(parent))
+            if real.is_relative_to(self.root):
                 inside = str(real / os.path.relpath(path, parent))
                 name = with_slashes(os.path.relpath(inside, self.root))
                 return None if working_dir.is_in_environment(inside, self.root) else name

@@ -1,4 +1,4 @@
-"""The fields of a group that have paths of the client. They keep the form of its system until the group is sent."""
+"""The fields of a group that hold client paths. They keep the client's native format until the group is sent."""
 
 from msgspec.structs import replace
 
@@ -7,7 +7,7 @@ from tiflow.spec.model import Command, GroupSpec
 
 
 def with_paths_of_executors(group: GroupSpec) -> GroupSpec:
-    """Return the group as masters accept it. Items and the arguments of a program are the user's text, and stay."""
+    """Return the group in the form that masters accept. Items and program arguments are left unchanged."""
     work, files, packages = group.work, group.files, group.packages
     if isinstance(work, Command):
         work = replace(work, argv=(*map(for_executors, work.argv[:1]), *work.argv[1:]), cwd=for_executors(work.cwd))

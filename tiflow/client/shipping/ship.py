@@ -18,12 +18,12 @@ from tiflow.spec.validate import check_group
 
 
 def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
-    """Return the job as masters accept it. Its blobs are in the cluster after `upload.flush`. Raises TiflowError."""
+    """Return the job in the form that masters accept. `upload.flush` stores its blobs. Raises TiflowError."""
     return changed(spec, lambda one: replace(one, groups=tuple(_ship_of_job(group, upload) for group in one.groups)))
 
 
 def _ship_of_job(group: GroupSpec, upload: Upload) -> GroupSpec:
-    """A job brings the modules of this program, so later edits do not affect it."""
+    """A job includes the modules of this program, so later edits do not affect it."""
     work = group.work
     if not isinstance(work, Python) or work.code or work.program != program.current(work.path):
         return ship(group, upload)
@@ -35,7 +35,7 @@ def _ship_of_job(group: GroupSpec, upload: Upload) -> GroupSpec:
 
 
 def with_modules(group: GroupSpec, modules: bytes, upload: Upload) -> GroupSpec:
-    """Return a group of Python tasks that brings `modules`, which come from `program.packed_modules`."""
+    """Return a group of Python tasks with `modules` attached. They come from `program.packed_modules`."""
     if not modules:
         return group
     stored, attachments = program.stored(code.encode("", b"", b"", modules), upload)
@@ -45,7 +45,7 @@ def with_modules(group: GroupSpec, modules: bytes, upload: Upload) -> GroupSpec:
 def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
     """Like `ship_job`, for one group. The calls of `submit` use it once, for the fields that their groups share."""
     if group.files is not None:
-        from tiflow.client.shipping.sent_files import ship_files  # only now: most jobs do not need it
+        from tiflow.client.shipping.sent_files import ship_files  # imported late: most jobs do not need it
 
         group = ship_files(group, upload)
     return with_pages(with_paths_of_executors(_with_packages(group, upload)), upload)
@@ -69,8 +69,10 @@ def with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
 
 @contextmanager
 def shipped(spec: JobSpec, upload: Upload, id: str = "") -> Iterator[JobSpec]:
-    """Provide a checked job whose blobs are in the cluster until the end of the block. `id`: for the check, if the
-    job has none yet. Raises TiflowError."""
+    """Yield a checked job whose blobs stay in the cluster until the block ends. Raises TiflowError.
+
+    `id` is used for the check if the job does not have an id yet.
+    """
     with upload:
         spec = ship_job(spec, upload)
         submission.check(replace(spec, id=id) if id else spec)

@@ -11,7 +11,7 @@ from packaging.utils import canonicalize_name
 
 
 def warn_if_stale(path: str, lock: str, project: str) -> None:
-    """`lock`, `project`: the texts of the two files."""
+    """Warn if the lock file is out of date. `lock` and `project` are the contents of the two files."""
     with suppress(ValueError, LookupError, TypeError, AttributeError):  # uv reports invalid files
         if missing := _not_locked(lock, tomllib.loads(project)["project"]):
             logging.getLogger(__name__).warning(
@@ -22,7 +22,7 @@ def warn_if_stale(path: str, lock: str, project: str) -> None:
 
 
 def _not_locked(lock: str, project: dict[str, Any]) -> list[str]:
-    # to parse all of a lock file would take longer than a short job
+    # parsing the whole lock file would take longer than a short job
     own = lock.split(f'[[package]]\nname = "{canonicalize_name(project["name"])}"\n')[1].partition("[[package]]")[0]
     locked = tomllib.loads(own).get("package", {}).get("metadata", {}).get("requires-dist", [])
     return [text for text in project["dependencies"] if not any(_is_same(Requirement(text), one) for one in locked)]

@@ -33,7 +33,7 @@ class Upload:
     def __init__(self, blobs: Blobs, project: str, *, dry_run: bool = False, is_deferred: bool = False) -> None:
         self.blobs, self.project = blobs, project
         self.leases: list[Lease] = []
-        self.used: list[object] = []  #: handles that must last as long
+        self.used: list[object] = []  #: handles that must live as long as this upload
         self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
         self.dry_run, self.is_deferred = dry_run, is_deferred
         self.is_flushed = False  #: whether `flush` has succeeded
@@ -41,9 +41,9 @@ class Upload:
         self._known: set[Blob] = set()
         self._pending: dict[Blob, Read] = {}
         self._pending_bytes = 0
-        self._name = ""  #: of the pending blobs
+        self._name = ""  #: the name of the pending blobs
         self._batches: list[tuple[dict[Blob, Read], str]] = []  #: deferred blobs, with their names
-        self._file: Any = None  #: has their content
+        self._file: Any = None  #: holds the content of the deferred blobs
 
     def __enter__(self) -> Self:
         return self
@@ -95,7 +95,8 @@ class Upload:
     def flush(self) -> None:
         """Wait until all blobs are on two machines."""
         with self._flush_lock:
-            with self._lock:  # which is not held while sending, so that a deferred `add` never waits for the network
+            # the lock is not held while sending, so that a deferred `add` never waits for the network
+            with self._lock:
                 batches = [*self._batches, (self._pending, self._name)]
                 self._batches, self._pending, self._pending_bytes, self._name = [], {}, 0, ""
                 file, self._file = self._file, None
@@ -143,5 +144,5 @@ def _read_file(file: BinaryIO, lock: threading.Lock, offset: int, size: int) -> 
         file.seek(offset)
         data = file.read(size)
     if len(data) < size:
-        raise InvalidArgument("it has changed meanwhile")
+        raise InvalidArgument("it changed while it was being sent")
     return data

@@ -21,7 +21,7 @@ from tiflow.security.files import config_dir
 from tiflow.spec.data import packs
 from tiflow.spec.field_errors import InvalidField
 
-FILES_MAX = 10_000  #: each command copies them
+FILES_MAX = 10_000  #: limited because each command task copies all files
 BYTES_MAX = 512 << 20
 _NAMED_MAX = 5
 _IGNORE_FILES = (".gitignore", ".tiflowignore")  #: the later one wins
@@ -30,7 +30,7 @@ _NEVER = (".git", "local-key", packs.BYTECODE_DIR)
 _ENVIRONMENTS = (("pyvenv.cfg",), ("conda-meta",))  #: names that together identify a directory
 _DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", "lock"))
 _REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
-#: the target of a link that stands for a large file in the copy of a task; see `exec.data.layout`
+#: matches the target of a link that replaces a large file in a task's copy; see `exec.data.layout`
 _is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
 _KEY_BYTES_MAX = 16 << 10
 _is_key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----|t[a-z]_[\w.-]{32,}\s*\Z").match
@@ -45,14 +45,16 @@ _is_example = re.compile(r"\b(example|sample|template|dist)(\.env)?\Z").search
 class Rule(NamedTuple):
     """A line of an ignore file."""
 
-    directory: str  #: of the file, with a slash at the end
+    directory: str  #: the directory of the ignore file, with a trailing slash
     pattern: GitIgnoreSpecPattern
     only_directories: bool
 
 
 def list_files(root: str, named: Container[str] = ()) -> list[Source]:
-    """Return the files, links and directories to send, in a fixed order. `named`: what `inputs` sends on purpose.
-    Raises InvalidArgument, OSError."""
+    """Return the files, links and directories to send, in a fixed order. Raises InvalidArgument and OSError.
+
+    `named` contains the files that `inputs` lists explicitly.
+    """
     if not os.path.isdir(root):
         raise InvalidField("working_dir", "must be a directory on this machine", root)
     if _is_one_of(root, _DATA_DIRS):
@@ -65,16 +67,18 @@ def list_files(root: str, named: Container[str] = ()) -> list[Source]:
             most = ", ".join(f"{name} ({count})" for name, count in counts)
             reason = f"must have at most {FILES_MAX} files and directories; the first of them are in {most}"
             raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
-    if (total := sum(one.size_bytes for one in found)) > BYTES_MAX:
+    total = sum(one.size_bytes for one in found)
+    if total > BYTES_MAX:
         largest = sorted(found, key=lambda one: -one.size_bytes)[:_NAMED_MAX]
         most = ", ".join(f"{one.name} ({terminal.size(one.size_bytes)})" for one in largest if one.size_bytes)
         reason = (
             f"must have at most {terminal.size(BYTES_MAX)}, got {terminal.size(total)}; the largest files are {most}"
         )
         raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
-    if keys := [one.name for one in found if one.name not in named and _has_credentials(one)]:
+    keys = [one.name for one in found if one.name not in named and _has_credentials(one)]
+    if keys:
         logging.getLogger(__name__).warning(
-            "working_dir: credentials are not sent: %s; pass them as secrets, name them in inputs to send them, or "
+            "working_dir: credentials are not sent: %s; pass them as secrets, add them to inputs to send them, or "
             "list them in .gitignore",
             ", ".join(keys[:_NAMED_MAX]),
         )
@@ -82,12 +86,15 @@ def list_files(root: str, named: Container[str] = ()) -> list[Source]:
 
 
 def _has_credentials(source: Source) -> bool:
-    """Raises OSError."""
+    """Whether a file looks as if it contains credentials. Raises OSError."""
     if source.kind != packs.FILE:
         return False
     if _has_known_name(source.name) and not _is_example(source.name):
         return True
-    return source.size_bytes <= _KEY_BYTES_MAX and bool(_is_key(data := source.read()) or _has_json_key(data))
+    if source.size_bytes > _KEY_BYTES_MAX:
+        return False
+    data = source.read()
+    return bool(_is_key(data) or _has_json_key(data))
 
 
 def is_in_environment(path: str, root: str) -> bool:
@@ -97,7 +104,7 @@ def is_in_environment(path: str, root: str) -> bool:
 
 
 def walk(root: str) -> Iterator[Source]:
-    """Yield what is not ignored in a directory. Raises InvalidArgument and OSError."""
+    """Yield the entries of a directory tree that are not ignored. Raises InvalidArgument and OSError."""
     pending, settings = [(root, _outer_rules(root))], os.path.realpath(config_dir())
     while pending:
         directory, rules = pending.pop()
@@ -123,7 +130,7 @@ def walk(root: str) -> Iterator[Source]:
 
 
 def _link_target(link: str, root: str) -> str:
-    """A link into the directory leads into the copy. Other absolute links name a place on the executors."""
+    """A link into the directory points into the copy. Other absolute links refer to paths on the executors."""
     written, target = os.readlink(link), os.path.realpath(link)
     if Path(target).is_relative_to(root):
         return with_slashes(os.path.relpath(target, os.path.dirname(link)))
@@ -131,13 +138,12 @@ def _link_target(link: str, root: str) -> str:
         return with_slashes(for_executors(written))
     raise InvalidArgument(
         f"{link}: is a link to {written}, which is outside of the directory that is sent, {root}; send a directory "
-        "that contains both, or list the link in .tiflowignore and name it in inputs, which follow links"
+        "that contains both, or list the link in .tiflowignore and add it to inputs, which follows links"
     )
 
 
 def _outer_rules(root: str) -> tuple[Rule, ...]:
-    """Return the rules that a repository has above `root`. If they ignore `root` itself, the files that do so are
-    left out."""
+    """Return the repository's ignore rules from above `root`, except from files that would ignore `root` itself."""
     parents = [str(one) for one in (Path(root), *Path(root).parents)]
     top = next((at for at, one in enumerate(parents) if os.path.exists(f"{one}/.git")), None)
     if top is None:

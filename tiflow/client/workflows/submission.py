@@ -1,4 +1,4 @@
-"""Turns a function of `tiflow.workflow` into the spec of a job, which has the code as it is now."""
+"""Turns a `tiflow.workflow` function into a job spec, which includes a snapshot of the current code."""
 
 import hashlib
 from collections.abc import Mapping
@@ -22,8 +22,10 @@ from tiflow.python.workflows import Arguments, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec
+from tiflow.spec.steps import Data
 
-ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
+#: maximum size of pickled arguments; the item and its keys must fit in the spec
+ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100
 
 
 def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
@@ -43,10 +45,13 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
             failures.append(error)
             raise
 
+    def keep(data: bytes) -> Data:
+        if len(data) <= ITEM_BYTES_MAX:
+            return data
+        return upload.add(data)
+
     try:
-        return job_arguments(
-            args, kwargs, lambda data: data if len(data) <= ITEM_BYTES_MAX else upload.add(data), value_of
-        )
+        return job_arguments(args, kwargs, keep, value_of)
     except Exception as error:  # a user's __reduce__ may raise anything
         if failures or isinstance(error, TiflowError):
             raise
@@ -79,7 +84,7 @@ def spec_of(client: Connection, job: Function, item: Arguments, upload: Upload) 
     work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     work = replace(work, durable=True, code=whole)
     group = group_spec(MASTER_GROUP, work, given, directory=current_directory(), attachments=attachments)
-    if has_files:  # now, because the version is derived from them
+    if has_files:  # send the files now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files
 
         group = ship_files(group, upload)

@@ -25,8 +25,8 @@ _OF_EACH_MEMBER = frozenset({"_value_", "_name_", "__objclass__", "_sort_order_"
 
 _by_id: WeakValueDictionary[str, type] = WeakValueDictionary()
 _rebuilt: WeakSet[type] = WeakSet()
-#: In a call that shares its process: its own copies of the classes, by id. They are hidden from cloudpickle, which
-#: would return the copy of another call.
+#: In a call that shares its process: the call's own copies of the classes, by id. They are hidden from cloudpickle,
+#: which would return another call's copy.
 own_classes: ContextVar[dict[str, type] | None] = ContextVar("own_classes", default=None)
 _own_ids: WeakKeyDictionary[type, str] = WeakKeyDictionary()  #: the ids of those copies
 
@@ -74,13 +74,13 @@ def is_maker(make: Callable[..., Any]) -> bool:
 
 
 def find(args: tuple[Any, ...]) -> type | None:
-    """Return the class if this process has pickled or rebuilt it. cloudpickle would first create a second one, which
-    would stay in `__subclasses__` and in registries."""
+    """Return the class if this process has already pickled or rebuilt it. cloudpickle would first create a duplicate
+    class, which would linger in `__subclasses__` and in registries."""
     return _known().get(args[_ID])
 
 
 def without_ids(pickled: bytes) -> bytes:
-    """Return a pickle of this process without the ids of its classes, which are random, for a comparison."""
+    """Remove the random class ids from a pickle made by this process, so that it can be compared."""
     # other threads may add classes meanwhile, so `_by_id` cannot be iterated
     return _PICKLED_ID.sub(lambda found: b"" if found[1].decode() in _by_id else found[0], pickled)
 
@@ -100,8 +100,8 @@ def rebuild(make: Callable[..., type], args: tuple[Any, ...]) -> type:
 
 @contextmanager
 def _without_hooks(rebuilt: Iterable[type]) -> Iterator[None]:
-    """Hide the methods by which rebuilt classes take part in the creation of others. They have run in the client,
-    on the whole class, and the pickles have their effects."""
+    """Hide the hooks through which rebuilt classes take part in creating other classes. The hooks have already run
+    in the client, on the complete class, and the pickles contain their effects."""
     hooks = [(cls, name, vars(cls)[name]) for cls in list(rebuilt) for name in _hooks(cls) if name in vars(cls)]
     for cls, name, _ in hooks:
         type.__delattr__(cls, name)  # its metaclass may forbid changes
@@ -119,7 +119,7 @@ def _hooks(cls: type) -> tuple[str, ...]:
 
 
 def reset(cls: type, state: State) -> None:
-    """Prepare a class for its attributes. Calls share it, so those that only earlier calls had are removed."""
+    """Prepare a class for its attributes. Calls share the class, so attributes from earlier calls are removed."""
     attributes, more = state
     if issubclass(cls, Enum):
         for name, own in more.items():

@@ -18,7 +18,7 @@ from typing import Any
 from tiflow.python.pickling.reducers import MAIN_NAMES
 from tiflow.python.runner import Function
 
-PARTS_MAX = 500  #: objects that a snapshot visits; it must stay much cheaper than a pickle
+PARTS_MAX = 500  #: maximum number of objects that a snapshot visits; it must stay much cheaper than pickling
 
 _IMMUTABLE = frozenset({int, float, complex, bool, str, bytes, type(None), EllipsisType, CodeType, date, timedelta})
 _OF_FUNCTION = ("__code__", "__defaults__", "__closure__", "__name__", "__qualname__", "__module__", "__doc__")
@@ -152,7 +152,7 @@ def snapshot_of(function: object) -> Snapshot | None:
     """Return a snapshot of a function or a task, or None if it is not constant."""
     try:
         return Snapshot(function)
-    except Exception:  # noqa: BLE001  also whatever a metaclass or a lazy annotation raises
+    except Exception:  # noqa: BLE001  a metaclass or a lazy annotation may raise anything
         return None
 
 

@@ -1,4 +1,4 @@
-"""Calls the initializer of a pool, and protects what it changes from the client's values, which each call brings."""
+"""Calls a pool's initializer, and protects its changes from being overwritten by the values sent with each call."""
 
 import io
 import sys
@@ -10,9 +10,9 @@ from typing import Any, TypeAlias
 from tiflow.python.pickling import reducers, script
 from tiflow.python.pickling.pickler import BoundedPickler
 
-COMPARED_BYTES_MAX = 16 << 20  #: more than a call can bring, so the initializer has created what is larger
+COMPARED_BYTES_MAX = 16 << 20  #: more than a call can send, so anything larger was created by the initializer
 
-#: of each variable, the value and a pickle of its state; None if there is none
+#: for each variable, its value and a pickle of its state (None if there is no pickle)
 Snapshot: TypeAlias = dict[str, tuple[Any, bytes | None]]
 
 _COMPARED_BY_IDENTITY = (*script.DEFINED, ModuleType, *reducers.LOCAL)
@@ -65,7 +65,7 @@ def _state(value: Any) -> bytes | None:
 
 
 class _StatePickler(BoundedPickler):
-    """Stops at functions and classes, through which each object would reach most other globals."""
+    """Stops at functions and classes, because through them each object would reach most other globals."""
 
     def persistent_id(self, obj: Any) -> int | None:
         kind = type(obj)

@@ -1,8 +1,8 @@
 """Pickles that are too large for the log, or that refer to handles or futures: a *package* takes their place.
 
-Its large parts are blobs. Each argument of a call is a pickle of its own, and so is each large buffer, such as that
-of an array (PEP 574). So a value that many calls share is stored once. The pickles share their memo, so objects keep
-their identity.
+The large parts of a package are blobs. Each argument of a call is a separate pickle, and each large buffer, such as
+an array's data (PEP 574), is separate too. So a value that many calls share is stored only once. The pickles share
+their memo, so objects keep their identity.
 """
 
 import mmap
@@ -15,7 +15,8 @@ from msgspec import Struct, msgpack
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob
 
 PACKED = b"\1"  #: the first byte of an encoded package; no pickle begins with it
-BUFFER_BYTES_MIN, BUFFERS_MAX = 1 << 20, 64  #: of buffers that are blobs of their own, per package
+#: minimum size, and maximum number per package, of buffers that become separate blobs
+BUFFER_BYTES_MIN, BUFFERS_MAX = 1 << 20, 64
 MAPPED_BYTES_MIN = 16 << 20  #: smaller blobs are read, because each mapping needs a file descriptor
 
 Section: TypeAlias = bytes | Blob
@@ -33,9 +34,9 @@ class Sink(Protocol):
 class Package(Struct, array_like=True, omit_defaults=True):
     sections: list[Section]  #: together they are a sequence of pickles
     buffers: list[Blob] = []
-    skipped: int = 0  #: number of pickles before that of the value
-    #: the values of handles and futures, to which the pickles refer by position. Until they are known, the handles
-    #: and futures themselves
+    skipped: int = 0  #: number of pickles that precede the value's pickle
+    #: the values of handles and futures, which the pickles refer to by position. Until the values are known, this
+    #: holds the handles and futures themselves
     inputs: list[Any] = []
     #: "": pickles; "outcome": the encoded outcome of a call; "package": another package, which was too large
     kind: str = ""
@@ -54,11 +55,11 @@ _decode = msgpack.Decoder(_Stored).decode
 
 
 class Reference:
-    """Base class of handles. In a call, the value takes their place."""
+    """The base class of handles. A call receives the value in place of the handle."""
 
 
 class Writer:
-    """The file of a pickler. Small sections stay in the package."""
+    """The file that a pickler writes to. Small sections stay inline in the package."""
 
     def __init__(self, sink: Sink, name: str) -> None:
         self.package = Package([], [], 0, [])
@@ -78,7 +79,8 @@ class Writer:
 
     def take_buffer(self, buffer: pickle.PickleBuffer) -> bool:
         """The `buffer_callback` of the pickler. Returns whether the buffer stays in the pickle."""
-        if (view := buffer.raw()).nbytes < BUFFER_BYTES_MIN or self._alone == BUFFERS_MAX:
+        view = buffer.raw()
+        if view.nbytes < BUFFER_BYTES_MIN or self._alone == BUFFERS_MAX:
             return True
         self._alone += 1
         self.package.buffers.append(self._sink.add(view, name=self._name))
@@ -99,7 +101,7 @@ def encode(package: Package) -> bytes:
 
 
 def shorten(package: Package, bytes_max: int, sink: Sink, name: str) -> Package:
-    """Return the package or, if its encoding is too long, one that refers to it. That does not list its blobs."""
+    """Return the package or, if it is too long, a small package that refers to it without listing its blobs."""
     data = msgpack.encode(package)
     return package if len(data) <= bytes_max else Package([sink.add(data, name=name)], kind="package")
 
@@ -128,7 +130,7 @@ def read_file(directory: str, blob: Blob) -> Any:
         return data
 
 
-_inputs: list[Any] = []  #: of the package that is being loaded
+_inputs: list[Any] = []  #: the inputs of the package that is being loaded
 
 
 def set_inputs(values: Iterable[Any]) -> None:
@@ -136,5 +138,5 @@ def set_inputs(values: Iterable[Any]) -> None:
 
 
 def input_at(position: int) -> Any:
-    """Stored jobs have pickles that name this function."""
+    """Return an input of the package being loaded. Do not rename this: the pickles of stored jobs refer to it."""
     return _inputs[position]

@@ -29,8 +29,9 @@ from tiflow.python.pickling import packing, reducers, script, singletons
 from tiflow.python.pickling.reducers import MAIN_NAMES
 from tiflow.python.runner import Function
 
-ARGV_BYTES_MAX = 16 << 10  #: size of the arguments; if they are longer, only the name of the script is sent
-SENTINELS_MAX = 16  #: of one pickle, besides globals, that are searched for in all modules, in milliseconds each
+ARGV_BYTES_MAX = 16 << 10  #: if `sys.argv` is larger, only the name of the script is sent
+#: per pickle, how many sentinels (other than globals) are searched for in all modules; each takes milliseconds
+SENTINELS_MAX = 16
 DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for lookups by name
 
 _LOOK_UP = frozenset({"eval", "exec", "globals"})  #: builtins that find a global by a name in a string
@@ -38,10 +39,12 @@ _MAIN_LOOK_UP = _LOOK_UP | {"__main__", "modules", "import_module"}
 #: modules and functions that load pickles, which may name any definition of the script
 _UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch"})
 _LOADS = frozenset({"load", "loads", "Unpickler"})
-_UNPICKLING = frozenset({"read_pickle", "allow_pickle", "shelve"})  #: the same for pandas, numpy and shelve
+#: names that load pickles in pandas, numpy and shelve
+_UNPICKLING = frozenset({"read_pickle", "allow_pickle", "shelve"})
 _ARGV = frozenset({"argv", "parse_args", "parse_known_args"})
 _CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
-_ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: importing it would slow down workers
+#: module names, because importing asyncio would slow down workers
+_ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})
 _INPUTS = (packing.Reference, HasFuture, Future)
 _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
@@ -75,14 +78,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._main = vars(main)
         self._globals = script.Globals(__name__="__main__")
         self._owners: list[Mapping[str, Any]] = []  #: namespaces to which the pickled functions and classes refer
-        self._classes: list[type] = []  #: all that were pickled, also by name
+        self._classes: list[type] = []  #: every class that was pickled, whether by value or by name
         self._names: set[str] = set()  #: the variables and attributes that functions of the script use
         self._quoted: set[str] = set()  #: the names that these functions look up, as in `eval("LIMIT * 2")`
         self._has_unpickler = False  #: see `is_unpickler`
         self._has_definitions = False  #: whether all definitions of the script were pickled
-        self._searches_left = 0  #: for sentinels that are no variables; results are not worth the time
+        #: for sentinels that are not variables; for results, the search is not worth the time
+        self._searches_left = 0
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
-        self.generators: list[object] = []  #: of random numbers, that were copied
+        self.generators: list[object] = []  #: the random number generators that were copied
 
     def continue_from(self, first: "Pickler") -> None:
         """Refer to the objects that `first` has pickled, instead of copying them."""
@@ -93,12 +97,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._classes = [*first._classes]
 
     def data_ids(self) -> set[int]:
-        """Return the ids of the pickled objects that a program can change, or tell from equal ones."""
+        """Return the ids of the pickled objects that a program can mutate, or distinguish from equal objects."""
         return {key for key, (_, obj) in self.memo.copy().items() if not _is_constant(type(obj))}
 
     def dump_for_call(self, value: object, parts: Iterable[object] = ()) -> None:
-        """Pickle a value, and then what its code can find without naming it, for `script.Loader`. In a package,
-        `parts` of the value come first, each in a section of its own."""
+        """Pickle a value for `script.Loader`, followed by anything that its code can look up dynamically. In a
+        package, the `parts` of the value come first, each in its own section."""
         self._searches_left = SENTINELS_MAX
         if self._writer is not None:
             for part in parts:
@@ -117,7 +121,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if self._quoted:
             named = self._main.keys() & self._quoted - self.used.keys()
             self.dump(_OtherGlobals({name: self._main[name] for name in sorted(named)}, BoundedPickler))
-        # The strings in the script's code may be private, so only a call that can look up any name gets all of it.
+        # Strings in the script's code may be private, so send all definitions only if the call can look up any name.
         if not self._has_definitions and (self._quoted & _MAIN_LOOK_UP or self._loads_pickles()):
             self._has_definitions = True
             others = {name: one for name, one in self._main.copy().items() if name not in self.used}
@@ -126,7 +130,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self.dump(_Argv())
 
     def has_lookups(self) -> bool:
-        """Whether the code that `dump_for_call` has pickled can find objects without naming them."""
+        """Whether the code that `dump_for_call` pickled can look up objects dynamically."""
         return bool(self._quoted or self._has_definitions or self._names & {_SUBCLASSES, *_ARGV})
 
     def _loads_pickles(self) -> bool:
@@ -184,7 +188,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _reduce_function(self, function: FunctionType) -> Any:
         if function.__module__ in _OWN_MODULES:
-            return NotImplemented  # pickled by name; cloudpickle would find out slowly
+            return NotImplemented  # pickled by name; cloudpickle would be slow to find that out
         owner = function.__globals__
         if hasattr(function, "registry") and reducers.is_generic(function):
             return self._reduce_definition(function, owner, reducers.reduce_generic(function))
@@ -199,7 +203,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             singletons.refer_to_process(named)
             self._names.update(function.__code__.co_names, _inner_names(function.__code__))
             self._quoted |= _quoted_names(function.__code__, function.__doc__)
-            if inner := _inner_names(function.__code__):  # where cloudpickle does not look for `urllib.error`
+            # cloudpickle does not search inner functions for submodules such as `urllib.error`
+            if inner := _inner_names(function.__code__):
                 reduced[2][1]["_cloudpickle_submodules"] += _submodules(named.values(), inner)
         return self._reduce_definition(function, owner, reduced)
 
@@ -282,15 +287,20 @@ def _inner_names(code: CodeType) -> tuple[str, ...]:
 def _submodules(values: Iterable[Any], names: tuple[str, ...]) -> list[ModuleType]:
     """Return the imported modules to which these names lead from the modules among the values."""
     paths = [f"{one.__name__}.{name}" for one in values if issubclass(type(one), ModuleType) for name in names]
-    found = [module for path in paths if (module := sys.modules.get(path)) and module.__name__ == path]
+    found = []
+    for path in paths:
+        module = sys.modules.get(path)
+        if module and module.__name__ == path:
+            found.append(module)
     return found + _submodules(found, names) if found else []
 
 
 class Probe(Pickler):
-    """Pickles a value up to the functions and classes that are sent by value. If it has any, `pickled` is None."""
+    """Pickles a value, but stops at functions and classes that are sent by value. Then `pickled` is None."""
 
     def __init__(self, value: object, bytes_max: float) -> None:
-        super().__init__(_BoundedFile(file := io.BytesIO(), bytes_max))
+        file = io.BytesIO()
+        super().__init__(_BoundedFile(file, bytes_max))
         self._is_whole, self._searches_left = True, SENTINELS_MAX
         self.dump(value)
         self.pickled = file.getvalue() if self._is_whole and not self._has_unpickler else None
@@ -314,7 +324,7 @@ class BoundedPickler(Pickler):
         self._bytes_max = bytes_max
 
     def reducer_override(self, obj: Any) -> Any:
-        kind = type(obj)  # not the object, whose `__getattr__` may change it
+        kind = type(obj)  # inspect the type, because the object's `__getattr__` may mutate the object
         size = getattr(obj, "nbytes", 0) if kind.__module__ not in MAIN_NAMES and hasattr(kind, "nbytes") else 0
         if isinstance(size, int) and size > self._bytes_max:
             raise packing.NeedsPackage  # before a large array is copied
@@ -342,8 +352,10 @@ def dumps(value: object, resolve: Callable[[Any], Any] | None = None) -> bytes:
 
 
 def dump_for_call(value: object, first: Pickler | None = None, bytes_max: float = math.inf) -> tuple[bytes, Pickler]:
-    """Pickle a part of a call for `script.Loader`. `first` has pickled the part that is loaded before this one.
-    Raises NeedsPackage, also if there are more than `bytes_max`."""
+    """Pickle a part of a call for `script.Loader`. `first` is the pickler of the part that is loaded before it.
+
+    Raises NeedsPackage if the value needs a package, or its pickle exceeds `bytes_max`.
+    """
     with io.BytesIO() as file:
         pickler = _begin(_BoundedFile(file, bytes_max), first)
         pickler.dump_for_call(value)
@@ -353,7 +365,7 @@ def dump_for_call(value: object, first: Pickler | None = None, bytes_max: float 
 def pack_for_call(
     value: object, writer: packing.Writer, first: Pickler | None = None, parts: Iterable[object] = ()
 ) -> tuple[packing.Package, Pickler]:
-    """Like `dump_for_call`, for any size. `parts`: objects in the value that other calls may have, too."""
+    """Like `dump_for_call`, for any size. `parts` are objects in the value that other calls may share."""
     pickler = _begin(writer, first)
     pickler.dump_for_call(value, parts)
     writer.cut()
@@ -398,7 +410,7 @@ def describe_problem_globals(value: object) -> list[str]:
     return found
 
 
-# ---- what calls find without naming it
+# ---- what calls look up dynamically
 
 
 def dump_main() -> bytes:
@@ -412,7 +424,7 @@ def _argv() -> list[bytes]:
 
 
 class _Argv:
-    """The arguments of this process. They may contain a password, so only functions that read them send them."""
+    """The arguments of this process. They may contain a password, so they are only sent if a function reads them."""
 
     def __reduce__(self) -> reducers.Reduced:
         argv = _argv()
@@ -426,8 +438,8 @@ def _is_definition(value: object) -> bool:
 
 
 class _CodePickler(BoundedPickler):
-    """Pickles definitions that no call has named, so that `pickle.load` finds them. The script's values must not
-    travel with them: functions lose their data globals, and a definition that holds such a value is refused."""
+    """Pickles definitions that no call refers to, so that `pickle.load` can find them. The script's values must not
+    be sent with them, so functions lose their data globals, and a definition that holds such a value is rejected."""
 
     def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
         if _is_by_value(reduced):

@@ -25,9 +25,10 @@ import cloudpickle
 
 Reduced: TypeAlias = tuple[Any, ...]
 
-MAIN_NAMES = ("__main__", "__mp_main__")  #: of a script; the second one in a process that multiprocessing has spawned
+#: a script's module names; multiprocessing uses the second in spawned processes
+MAIN_NAMES = ("__main__", "__mp_main__")
 
-#: type → constructor, of objects that each process needs for itself; pickled only as part of a function or class
+#: type → constructor, for objects that each process must create itself; pickled only as part of a function or class
 LOCAL: Mapping[type, Callable[[], Any]] = {
     type(make()): make
     for make in (threading.Lock, threading.RLock, threading.local, threading.Event, threading.Condition)
@@ -40,7 +41,7 @@ REFUSED: Mapping[str, str] = {
 }
 
 hides_directory = ContextVar("hides_directory", default=False)
-#: in a call that shares its process: its own copies of the cached functions of the script, by name
+#: in a call that shares its process: the call's own copies of the script's cached functions, by name
 own_functions: ContextVar[dict[str, Callable[..., Any]] | None] = ContextVar("own_functions", default=None)
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _made: WeakValueDictionary[str, Any] = WeakValueDictionary()
@@ -48,7 +49,7 @@ _kept: deque[Any] = deque(maxlen=1_000)  #: keeps the newest objects alive betwe
 
 
 def once(obj: Any, make: Callable[..., Any], *args: Any) -> Reduced:
-    """Reduce `obj` so that each worker process creates it only once, with `make(*args)`. So a cache stays filled."""
+    """Reduce `obj` so that each worker process creates it only once, with `make(*args)`. This keeps caches warm."""
     return _once, (_names.setdefault(obj, uuid4().hex), make, args)
 
 
@@ -61,7 +62,7 @@ def _once(name: str, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
 
 
 def local(obj: Any) -> Reduced:
-    """Reduce an object of a type in `LOCAL` to a new one per process. An Event keeps its state."""
+    """Reduce an object whose type is in `LOCAL` to a new instance per process. An Event keeps its state."""
     return (_event, (obj.is_set(),)) if isinstance(obj, threading.Event) else once(obj, LOCAL[type(obj)])
 
 
@@ -117,7 +118,7 @@ def _new_type(obj: Any) -> Any:
 
 
 def _parameter(obj: Any) -> Any:
-    is_local = obj.__module__ in (*MAIN_NAMES, "typing")  # those of `class A[*Ts]` belong to typing
+    is_local = obj.__module__ in (*MAIN_NAMES, "typing")  # the type variables of `class A[*Ts]` belong to typing
     return once(obj, type(obj), obj.__name__) if is_local else obj.__reduce__()
 
 
@@ -190,7 +191,8 @@ def reduce_exception(error: BaseException) -> Reduced | None:
     is_plain = kind.__reduce__ in (BaseException.__reduce__, OSError.__reduce__)
     if not (is_plain and isinstance(kind.__init__, FunctionType)):
         return None
-    slots = state[1] if isinstance(state := object.__getstate__(error), tuple) else {}
+    state = object.__getstate__(error)
+    slots = state[1] if isinstance(state, tuple) else {}
     if not isinstance(error, OSError):
         return _exception, (kind, error.args), vars(error) | slots
     # OSError would compute these from `args`, but its subclasses set them as they like

@@ -1,14 +1,14 @@
 """Recreates the `__main__` module of a client in worker processes, from the pickles of `pickler`.
 
-cloudpickle pickles the functions and classes of a script or a notebook by value, so that each pickle has copies of
-its own. With this module, calls behave as in a ProcessPoolExecutor: a worker process has a single `__main__`, whose
-functions share their globals, and in which pickle finds the client's definitions by name. Results that the client
-unpickles refer to its own functions and classes, and not to copies.
+cloudpickle pickles the functions and classes of a script or a notebook by value, so each pickle has its own copies.
+With this module, calls behave as in a ProcessPoolExecutor: a worker process has a single `__main__`, whose functions
+share their globals, and in which pickle finds the client's definitions by name. When the client unpickles a result,
+the result refers to the client's own functions and classes, not to copies.
 
 Async calls that share a process must not overwrite each other's values. So each of them has its own `__main__`, with
 its own functions and classes; see `separate_calls`.
 
-Stored jobs have pickles that name `_globals`, `_make` and `_set_state`, so their parameters must not change.
+The pickles of stored jobs refer to `_globals`, `_make` and `_set_state`, so their parameters must not change.
 """
 
 import io
@@ -30,7 +30,7 @@ from tiflow.python.pickling import classes, reducers
 from tiflow.python.pickling.constant_functions import Snapshot, snapshot_of
 from tiflow.python.runner import Function
 
-#: the first byte of a pickle that refers to objects of the one before it; no pickle begins with it
+#: the first byte of a pickle that refers to objects in the previous pickle; no ordinary pickle begins with it
 CONTINUED = b"\0"
 
 Definition: TypeAlias = FunctionType | type | Function
@@ -42,7 +42,7 @@ class Origin(Struct, array_like=True):
     """The process of a client."""
 
     argv: list[bytes]
-    package: str = ""  #: that of its script, with `python -m`
+    package: str = ""  #: the package of the client's script, if it was run with `python -m`
 
 
 class Main(ModuleType):
@@ -65,7 +65,7 @@ class Main(ModuleType):
 
 
 class _MainOfCall(Main):
-    """Stands in for the `__main__` of the current call."""
+    """A proxy for the `__main__` module of the current call."""
 
     def __getattribute__(self, name: str) -> Any:
         return getattr(_own_main.get(), name)
@@ -82,10 +82,10 @@ _own_main = ContextVar("own_main", default=_main_without_call)
 _MODULE_ATTRIBUTES = frozenset(vars(Main()))
 
 _current_main = b""  #: the last argument of `enter`
-_initial_globals: dict[str, Any] = {}  #: globals at the start of each call: those after the initializer
+_initial_globals: dict[str, Any] = {}  #: the globals as the initializer left them, with which each call starts
 _initial_threads: set[threading.Thread] = set()  #: threads that need only these globals
 _kept_globals: dict[str, Any] = {}  #: set by the initializer; the calls' own versions must not replace them
-_kept_attributes: dict[tuple[type, str], Any] = {}  #: the same for attributes of classes
+_kept_attributes: dict[tuple[type, str], Any] = {}  #: like `_kept_globals`, for class attributes
 #: whether a call is being loaded, whose definitions replace older ones
 _loading_call = ContextVar("loading_call", default=False)
 _complete: WeakSet[Definition] = WeakSet()  #: definitions that only the pickle of a call may change
@@ -107,7 +107,7 @@ def _globals() -> dict[str, Any]:
 
 
 def reduce_definition(definition: Definition, name: str, reduced: reducers.Reduced) -> reducers.Reduced:
-    """Wrap what cloudpickle has reduced a definition to. `name` is its name in `__main__`, or ""."""
+    """Wrap cloudpickle's reduction of a definition. `name` is the definition's name in `__main__`, or ""."""
     make, args, state, _, _, set_state = reduced
     if isinstance(definition, type):
         _complete.add(definition)
@@ -184,7 +184,7 @@ def replace_main() -> None:
 
 
 def separate_calls() -> None:
-    """Let `__main__` be the module of the current call, which `own_copy` creates."""
+    """Make `__main__` refer to the current call's module, which `own_copy` creates."""
     sys.modules.update(dict.fromkeys(reducers.MAIN_NAMES, _MainOfCall.__new__(_MainOfCall)))
 
 
@@ -202,7 +202,7 @@ def own_copy() -> Iterator[None]:
 
 
 def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[type, str], Any]) -> None:
-    """Make the present state of `__main__` the start of each call, and protect what the initializer has changed."""
+    """Make each call start from the current state of `__main__`, and protect the initializer's changes."""
     _initial_globals.update({name: value for name, value in _globals().items() if not name.startswith("__")})
     _initial_threads.update(threading.enumerate())
     _kept_globals.update(changed_globals)
@@ -223,7 +223,7 @@ def begin() -> None:
 
 
 def is_reset() -> bool:
-    """Whether `__main__` has no values of earlier calls. The steps of a workflow leave theirs, as do threads."""
+    """Whether `__main__` is free of values from earlier calls. Workflow steps and threads leave theirs behind."""
     main = sys.modules["__main__"]
     if type(main) is not Main:
         return False
@@ -235,7 +235,7 @@ def is_reset() -> bool:
 
 
 def _earlier_call_goes_on() -> bool:
-    """Whether a call has left a thread that is meant to finish its work, for which it needs its globals."""
+    """Whether an earlier call left a thread that is meant to finish its work, and so still needs its globals."""
     if threading.active_count() == 1:
         return False
     return any(not (thread.daemon or thread in _initial_threads) for thread in threading.enumerate())
@@ -259,7 +259,7 @@ class Loader:
         return snapshot_of(function)
 
     def load(self, pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
-        """`buffers` and `skipped`: see `packing.Package`."""
+        """Load a pickle. For `buffers` and `skipped`, see `packing.Package`."""
         if pickled[:1] == CONTINUED:
             self._file.__init__(pickled)  # type: ignore[misc]  # an unpickler cannot get another file
             self._file.seek(len(CONTINUED))
@@ -267,13 +267,13 @@ class Loader:
             self._file = io.BytesIO(pickled)
             self._buffers = []
             self._unpickler = pickle.Unpickler(self._file, buffers=self._buffers)
-        self._buffers += buffers  # its iterator goes on with them
+        self._buffers += buffers  # the unpickler's iterator continues with the new buffers
         was_loading = _loading_call.set(True)
         try:
             for _ in range(skipped):
                 self._unpickler.load()
             value = self._unpickler.load()
-            while self._file.tell() < len(pickled):  # what the call finds without naming it
+            while self._file.tell() < len(pickled):  # the objects that the call looks up dynamically
                 self._has_lookups = True
                 self._unpickler.load()
             return value
@@ -284,7 +284,7 @@ class Loader:
 
 
 def restore(snapshot: Snapshot) -> bool:
-    """Give a function that was loaded before its globals again. Return False if it must be loaded again."""
+    """Restore the globals of a function that was loaded earlier. Return False if it must be loaded again."""
     _globals().update(snapshot.globals)
     return snapshot.is_current()
 

@@ -1,10 +1,10 @@
-"""Reduces the objects of which a process must have only one.
+"""Reduces objects that must exist only once per process.
 
-A copy of a sentinel such as `dataclasses.MISSING` fails each comparison with `is`. A copy of the generator behind
-`random.random` draws the same numbers in each call.
+A copy of a sentinel such as `dataclasses.MISSING` fails every `is` comparison. A copy of the generator behind
+`random.random` draws the same numbers in every call.
 
-Other objects that a script has imported are copied, with the changes that it has made to them. Where that is likely
-to give wrong results, the client warns.
+Other objects that a script has imported are copied, including the script's changes to them. The client warns if that
+is likely to give wrong results.
 """
 
 import logging
@@ -19,9 +19,9 @@ from typing import Any
 
 from tiflow.python.pickling.reducers import MAIN_NAMES, Reduced
 
-#: name of a type → module and name of its instance that belongs to the process
+#: type name → module and name of the process-wide instance of that type
 _GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
-#: variables that describe the process, so that those of the client are wrong
+#: variables that describe the process, so the client's values would be wrong in a worker
 _OF_PROCESS = {"environ": "os", "environb": "os", "path": "sys", "modules": "sys"}
 
 
@@ -37,7 +37,8 @@ def reduce(obj: object) -> Reduced | None:
 @lru_cache(maxsize=1_024)
 def _instances(kind: type) -> dict[int, tuple[object, str, str]]:
     module, name = _GENERATORS.get(kind.__name__, ("", ""))
-    if type(generator := _variables(module).get(name)) is kind:
+    generator = _variables(module).get(name)
+    if type(generator) is kind:
         return {id(generator): (generator, module, name)}
     if kind.__module__ in MAIN_NAMES or not _is_plain(kind) or not all(name.startswith("_") for name in dir(kind)):
         return {}
@@ -49,18 +50,21 @@ def _instances(kind: type) -> dict[int, tuple[object, str, str]]:
 
 
 def _is_plain(kind: type) -> bool:
-    """Whether instances have no data but attributes, and pickle would copy them."""
+    """Whether instances hold no data other than attributes, and pickle would copy them."""
     methods = ("__new__", "__reduce__", "__reduce_ex__", "__getstate__")
     return kind is not object and all(getattr(kind, name) is getattr(object, name) for name in methods)
 
 
 def reduce_by_name(obj: object) -> Reduced | None:
     """Reduce an `object()` to its name in a module, if it has one."""
-    return (_import, found) if (found := _find(obj)) else None
+    found = _find(obj)
+    if not found:
+        return None
+    return _import, found
 
 
 def reduce_once(obj: object) -> Reduced:
-    """Reduce an `object()` in a variable, whose id is not reused soon, to one for each worker process."""
+    """Reduce an `object()` that a variable keeps alive, so its id is stable, to one instance per worker process."""
     return _sentinel, (id(obj),)
 
 
@@ -72,7 +76,7 @@ def _find(obj: object) -> tuple[str, str] | None:
 
 
 def refer_to_process(named: dict[str, Any]) -> None:
-    """Replace globals such as that of `from os import environ` by references to those of the worker process."""
+    """Replace globals such as `environ` (`from os import environ`) with references to the worker's own objects."""
     for name in named.keys() & _OF_PROCESS.keys():
         if named[name] is _variables(_OF_PROCESS[name]).get(name):
             named[name] = _Reference((_OF_PROCESS[name], name))
@@ -90,12 +94,15 @@ def is_generator(kind: type) -> bool:
 
 
 def warn_of_copies(used: Mapping[str, Any], generators: Sequence[object]) -> None:
-    """Warn of the globals of a function, and of the random generators anywhere in it, of which a copy is likely to
+    """Warn if copying one of a function's globals, or a random generator anywhere inside the function, is likely to
     give wrong results."""
     problems = []
     for name, value in used.items():
         kind: type = type(value)
-        if _has_identity(kind) and not reduce(value) and _functions_use(module := _module_of(name, id(value)), name):
+        if not _has_identity(kind) or reduce(value):
+            continue
+        module = _module_of(name, id(value))
+        if _functions_use(module, name):
             problems.append(f"the global {name}, but the functions of {module} use their own{advice(name, value)}")
     for generator in generators[:1]:
         kind = type(generator)
@@ -107,9 +114,9 @@ def warn_of_copies(used: Mapping[str, Any], generators: Sequence[object]) -> Non
 
 
 def advice(name: str, value: object) -> str:
-    """Return how to avoid the copy of a global that the script has imported; "" if it is its own."""
+    """Return advice on how to avoid copying an imported global, or "" if the script defined the global itself."""
     module = _module_of(name, id(value))
-    return module and f"; to use that of the worker process, write `import {module}` and `{module}.{name}`"
+    return module and f"; to use the worker's own object, write `import {module}` and `{module}.{name}`"
 
 
 @lru_cache(maxsize=1_024)
