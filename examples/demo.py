@@ -1,7 +1,7 @@
 """Demo: count the words of Python's standard library, while the leader and an executor are killed.
 
 This program starts `tiflow dev` (three masters, two executors) and submits one task per .py file. While they run, it
-kills the leader and then an executor with SIGKILL. Finally it compares the merged result with a count in this
+kills the leader and then an executor with SIGKILL. Finally it compares the merged result with a count made in this
 process. It exits with 0 only if the result is right and the log contains the end of each task exactly once.
 """
 

@@ -19,7 +19,7 @@ def count_primes(below):
 
 async def primes(request):
     try:
-        count = await count_primes.submit(int(request.match_info["below"]))  # other requests go on meanwhile
+        count = await count_primes.submit(int(request.match_info["below"]))  # other requests are served meanwhile
     except (tiflow.TaskFailed, tiflow.Canceled, tiflow.errors.Unavailable) as error:
         raise web.HTTPServiceUnavailable(text=str(error)) from error
     return web.json_response({"primes": count})

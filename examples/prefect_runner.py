@@ -85,7 +85,7 @@ class TiflowTaskRunner(TaskRunner):
 
 class _Future(PrefectConcurrentFuture):
     def __reduce__(self) -> tuple[Any, ...]:
-        """As an argument this is tiflow's future, so the task waits without a slot, and gets the final state."""
+        """Pickle as tiflow's future, so a dependent task waits without a slot and receives the final state."""
         return _same, (self.wrapped_future,)
 
 

@@ -72,8 +72,8 @@ processes() {
 }
 
 need_installation() {
-    # by the lock file: `prune` must not delete the directory `versions` of another program
-    [ -e "$PREFIX/.lock" ] || fail "tiflow is not installed in $PREFIX; name another directory with --prefix"
+    # check for the lock file, because `prune` must not delete the directory `versions` of another program
+    [ -e "$PREFIX/.lock" ] || fail "tiflow is not installed in $PREFIX; choose another directory with --prefix"
 }
 
 need_version() {
@@ -84,23 +84,23 @@ need_version() {
 # Only the owner can open the lock file, so other users cannot block an upgrade.
 lock() {
     (umask 077 && : >>"$PREFIX/.lock") 2>/dev/null ||
-        fail "cannot write to $PREFIX; run this as root, or name another directory with --prefix"
+        fail "cannot write to $PREFIX; run this as root, or choose another directory with --prefix"
     exec 9>>"$PREFIX/.lock"
-    flock --nonblock 9 || fail "another install.sh is changing $PREFIX; try again when it has ended"
+    flock --nonblock 9 || fail "another install.sh is changing $PREFIX; try again when it has finished"
 }
 
 check_python() {
     command -v "$PYTHON" >/dev/null ||
-        fail "$PYTHON is not installed; install Python 3.11 or newer (apt-get install python3-venv), or name it with --python"
+        fail "$PYTHON is not installed; install Python 3.11 or newer (apt-get install python3-venv), or specify it with --python"
     "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        fail "$PYTHON is $("$PYTHON" -V 2>&1), but tiflow needs 3.11 or newer; name another one with --python"
+        fail "$PYTHON is $("$PYTHON" -V 2>&1), but tiflow needs 3.11 or newer; choose another interpreter with --python"
     "$PYTHON" -I -c 'import ensurepip, venv' 2>/dev/null ||
-        fail "$PYTHON cannot create virtual environments; install that part of Python (apt-get install python3-venv)"
+        fail "$PYTHON cannot create virtual environments; install the venv module (apt-get install python3-venv)"
 }
 
 # Replaces the script that pip creates. Everything that a process loads or starts later must come from its own version,
-# so neither its command line nor its PATH may lead through the link `current`. libexec has only `tiflow`: tasks keep
-# the `python3` of the machine.
+# so neither its command line nor its PATH may lead through the link `current`. libexec contains only `tiflow`, so
+# tasks keep the `python3` of the machine.
 write_launcher() {
     local directory=$1
     cat >"$directory/bin/tiflow" <<LAUNCHER
@@ -124,7 +124,7 @@ build() {
     local pip=("$directory/bin/python" -I -m pip --disable-pip-version-check --no-input --no-cache-dir)
     "$PYTHON" -I -m venv "$directory" || fail "$PYTHON cannot create $directory; see its error above"
     "${pip[@]}" install --quiet "${@:4}" --require-hashes -r "$pinned" ||
-        fail "cannot install the dependencies in $pinned for $("$PYTHON" -V) on $(uname -m); see the error above. A bundle fits one architecture and certain versions of Python (--python)"
+        fail "cannot install the dependencies in $pinned for $("$PYTHON" -V) on $(uname -m); see the error above. A bundle supports only one architecture and certain Python versions (--python)"
     "${pip[@]}" install --quiet --no-index --no-deps "$wheel" || fail "cannot install $wheel; see the error above"
     if [ -e "$replicate" ]; then
         "${pip[@]}" install --quiet --no-index --no-deps "$replicate" || fail "cannot install $replicate; see the error above"
@@ -133,7 +133,7 @@ build() {
         "${pip[@]}" install --quiet -r "$extra" || fail "cannot install the packages in $extra; see the error above"
     fi
     local conflicts
-    conflicts=$("${pip[@]}" check) || fail "the packages do not fit together; use the requirements.lock of this release: $conflicts"
+    conflicts=$("${pip[@]}" check) || fail "the packages conflict; use the requirements.lock of this release: $conflicts"
     write_launcher "$directory"
     "$directory/bin/tiflow" --version >/dev/null || fail "$wheel does not start; see its error above"
     install -m 0755 "$SELF" "$directory/install.sh"
@@ -144,13 +144,13 @@ install_wheel() {
     local wheel=$1 version directory checksum pinned
     [ -f "$wheel" ] || fail "$wheel: no such file"
     [[ $(basename "$wheel") =~ ^tiflow-([0-9][0-9A-Za-z.+!]*)-.*\.whl$ ]] ||
-        fail "$wheel: the name must be like tiflow-1.2.3-py3-none-any.whl"
+        fail "$wheel: expected a file name like tiflow-1.2.3-py3-none-any.whl"
     version=${BASH_REMATCH[1]}
     directory=$PREFIX/versions/$version
     checksum=$(sha256sum <"$wheel" | cut -d ' ' -f 1)
     pinned=$(dirname "$wheel")/requirements.lock
     [ -f "$pinned" ] || pinned=$(dirname "$wheel")/../requirements.lock
-    [ -f "$pinned" ] || fail "requirements.lock is missing; put the one of this release beside $wheel"
+    [ -f "$pinned" ] || fail "requirements.lock is missing; put this release's copy next to $wheel"
     check_python
     mkdir -p "$PREFIX/versions" 2>/dev/null || true # `lock` reports the error
     lock
@@ -172,12 +172,12 @@ install_wheel() {
     use "$version"
 }
 
-# requirements.lock of a bundle has the hashes of its wheels, also of those that were built from source (pysyncobj).
+# A bundle's requirements.lock lists the hashes of all its wheels, including wheels built from source (pysyncobj).
 install_bundle() {
     local wheels=("$HERE"/wheels/tiflow-*.whl)
     [ ${#wheels[@]} = 1 ] ||
-        fail "expected one tiflow-*.whl in $HERE/wheels, found ${#wheels[@]}; run the install.sh of an unpacked bundle, or name a wheel (see --help)"
-    # the settings of pip on this machine could name other sources of packages
+        fail "expected one tiflow-*.whl in $HERE/wheels, found ${#wheels[@]}; run the install.sh of an unpacked bundle, or specify a wheel (see --help)"
+    # this machine's pip settings could point to other package sources
     PIP_CONFIG_FILE=/dev/null install_wheel "${wheels[0]}" --isolated --no-index --only-binary :all: --find-links "$HERE/wheels"
 }
 
@@ -239,7 +239,7 @@ remove() {
     pids=$(processes "$1")
     [ -z "$pids" ] || fail "version $1 is used by the processes $pids; restart or stop them first"
     [ "$1" != "$(linked previous)" ] || rm "$PREFIX/previous"
-    rm -f "$PREFIX/versions/$1/.installed" # first: the removal may be interrupted
+    rm -f "$PREFIX/versions/$1/.installed" # do this first, because the removal may be interrupted
     rm -rf "$PREFIX/versions/$1"
     echo "removed $1"
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the image of tiflow and runs clusters with docker-compose. See `run-engine.sh help`.
+# Builds the tiflow image and runs clusters with docker-compose. See `run-engine.sh help`.
 set -euo pipefail
 
 ROOT=$(cd "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/../.." && pwd)
@@ -40,10 +40,10 @@ fail() {
 need_docker() {
     command -v docker >/dev/null || fail "docker is not installed: see https://docs.docker.com/engine/install"
     docker version >/dev/null 2>&1 ||
-        fail "the docker daemon does not answer (${DOCKER_HOST:-unix:///var/run/docker.sock}): start it, or add yourself to the group docker"
+        fail "the docker daemon is not responding (${DOCKER_HOST:-unix:///var/run/docker.sock}): start it, or add yourself to the group docker"
 }
 
-# Sets COMPOSE to the command of docker-compose 2 or newer.
+# Sets COMPOSE to the command that runs docker-compose 2 or newer.
 need_compose() {
     local version old=
     if command -v docker-compose >/dev/null; then
@@ -77,7 +77,7 @@ find_files() {
         elif [ -f "$ROOT/$file" ]; then
             FLAGS+=(-f "$(readlink -f "$ROOT/$file")")
         else
-            fail "$file: there is no such file, neither here nor in $ROOT; the files of this project are in ./$CLUSTERS"
+            fail "$file: file not found here or in $ROOT; this project's files are in ./$CLUSTERS"
         fi
     done
 }
@@ -104,8 +104,8 @@ build_local() {
 }
 
 deploy() {
-    [[ $READY_S =~ ^[1-9][0-9]*$ ]] || fail "READY_S = $READY_S: must be a whole number of seconds, as 120"
-    [[ $DATA = /* ]] || fail "TIFLOW_DATA = $DATA: must be an absolute path, as /var/lib/tiflow-compose"
+    [[ $READY_S =~ ^[1-9][0-9]*$ ]] || fail "READY_S = $READY_S: must be a whole number of seconds, such as 120"
+    [[ $DATA = /* ]] || fail "TIFLOW_DATA = $DATA: must be an absolute path, such as /var/lib/tiflow-compose"
     find_files "$@"
     need_docker
     need_compose
@@ -138,13 +138,13 @@ READY
     addresses=$(published_masters)
     [ -n "$addresses" ] || return 0
     save_token "$addresses" ||
-        fail "the cluster is ready, but its token cannot be saved in $TOKENS: set XDG_CONFIG_HOME to a directory that you can write, and deploy again"
+        fail "the cluster is ready, but its token cannot be saved in $TOKENS: set XDG_CONFIG_HOME to a writable directory, and deploy again"
     echo
     save_context "$addresses"
     cat <<ACCESS
 Dashboard: https://127.0.0.1:10250/
   log in with the token in  $TOKENS/${addresses%%$'\n'*}
-  your browser warns unless it trusts  $TOKENS/${addresses%%$'\n'*}.ca.pem
+  your browser will show a warning unless it trusts  $TOKENS/${addresses%%$'\n'*}.ca.pem
 ACCESS
 }
 
@@ -165,7 +165,7 @@ save_token() (
     done
 )
 
-# Removes the files of save_token, unless another cluster has replaced them.
+# Removes the files that save_token wrote, unless another cluster has replaced them.
 remove_token() {
     local token address
     token=$(compose exec -T prepare cat /keys/masters/ops.token 2>/dev/null) || return 0
@@ -175,7 +175,7 @@ remove_token() {
 }
 
 # Saves a context with the masters in $1, and makes it the current one unless the user has chosen another. This machine
-# may have no `tiflow`, so the file is edited as text.
+# may not have `tiflow` installed, so the file is edited as text.
 save_context() {
     local others first=${1%%$'\n'*} list=${1//$'\n'/\", \"}
     others=$(other_contexts)
@@ -208,7 +208,7 @@ remove_context() {
     echo "Removed the context $CONTEXT from $CONTEXTS."
 }
 
-# Prints the file of contexts without the context of this cluster. Comments are kept.
+# Prints the contexts file without the context of this cluster. Comments are kept.
 other_contexts() {
     [ -e "$CONTEXTS" ] || return 0
     LC_ALL=C awk -v name="$CONTEXT" '
@@ -220,7 +220,7 @@ other_contexts() {
     ' "$CONTEXTS"
 }
 
-# Replaces the file of contexts with the text $1, atomically. A link to the file is kept.
+# Replaces the contexts file with the text $1, atomically. A link to the file is kept.
 write_contexts() {
     local file draft
     file=$(readlink -f "$CONTEXTS")
@@ -240,13 +240,13 @@ read_config() {
 
 check_images() {
     docker image inspect "$TIFLOW_IMAGE" >/dev/null 2>&1 ||
-        fail "there is no image $TIFLOW_IMAGE: build it with \`run-engine.sh build\`, or name another one in TIFLOW_IMAGE"
+        fail "there is no image $TIFLOW_IMAGE: build it with \`run-engine.sh build\`, or set TIFLOW_IMAGE to another image"
     local image told
     while read -r image; do
         docker image inspect "$image" >/dev/null 2>&1 && continue
         echo "pulling $image"
         told=$(docker pull --quiet "$image" 2>&1) ||
-            fail "there is no image $image, and it cannot be pulled ($(tail -n 1 <<<"$told")): load it with \`docker load\`, or name another one (TIFLOW_MYSQL_IMAGE for MySQL's)"
+            fail "there is no image $image, and it cannot be pulled ($(tail -n 1 <<<"$told")): load it with \`docker load\`, or choose another image (TIFLOW_MYSQL_IMAGE for MySQL)"
     done < <(sed -n 's/^    image: //p' <<<"$CONFIG" | sort -u)
 }
 
@@ -255,7 +255,7 @@ containers() {
     docker ps --all --filter "label=com.docker.compose.project=$PROJECT" --format "$1"
 }
 
-# Sets DATA to the directory in the configuration, where an .env file counts, too. A deployed cluster must keep its one.
+# Sets DATA to the directory in the configuration, including any .env file. A deployed cluster must keep its directory.
 check_data() {
     local wanted used
     wanted=$(sed -n 's/^ *tiflow.data: //p' <<<"$CONFIG")
@@ -285,7 +285,7 @@ check_running() {
     [ -z "$masters" ] || [ "$masters" = "$(grep '^server-master-' <<<"$SERVICES" | sort -u | paste -sd ' ')" ] ||
         fail "a cluster with other masters is running ($masters), and the number of masters cannot change: deploy a file with the same masters, or move the cluster (docs/runbooks.md)"
     gone=$(comm -23 <(echo "$there") <(sort -u <<<"$SERVICES") | paste -sd ' ')
-    [ -z "$gone" ] || echo "removing what is not in $FILES: $gone"
+    [ -z "$gone" ] || echo "removing services that are not in $FILES: $gone"
 }
 
 # Refuses the data of a cluster with another number of masters. Only the masters and root can read that data, so a
@@ -304,7 +304,7 @@ check_members() {
     done < <(grep -o '"members":\[[^]]*' <<<"$identities")
 }
 
-# Reports ports that are in use. The error of docker itself is hard to understand.
+# Reports ports that are in use. Docker's own error is hard to understand.
 check_ports() {
     local port ours
     # `docker ps` shows no ports of a container that is restarting
@@ -313,7 +313,7 @@ check_ports() {
     while read -r port; do
         grep -qx "$port" <<<"$ours" && continue
         if (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; then
-            fail "port $port of this machine is in use: stop what listens there (\`ss -ltnp 'sport = :$port'\` names it)"
+            fail "port $port of this machine is in use: stop the process that is using it (\`ss -ltnp 'sport = :$port'\` shows which)"
         fi
     done < <(sed -n 's/^ *published: "\([0-9]*\)"/\1/p' <<<"$CONFIG")
 }

@@ -8,7 +8,7 @@ from reports import web
 
 @pytest.fixture(autouse=True)
 def without_cluster(tiflow_eager):
-    web.cluster.cache_clear()  # each test has a client of its own
+    web.cluster.cache_clear()  # each test uses its own client
 
 
 def test_a_report_tells_which_servers_are_unreachable():

@@ -86,7 +86,7 @@ services:
       - --sandbox-user=tiflow-task
       - --ca-path=/keys/ca.pem
       - --token-file=/keys/token
-    # To run tasks as the user tiflow-task. Docker gives capabilities only to root. Tasks have none.
+    # To run tasks as the user tiflow-task. Docker grants capabilities only to root. Tasks run without any.
     user: "0:0"
     cap_add: [CHOWN, KILL, SETGID, SETUID]
     volumes: ["./config:/config:ro", "/var/lib/tiflow/executor"]

@@ -11,7 +11,7 @@ services:
       - ../monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
       - keys-prometheus:/keys:ro
       - prometheus:/prometheus
-    # Not the network of the executors: Prometheus and Grafana have no login.
+    # Kept off the executors' network, because Prometheus and Grafana require no login.
     networks: [database, monitoring]
     ports: ["127.0.0.1:9090:9090"]
     depends_on: {prepare: {condition: service_healthy}}

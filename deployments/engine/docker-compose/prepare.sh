@@ -11,22 +11,22 @@ done
 cd /keys/masters
 umask 077
 if ! test -e ca.pem; then
-    rm -f ca-key.pem # of a start that was interrupted
+    rm -f ca-key.pem # left over from an interrupted start
     /tiflow cert ca .
 fi
 for name in ops prometheus executor-0 executor-1 executor-2; do
     test -s "$name.token" || /tiflow token create --offline >"$name.token"
 done
-# The image of MySQL reads these files as root.
+# The MySQL image reads these files as root.
 for file in /keys/mysql/password /keys/mysql/root-password; do
     test -s "$file" || od -An -N16 -tx1 /dev/urandom | tr -d ' ' >"$file"
 done
 printf '[client]\npassword=%s\n' "$(cat /keys/mysql/password)" >mysql.cnf.new
 chown $MASTER_UID:$MASTER_UID mysql.cnf.new
-mv mysql.cnf.new mysql.cnf # in one step, because masters may be running after a reboot
+mv mysql.cnf.new mysql.cnf # atomically, because masters may be running after a reboot
 chown $MASTER_UID:$MASTER_UID ./*
 
-# give NAME UID: copies the certificate of the CA and the token NAME into the volume NAME
+# give NAME UID: copies the CA certificate and the token NAME into the volume NAME
 give() {
     install -C -m 0444 ca.pem "/keys/$1/ca.pem"
     install -C -m 0400 -o "$2" -g "$2" "$1.token" "/keys/$1/token"

@@ -1,8 +1,8 @@
 # Image for masters, executors and the command line. Build it from the root of the repository:
 #   docker build -f deployments/engine/docker/Dockerfile -t dataflow:test .
 ARG BASE=python:3.11-slim
-# `make release` builds for another architecture with the base image of this machine in the first stage, and with
-# PIP_OPTIONS that select the wheels. Only the last stage is emulated then.
+# `make release` cross-builds by running the first stage on this machine's base image, with PIP_OPTIONS that select
+# the wheels for the other architecture. That way, only the last stage is emulated.
 ARG BUILD_BASE=${BASE}
 
 FROM ${BUILD_BASE} AS build
@@ -46,7 +46,7 @@ RUN if ! { command -v curl && command -v tini; }; then \
     install -d -o tiflow -g tiflow /data /certs && \
     install -d -o tiflow -g tiflow -m 0700 /tmp/df/master /tmp/df/executor /var/lib/tiflow/executor
 COPY --from=build /opt/tiflow /opt/tiflow
-# fails if the wheels do not fit the base image
+# fails if the wheels are incompatible with the base image
 RUN /opt/tiflow/bin/python -B -c 'import tiflow.exec.main, tiflow.master.main, tiflow_replicate.job' && /opt/tiflow/bin/tiflow --version
 COPY conf /etc/tiflow
 COPY examples /opt/tiflow/examples

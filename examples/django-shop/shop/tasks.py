@@ -18,7 +18,7 @@ per_customer = tiflow.Limit("per-customer", concurrency=1, key="customer")
 def send_invoice(customer: str, order_id: int) -> int:
     order = Order.objects.get(id=order_id)
     order.total_cents = order.quantity * PRICE_CENTS
-    # A call runs again if its machine is lost. Its key stays the same, so receivers can drop the second mail.
+    # A call runs again if its machine is lost. Its key stays the same, so receivers can drop the duplicate.
     headers = {"Message-ID": f"<{tiflow.current().key}@shop.example>"}
     text = f"Please pay {order.total_cents / 100:.2f} EUR."
     EmailMessage(f"Invoice {order.id}", text, to=[customer], headers=headers).send()

@@ -15,7 +15,7 @@ class Report:
 
 @tiflow.task(calls_per_worker=100, retries=2, retry_on=OSError, backoff="200ms", timeout="30s", limit=per_host)
 async def probe(host: str, port: int) -> float:
-    """Return the time that a connection takes, in milliseconds."""
+    """Return the time it takes to connect, in milliseconds."""
     began = time.monotonic()
     _, writer = await asyncio.open_connection(host, port)
     writer.close()

@@ -85,7 +85,7 @@ def test_a_function_is_started_from_its_form(person: Person, http: Http, cluster
 
     person.page.route("**/start*", lose_answer, times=1)
     form.get_by_label("customer").press("Enter")
-    expect(form.get_by_role("alert")).to_contain_text("it may have made the change")
+    expect(form.get_by_role("alert")).to_contain_text("the change may have been applied")
     person.faults.pop()
     form.get_by_role("button", name="Start job").dblclick()
     expect(person.page.locator("h1")).to_have_text(lost[0])

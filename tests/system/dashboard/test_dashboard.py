@@ -36,8 +36,8 @@ def test_a_broken_panel_leaves_the_page_of_its_job_usable(visit, new_cluster, tm
     person = visit(Http.of(cluster))
 
     for job_type, text in {
-        "throws": "The panel for throws jobs has failed: Error: on purpose",
-        "invalid": "The panel for invalid jobs has failed: SyntaxError",
+        "throws": "The panel for throws jobs failed: Error: on purpose",
+        "invalid": "The panel for invalid jobs failed: SyntaxError",
         "good": "Panel of good",
     }.items():
         cluster.client().start({"type": job_type}, id=job_type)
@@ -67,7 +67,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     person.sees("Attempt 1 Failed*exit code 3*Attempt 2 Failed", "Load older output", "69999 70000")
     expect(person.main.locator(".stderr .color-1")).to_have_text("<img src=x>")
     person.main.get_by_label("Find lines").fill("1234")
-    person.sees("4 matching lines in the part")
+    person.sees("4 matching lines in the loaded output")
     person.finds_it_accessible()
     person.chooses("Load older output")
     person.sees("17 matching lines")
@@ -77,7 +77,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
 
     for tab, text in {
         "tasks&state=failed": "index/2 Failed exit code 3*e1 2",
-        "timeline": "The longest first*index/2 Failed e1",
+        "timeline": "Longest first*index/2 Failed e1",
         "events": "Submitted*Ended",
         "spec": '"KEY": "',
         "": "index Failed 75 % pack Skipped*3 succeeded*1 failed*Slowest",
@@ -116,7 +116,7 @@ def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(perso
 def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Person, http: Http):
     for id in ("stuck-a", "stuck-b", "stuck-c"):
         http("POST", "jobs", WAITS | {"id": id})
-    person.opens("jobs/stuck-a", "Why tasks wait Needs nowhere: 0 of 1")
+    person.opens("jobs/stuck-a", "Why tasks are waiting Needs nowhere: 0 of 1")
     person.opens("jobs?q=stuck", "stuck-c true Waiting Needs nowhere")
     for verb, state in {"Pause": "Paused", "Resume": "Waiting", "Cancel": "Canceled", "Delete": ""}.items():
         person.tabs_to(person.main.get_by_role("link", name="stuck-c"))
@@ -149,12 +149,12 @@ def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, ht
     http("DELETE", "jobs/twice")
     http("POST", "jobs", WAITS | {"id": "twice"})
     person.presses("Enter")
-    person.sees("This no longer applies: twice is another job by now")
+    person.sees("This no longer applies: twice is now a different job")
     person.presses("Escape")
     expect(person.main.locator("h1")).to_be_focused()
 
     person.page.route("**/v1/jobs/twice?*", lambda route: route.fulfill(status=504))
-    person.sees("This is not current")
+    person.sees("This data is out of date")
     person.page.close()
     person.faults[:] = [fault for fault in person.faults if not fault.startswith("Failed to load resource")]
 
@@ -275,20 +275,20 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     with lines.open("a") as file:
         file.write("after\n")
     expect(person.main.get_by_role("region", name="Output")).to_have_text("before after")
-    person.sees("does not answer*Work continues")
+    person.sees("is not responding*Work continues")
     expect(person.page.locator("footer")).to_contain_text("Live")
     person.chooses("Attempt 1", "link")
     person.sees(f"{executor} was last seen")
     person.opens("", f"Gone {executor}", "Masters 2 of 3")
 
     cluster.kill(first)
-    person.sees("No quorum*This page shows the state of")
+    person.sees("No quorum*This page shows data from")
     person.page.reload()
     for view, text in {
         "": "Tasks per second unknown",
         "jobs": "tail -f*Running",
         "jobs/tail": "1 running",
-        "executors": f"it is unknown*{executor}*Gone",
+        "executors": f"health are unknown*{executor}*Gone",
         "schedules": "There are no schedules",
         "projects": "default 1",
         "masters": "Unreachable*Unreachable*Leaders",
@@ -301,7 +301,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     expect(person.page.get_by_role("dialog").get_by_role("alert")).to_contain_text("leader")
     person.presses("Escape")
     cluster.kill(last)
-    person.sees("The master does not answer This page shows the state of", "tail -f*Running")
+    person.sees("The master is not responding This page shows data from", "tail -f*Running")
     for name in cluster.masters:
         cluster.restart(name)
     expect(person.page.locator("header")).to_contain_text("Healthy")

@@ -71,10 +71,10 @@ def test_the_busiest_keys_are_harmless_and_stay_in_their_project(person: Person,
     items = ["calm", *["<img src=x>\x1b"] * 4]
     http("POST", "jobs", {"id": "crawl", "project": "shop", "argv": ["sleep", "600"], "items": items, "limit": limit})
 
-    person.opens("limits", "<b>host shop*Concurrency full")
+    person.opens("limits", "<b>host shop*No free slots")
     person.finds_it_accessible()
     person.chooses("<b>host", "link")
-    person.sees("sleep shop:crawl", r"<img src=x>\x1b*Concurrency full 1 of 1 unlimited 3 calm No queue")
+    person.sees("sleep shop:crawl", r"<img src=x>\x1b*No free slots 1 of 1 unlimited 3 calm No queue")
     person.finds_it_accessible()
 
     assert r"<img src=x>\x1b" in cluster.cli("limit", "list", "<b>host").stdout
@@ -92,7 +92,7 @@ def test_an_executor_shows_use_beside_requests_and_its_reservations(person: Pers
     eventually(lambda: holder.info().running)
     large = client.command(["true"], id="large", gpu=2, priority=5)
 
-    person.opens("executors", "e1 Keeps room for large", "unknown of 2")
+    person.opens("executors", "e1 Reserved for large", "unknown of 2")
     person.finds_it_accessible()
     person.chooses("e1", "link")
     person.sees("large 1 slot, gpu=2", "0 NVIDIA A100-SXM4-80GB 0.5 90 %", "1 Tesla T4 0 unknown 1 GiB of 15 GiB")

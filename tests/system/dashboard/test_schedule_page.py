@@ -120,7 +120,7 @@ def test_an_old_dialog_does_not_run_a_time_twice(person: Person, cluster: Cluste
     person.chooses("Run this time…")
     run("02")
     person.chooses("Start run")
-    person.sees("This time now has another run")
+    person.sees("Another run has been started for this time")
     person.presses("Escape")
     assert len(http.all("jobs?schedule=once", "jobs", "id")) == 4
 
@@ -135,7 +135,7 @@ def test_needs_attention_reaches_zero(person: Person, http: Http):
         http("GET", f"jobs/bad{number}?wait=30s")
     hook = {"url": "http://127.0.0.1:1/", "retries": 0}
     http("POST", "jobs", {"id": "told", "argv": ["true"], "on-success": hook})
-    person.opens("jobs/told", "Notification Not delivered · 1 attempt", "Log of the delivery")
+    person.opens("jobs/told", "Notification Not delivered · 1 attempt", "Delivery log")
     person.opens("", "Failed bad7", "Undelivered told", "More failed jobs")
 
     person.chooses("Acknowledge bad7, failed")

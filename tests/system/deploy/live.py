@@ -156,7 +156,7 @@ def upgrade(cluster: Cluster) -> None:
 def scale_in(cluster: Cluster) -> None:
     cluster.submit("fewer", 60)
     printed = cluster.deploy("3m1e.yaml")
-    if "removing what is not in" not in printed or not printed.count("executor-1 executor-2"):
+    if "removing services that are not in" not in printed or not printed.count("executor-1 executor-2"):
         raise Failed(f"the output does not name the removed containers: {printed}")
     left = {name for name in cluster.services() if name.startswith("executor-")}
     if left != {"executor-0"}:

@@ -69,20 +69,20 @@ INVALID = {
     "executor.config=slots = 8": "use the value executor.slots",
     f"{GROUP}.config=drain-timeout = '1h'": f"use the value {GROUP}.terminationGracePeriodSeconds",
     "serverMaster.config=data-dir = '/x'": "serverMaster.config: the chart sets data-dir",
-    "serverMaster.config=http.cluster-name = 'x'": "below a line [http]",
+    "serverMaster.config=http.cluster-name = 'x'": "in an [http] section",
     f"{SCALED},serverMaster.config=[executor-groups.default]": "the chart sets [executor-groups.default]",
     "metadata.externalUrlSecret=db": "set metadata.mysql.enabled = false",
-    "executor.labels.build=20261225": "executor.labels.build = 20261225: must be a text",
+    "executor.labels.build=20261225": "executor.labels.build = 20261225: must be a string",
     "executor.labels.a/b=c": 'executor.labels: the name "a/b" must be',
     "executor.labels.a=b\\,c": "without a comma",
     f"{GROUP}.resources.limits.memory=256Mi": f"lower {GROUP}.resources.requests.memory",
     "executor.containerSecurityContext.runAsUser=1000": 'set executor.taskUser: ""',
     f"{GROUP}.podSecurityContext.runAsNonRoot=true": f'set {GROUP}.taskUser: ""',
-    f"{ACCOUNT},{GROUP}.serviceAccount.annotations.role=other": "give each its own serviceAccount.name",
+    f"{ACCOUNT},{GROUP}.serviceAccount.annotations.role=other": "give each component its own serviceAccount.name",
     "tls.enabled=false": "tls: was replaced by security",
     f"{GROUP}.replica=1": "replica",
     f"{GROUP}.env[0].name=A": f"use {GROUP}.extraEnv",
-    f"{GROUP}.labels.group=h": "this label is the name of the group",
+    f"{GROUP}.labels.group=h": "this label is reserved for the group name",
     f"{GROUP}.config=[labels]": f"move the labels to {GROUP}.labels",
     "executorGroups.default.replicas=1": "set the values of the default group in executor",
     "executor.autoscaling.enabled=true": "set executor.slots or executor.resources.limits.cpu",
@@ -421,7 +421,7 @@ def test_the_notes_warn_of_unreadable_tokens_missing_metrics_and_missing_backups
     )
     text = warnings(settings)
     assert 'set executor.taskUser: ""' in text
-    assert "need the metrics of masters: prometheusRule, executor.autoscaling" in text
+    assert "need the masters' metrics: prometheusRule, executor.autoscaling" in text
     assert "has no backup" in text
     for backup in ("backup.enabled=true", 'serverMaster.config=[backup]\nto = "s3://bucket"'):
         assert not warnings(f"{settings},executor.taskUser=,serviceMonitor.enabled=true,{backup}")

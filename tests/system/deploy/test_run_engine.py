@@ -127,7 +127,7 @@ def test_a_file_is_searched_in_the_current_directory_and_then_in_the_repository(
         assert f"-f {COMPOSE / '3m3e.yaml'} up --detach --remove-orphans --wait --wait-timeout 120" in call
     assert len(docker.calls("up --detach")) == 2
     assert nowhere[0] == 1
-    assert "3m3e.yaml: there is no such file, neither here nor in" in nowhere[1]
+    assert "3m3e.yaml: file not found here or in" in nowhere[1]
 
 
 def test_the_token_for_clients_is_saved_privately_and_removed_with_the_cluster(docker: FakeDocker, tmp_path: Path):
@@ -207,7 +207,7 @@ def test_services_that_are_not_in_the_file_are_removed_and_listed(docker: FakeDo
 
     code, output = docker.run_engine("deploy", "1m1e.yaml")
 
-    assert (code, output.splitlines()[0]) == (0, "removing what is not in 1m1e.yaml: executor-1 grafana")
+    assert (code, output.splitlines()[0]) == (0, "removing services that are not in 1m1e.yaml: executor-1 grafana")
     assert len(docker.calls("up --detach --remove-orphans")) == 1
 
 
@@ -264,7 +264,7 @@ def test_a_port_in_use_is_reported_unless_the_cluster_itself_uses_it(docker: Fak
         service = f'{{image: "dataflow:test", ports: ["127.0.0.1:{port}:10240"]}}'
         file.write_text(f"services:\n  server-master-0: {service}\n")
 
-        assert f"port {port} of this machine is in use: stop what listens there" in docker.rejection(
+        assert f"port {port} of this machine is in use: stop the process that is using it" in docker.rejection(
             "deploy", str(file)
         )
         docker.set_state(services="server-master-0", ports=f'"HostPort":"{port}"')
@@ -292,7 +292,7 @@ def test_missing_requirements_are_reported_with_a_remedy(docker: FakeDocker, tmp
     )
     docker.set_state(down="yes")
     for command in (["deploy", "1m1e.yaml"], ["stop", "1m1e.yaml"], ["logs"], ["build"], ["build-local"]):
-        assert "the docker daemon does not answer (unix:///none): start it" in docker.rejection(
+        assert "the docker daemon is not responding (unix:///none): start it" in docker.rejection(
             *command, DOCKER_HOST="unix:///none"
         )
     assert docker.run_engine("dance")[0] == 2

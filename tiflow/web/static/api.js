@@ -22,7 +22,7 @@ export async function request(url, options = {}) {
   if (response?.ok) return Object.assign(response, { json: async () => parse(await response.text()) });
   const body = await response?.json().catch(() => null);
   const message = body?.message?.replace(/[;.] GET \/api.*/, "").replaceAll("`", ""); // without advice for programs
-  const silence = `the master does not answer${options.method ? "; it may have made the change" : ""}`;
+  const silence = `the master is not responding${options.method ? "; the change may have been applied" : ""}`;
   if (response?.status === 401 && url !== "login") refusal.value = message ?? "refused";
   throw Object.assign(new Error(message ?? silence), { status: body?.code ? response.status : 0 });
 }
@@ -31,7 +31,7 @@ export async function request(url, options = {}) {
 addEventListener("storage", ({ key }) => key === SESSION && location.reload());
 
 export async function logIn(token) {
-  if (!/^[\w.-]+$/.test(token)) throw new Error("this is not a token; it has the form tf_ID_SECRET");
+  if (!/^[\w.-]+$/.test(token)) throw new Error("invalid token; expected the form tf_ID_SECRET");
   const response = await request("login", { method: "POST", headers: { authorization: `Bearer ${token}` } });
   localStorage.setItem(SESSION, (await response.json()).session_key);
   location.reload();

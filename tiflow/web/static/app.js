@@ -23,8 +23,9 @@ const TOAST_MS = 6000;
 /** The entry of the navigation that the current page belongs to. */
 const section = computed(() => route.value.page.replace(/^functions$/, "apps"));
 const pageHref = (page) => href(page === "overview" ? "" : page);
-const NotLoaded = () => html`<${Empty} title="This page could not be loaded">Reload it when a master answers.<//>`;
-const NoSuchPage = () => html`<${Empty} title="There is no such page"><a href="#/">Go to the overview</a><//>`;
+const NotLoaded = () =>
+  html`<${Empty} title="This page could not be loaded">Reload it once a master is reachable.<//>`;
+const NoSuchPage = () => html`<${Empty} title="Page not found"><a href="#/">Go to the overview</a><//>`;
 
 const moduleName = computed(() => {
   const { page, name } = route.value;
@@ -54,7 +55,7 @@ const degraded = (title, text) => ({ state: "degraded", title, text });
 function describeAge(readAtMs, contactMs, nowMs) {
   if (!contactMs) return "The age of this data is unknown.";
   const ageMs = Date.now() - readAtMs + Number(contactMs);
-  return `This page shows the state of ${timeOfDay(nowMs - ageMs + 500)}, ${duration(ageMs, true)} ago.`;
+  return `This page shows data from ${timeOfDay(nowMs - ageMs + 500)}, ${duration(ageMs, true)} ago.`;
 }
 
 /** A master that listens on all interfaces is reached at the host of its Raft address. */
@@ -66,26 +67,26 @@ function httpAddressOf(master) {
 function connectionTrouble(error, masters, age) {
   const others = masters.map(httpAddressOf).filter((address) => address && address !== location.host);
   const advice = others.length ? ` Try another master: ${others.join(", ")}.` : "";
-  return { state: "unknown", title: capital(error?.message ?? "the master does not answer"), text: age + advice };
+  return { state: "unknown", title: capital(error?.message ?? "the master is not responding"), text: age + advice };
 }
 
 function describeSilence(master, masters) {
   const peers = masters.flatMap((one) => one.peers);
   const silentMs = peers.find((peer) => [master.name, master.address].includes(peer.name))?.last_contact_ms;
-  if (silentMs) return `Its last contact was ${duration(silentMs, true)} ago. `;
+  if (silentMs) return `Last contact was ${duration(silentMs, true)} ago. `;
   const election = masters.find((one) => one.is_leader)?.leaders.at(-1);
   if (!election) return "";
   const [, , electedAtMs] = election;
-  return `It has been silent since ${timeOfDay(electedAtMs)} or earlier. `;
+  return `It has not responded since ${timeOfDay(electedAtMs)} or earlier. `;
 }
 
 function* masterTroubles(masters) {
   for (const master of masters) {
     if (master.error) {
-      const text = `${describeSilence(master, masters)}Work continues. Start it again before another one fails.`;
-      yield degraded(`Master ${master.name} does not answer`, text);
+      const text = `${describeSilence(master, masters)}Work continues. Restart this master before another one fails.`;
+      yield degraded(`Master ${master.name} is not responding`, text);
     } else if (master.disk !== "ok") {
-      const advice = `Free up to ${bytes(master.disk_reserve_bytes)} or more.`;
+      const advice = `At least ${bytes(master.disk_reserve_bytes)} must be free.`;
       const text = `${bytes(master.disk_free_bytes)} are free. ${advice}`;
       yield degraded(`The disk of ${master.name} is nearly full`, text);
     }
@@ -99,17 +100,17 @@ function* raftTroubles({ trouble, masters }, leader, age) {
     yield { state: "down", title: capital(title), text: `${capital(details.join(": "))}. ${consequence}` };
     return;
   }
-  if (!leader) yield degraded("This master has no contact with the leader", age);
+  if (!leader) yield degraded("This master cannot reach the leader", age);
   yield* masterTroubles(masters);
 }
 
 function* databaseTroubles({ state, error, archive_error, backup_error }) {
   if (state === "unavailable") {
     const text = `Work continues, but no jobs expire and expired jobs cannot be read. Check the database: ${error}`;
-    yield degraded("The database does not answer", text);
+    yield degraded("The database is not responding", text);
   }
-  if (archive_error) yield degraded("The archive has an error", archive_error);
-  if (backup_error) yield degraded("The last backup has failed", backup_error);
+  if (archive_error) yield degraded("The archive reported an error", archive_error);
+  if (backup_error) yield degraded("The last backup failed", backup_error);
 }
 
 /** Each {@link Trouble} of the cluster or of this view of it, the worst first. Checked with each tick of `now`. */
@@ -194,7 +195,7 @@ function Settings() {
     <${Choice} label="Theme" setting=${theme} options=${{ system: "System", light: "Light", dark: "Dark" }} />
     <p>Updates <b>${describeUpdates()}</b></p>
     ${caller.value && html`<${Caller} ...${caller.value} />`}
-    <button onClick=${() => openDialog("Keys")}>Keys <kbd>?</kbd></button>
+    <button onClick=${() => openDialog("Keys")}>Shortcuts <kbd>?</kbd></button>
     ${sessionKey && html`<button onClick=${logOut}>Log out</button>`}
   </footer>`;
 }
@@ -203,7 +204,7 @@ function View() {
   const [error, reset] = useErrorBoundary((thrown) => reportError(thrown));
   if (error) {
     addEventListener("hashchange", reset, { once: true });
-    return html`<${Empty} title="This page has a bug">${String(error)}<//>`;
+    return html`<${Empty} title="This page failed to render">${String(error)}<//>`;
   }
   return html`<${views.value[moduleName.value] ?? Loading} key=${route.value.name} ...${route.value} />`;
 }

@@ -39,7 +39,7 @@ function Confirm({ title, text, verb, isDangerous, stops, fields = [], form, run
       if (dialog.value === own) dialog.value = null;
     } catch ({ message }) {
       if (dialog.value === own) setState({ error: capital(message) });
-      else toast.value = `${verb} has failed: ${message}`;
+      else toast.value = `${verb} failed: ${message}`;
     }
   };
   const count = stops?.(values) ?? 0;

@@ -9,9 +9,9 @@ import { Command, Note } from "./ui.js";
 const Sources = () =>
   html`<dl>
     <dt>On your own machine</dt>
-    <dd>Run <code>tiflow ui</code>, or open the address that <code>tiflow dev</code> has printed.</dd>
+    <dd>Run <code>tiflow ui</code>, or open the address that <code>tiflow dev</code> printed.</dd>
     <dt>In a new cluster</dt>
-    <dd>Each master has a token in the file <code>admin-token</code> in its data directory.</dd>
+    <dd>Each master stores a token in the file <code>admin-token</code> in its data directory.</dd>
     <dt>From an administrator</dt>
     <dd><${Command} text="tiflow token create NAME --role viewer" /></dd>
   </dl>`;

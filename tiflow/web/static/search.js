@@ -88,9 +88,9 @@ const KEYS = {
 const keyCaps = (keys) => keys.split(" ").map((key) => html` <kbd>${key}</kbd>`);
 
 export const Keys = () =>
-  html`<${Modal} label="Keys">
+  html`<${Modal} label="Keyboard shortcuts">
     <form>
-      <h2>Keys</h2>
+      <h2>Keyboard shortcuts</h2>
       <${Facts} rows=${Object.entries(KEYS).map(([text, keys]) => [text, keyCaps(keys)])} />
       <div class="actions">
         <button type="button" class="button" onClick=${() => (dialog.value = null)}>Close</button>

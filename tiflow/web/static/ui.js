@@ -200,11 +200,11 @@ export function Loading() {
 export function loaded({ data = null, error = null, readAtMs = 0 }, show) {
   if (!data && !error) return html`<${Loading} />`;
   if (!data) {
-    const title = error.status === 404 ? "Not found" : "This cannot be shown";
+    const title = error.status === 404 ? "Not found" : "Failed to load";
     return html`<${Empty} title=${title}>${capital(error.message)}<//>`;
   }
   const isOld = error && (error.status > 0 || !readAtMs || !overview.state.value.error);
   // an answer that was not read yet is that of the previous filter
-  return html`<${Note}>${isOld && `This is not current: ${error.message}.`}<//>
+  return html`<${Note}>${isOld && `This data is out of date: ${error.message}.`}<//>
     <div class="answer" aria-busy=${!readAtMs || null}>${show(data)}</div>`;
 }

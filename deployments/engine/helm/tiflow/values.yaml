@@ -1,10 +1,10 @@
-# All values with their defaults. Other keys are refused (values.schema.json).
+# All values with their defaults. Unknown keys are rejected (values.schema.json).
 
 # Objects are named RELEASE-..., RELEASE-nameOverride-... or fullnameOverride-... Do not change these after installation.
 nameOverride: ""
 fullnameOverride: ""
 clusterDomain: cluster.local
-# For all objects and pods.
+# Added to all objects and pods.
 commonLabels: {}
 commonAnnotations: {}
 
@@ -13,7 +13,7 @@ global:
   # Replaces the registry of all images.
   imageRegistry: ""
   imagePullSecrets: []
-  # For each volume without a storageClassName.
+  # Used for each volume without a storageClassName.
   storageClass: ""
 
 image:
@@ -25,14 +25,14 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# For all pods. A component adds to the labels and annotations, and replaces the others.
+# Defaults for all pods. A component's labels and annotations are added to these; its other keys replace these.
 podLabels: {}
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: ""
-# For all pods but MySQL.
+# Applies to all pods except MySQL.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -48,35 +48,37 @@ serverMaster:
   config: ""
   logLevel: info
   storage:
-    # For the archive ([archive] size-max, 4 GiB) and two snapshots ([metadata] memory-max, 4 GiB each). Also for large
+    # Holds the archive ([archive] size-max, 4 GiB) and two snapshots ([metadata] memory-max, 4 GiB each), plus large
     # checkpoints, the data of schedules, and all data while fewer than two nodes have an executor (docs/storage.md).
     # This size fits two projects with the default [data] quota of 8 GiB.
     size: 40Gi
-    # Empty: global.storageClass, or the default of the cluster; "-": none. Also: accessModes, labels, annotations.
+    # If empty, global.storageClass or the cluster's default is used. "-" means no storage class.
+    # `storage` also accepts accessModes, labels and annotations.
     storageClassName: ""
   # whenDeleted and whenScaled: Retain (the default) or Delete
   persistentVolumeClaimRetentionPolicy: {}
-  # Also: maxUnavailable (default: 1) or minAvailable.
+  # Also accepts maxUnavailable (default: 1) or minAvailable.
   podDisruptionBudget: {enabled: true}
   updateStrategy: {type: RollingUpdate}
-  # Of the StatefulSet.
+  # Annotations for the StatefulSet.
   annotations: {}
   # hard: never two masters on one node; soft: avoid this if possible; none: ignore
   antiAffinity: soft
   topologyKey: kubernetes.io/hostname
-  # Merged over the probes of the chart; `enabled: false` removes one. Executors and MySQL have these keys, too.
+  # Merged over the chart's probes; `enabled: false` removes a probe. Executors and MySQL also accept these keys.
   startupProbe: {}
   livenessProbe: {}
   readinessProbe: {}
   extraArgs: []
 
-  # The pod keys. executor, executorGroups, metadata.mysql, backup, tests, chaosTestCase and secretsJob have them, too.
+  # The remaining keys of this section are the "pod keys". They are also accepted by executor, executorGroups,
+  # metadata.mysql, backup, tests, chaosTestCase and secretsJob.
   # Merged over `image` above.
   image: {}
   imagePullSecrets: []
   resources:
     requests: {cpu: 250m, memory: 256Mi}
-    # Three times [metadata] memory-max, for a master that installs a snapshot while the quotas are used up.
+    # Three times [metadata] memory-max, so that a master can install a snapshot while the quotas are full.
     limits: {memory: 12Gi}
   extraEnv: []
   envFrom: []
@@ -90,21 +92,21 @@ serverMaster:
   terminationGracePeriodSeconds: 30
   podLabels: {}
   podAnnotations: {}
-  # Merged over those of the chart.
+  # Merged over the chart's security contexts.
   podSecurityContext: {}
   containerSecurityContext: {}
   serviceAccount:
     create: false
-    # Empty: RELEASE-COMPONENT with `create`, otherwise the default account of the namespace.
+    # If empty, the name is RELEASE-COMPONENT when `create` is true, and otherwise the namespace's default account.
     name: ""
     labels: {}
     annotations: {}
     automountServiceAccountToken: false
   nodeSelector: {}
   tolerations: []
-  # A podAntiAffinity in it replaces antiAffinity.
+  # A podAntiAffinity set here replaces antiAffinity.
   affinity: {}
-  # A constraint without labelSelector gets that of the component.
+  # A constraint without labelSelector uses the component's selector.
   topologySpreadConstraints: []
   priorityClassName: ""
   runtimeClassName: ""
@@ -113,18 +115,19 @@ serverMaster:
   dnsPolicy: ""
   dnsConfig: {}
 
-# The group of executors with the name "default", and the defaults of all other groups. Also: the pod keys.
+# The executor group named "default". These values are also the defaults for all other groups. Accepts the pod keys.
 executor:
-  # false: only executorGroups
+  # Set to false to run only executorGroups.
   enabled: true
   replicas: 4
-  # Tasks that run at the same time. 0: number of cores of the container
+  # How many tasks an executor runs at once. 0 means the container's number of cores.
   slots: 0
-  # User of the image that runs the tasks. The executor then runs as root with four capabilities, which the Pod Security
+  # The user in the image that runs tasks. The executor then runs as root with four capabilities, which the Pod Security
   # Standard "baseline" allows. For "restricted", use "": tasks run as the user of the executor, in the weaker sandbox
   # "basic". Tasks also need "" to read the tokens of a service account, as for AWS or Azure.
   taskUser: tiflow-task
-  # Labels by which jobs select executors. Values are texts without commas; quote numbers. The chart adds group=NAME.
+  # Labels that jobs use to select executors. Values are strings without commas; quote numbers.
+  # The chart adds group=NAME.
   labels: {}
   # What an executor offers to tasks, for example {gpu: 2, memory: 6GiB}. Default: the limits of the container;
   # nvidia.com/gpu becomes gpu.
@@ -146,7 +149,7 @@ executor:
     limits: {memory: 4Gi}
   antiAffinity: soft
   topologyKey: kubernetes.io/hostname
-  # When a pod is deleted, its running tasks have this time minus 10 s to end. Then they run elsewhere.
+  # When a pod is deleted, its running tasks have this long, minus 10 s, to finish. After that, they restart elsewhere.
   terminationGracePeriodSeconds: 60
   # Maximum number of executors that are down for maintenance at the same time.
   maxUnavailable: 1
@@ -155,30 +158,31 @@ executor:
   persistentVolumeClaimRetentionPolicy: {}
   updateStrategy: {type: RollingUpdate}
   annotations: {}
-  # As many executors as the running and waiting tasks need. Replaces replicas; needs slots or a CPU limit.
+  # Scales the executors to fit the running and waiting tasks. Overrides replicas, and requires slots or a CPU limit.
   autoscaling:
     enabled: false
     # keda: needs KEDA 2.14 or later. hpa: needs serviceMonitor and an adapter for external metrics.
     kind: keda
-    # 0 only with KEDA
+    # Only KEDA supports 0.
     minReplicas: 1
     maxReplicas: 10
-    # Time that the tasks of a removed executor have to end. Replaces terminationGracePeriodSeconds.
+    # How long tasks may keep running on an executor that is being removed. Replaces terminationGracePeriodSeconds.
     drainSeconds: 86400
     # spec.behavior of the HorizontalPodAutoscaler
     behavior: {}
     annotations: {}
-    # KEDA, in seconds: interval of its checks, and idle time before it removes the last executor.
+    # KEDA only: the seconds between checks, and the idle seconds before the last executor is removed.
     pollingInterval: 15
     cooldownPeriod: 300
-    # KEDA asks the masters, or with serverAddress this Prometheus. Also: authenticationRef, and all options of
-    # KEDA's Prometheus scaler.
+    # KEDA queries the masters, or this Prometheus server if serverAddress is set. Also accepts authenticationRef and
+    # all options of KEDA's Prometheus scaler.
     prometheus:
       serverAddress: ""
 
-# Further groups, each with its own StatefulSet. A group has the keys of `executor`: maps are merged over those of
-# `executor`, and lists replace them. null removes a key of nodeSelector, labels, taskResources, limits or requests.
-# With its own serviceAccount.create, a group does not inherit the name of the account.
+# Additional groups, each with its own StatefulSet. A group accepts the same keys as `executor` and inherits its
+# values: maps are merged, and lists are replaced. null removes a key from nodeSelector, labels, taskResources,
+# limits or requests.
+# A group that sets serviceAccount.create does not inherit the account name.
 executorGroups: {}
   # gpu:
   #   replicas: 2
@@ -186,49 +190,51 @@ executorGroups: {}
   #   resources: {limits: {nvidia.com/gpu: 1}}
   #   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
 
-# Large results. Without a store, those of batches are only on the volume of their executor.
+# Where to keep large results. Without a store, the large results of a batch exist only on the executor's volume.
 results:
   # file:///results, with a volume in extraVolumes that all executors share; or s3://…, with an image that has s3fs
   store: ""
   # true: allow autoscaling without a store. A task runs again if its result is read after its executor was removed.
   acceptReruns: false
 
-# The Service RELEASE-server-master-api. Also: clusterIP, externalTrafficPolicy, ipFamilies, ipFamilyPolicy,
+# The Service RELEASE-server-master-api. Also accepts clusterIP, externalTrafficPolicy, ipFamilies, ipFamilyPolicy,
 # loadBalancerClass, loadBalancerIP, loadBalancerSourceRanges, sessionAffinity.
 service:
   type: ClusterIP
   labels: {}
   annotations: {}
-  # grpc and http
+  # The keys are grpc and http.
   nodePorts: {}
 
 # For the dashboard and the REST API.
 ingress:
   enabled: false
   className: ""
-  # Masters have TLS with their own CA. For nginx (ingress-nginx) and traefik, the chart configures that; with other, you do.
+  # Masters serve TLS with their own CA. The chart configures this for nginx (ingress-nginx) and traefik.
+  # With `other`, configure the controller yourself.
   controller: nginx
   # Names, or {host: NAME, paths: [{path: /, pathType: Prefix}]}
   hosts: []
   # spec.tls of the Ingress. Empty: the default certificate of the controller.
   tls: []
-  # true: no TLS unless `tls` is set. Only behind a load balancer that ends TLS, because requests contain tokens.
+  # If true, the Ingress uses no TLS unless `tls` is set. Requests contain tokens, so use this only behind a load
+  # balancer that terminates TLS.
   allowHttp: false
   labels: {}
   annotations: {}
 
-# A CronJob that writes a backup to a volume, verifies it, and deletes old ones. Also: timeZone,
+# A CronJob that writes a backup to a volume, verifies it, and deletes old ones. Also accepts timeZone,
 # startingDeadlineSeconds, annotations and the pod keys.
 backup:
   enabled: false
   schedule: "17 * * * *"
   keep: 48
-  # true: also no first backup. A new claim may then stay unbound, which blocks `helm install --wait`.
+  # If true, the first backup is skipped too. A new claim may then stay unbound, which blocks `helm install --wait`.
   suspend: false
   activeDeadlineSeconds: 3000
   successfulJobsHistoryLimit: 1
   failedJobsHistoryLimit: 3
-  # Empty: the chart creates the claim RELEASE-backup, which `helm uninstall` keeps.
+  # If empty, the chart creates the claim RELEASE-backup, which `helm uninstall` keeps.
   existingClaim: ""
   storage:
     size: 20Gi
@@ -241,14 +247,14 @@ backup:
 metadata:
   mysql:
     # Install MySQL with this chart, in one pod. For production, use your own server (externalUrlSecret).
-    # Also: annotations, persistentVolumeClaimRetentionPolicy, extraArgs, the probes and the pod keys.
+    # Also accepts annotations, persistentVolumeClaimRetentionPolicy, extraArgs, the probes and the pod keys.
     enabled: true
     image: mysql:8.4
     imagePullPolicy: IfNotPresent
     # A Secret with password, root-password, and
     # url = mysql+pymysql://tiflow:PASSWORD@RELEASE-metastore-framework-mysql/tiflow
     existingSecret: ""
-    # empty: generated at installation and stored in the Secret RELEASE-metastore-framework-mysql, which
+    # If empty, generated at installation and stored in the Secret RELEASE-metastore-framework-mysql, which
     # `helm uninstall` keeps
     password: ""
     rootPassword: ""
@@ -268,11 +274,11 @@ metadata:
   externalUrlSecret: ""
   externalUrlSecretKey: url
 
-# All connections use TLS, and callers need a token. Name existing Secrets here; secretsJob creates the others.
+# All connections use TLS, and callers need a token. List existing Secrets here; secretsJob creates the others.
 security:
-  # tls.crt and tls.key of the certificate authority (CA). Only masters get it.
+  # tls.crt and tls.key of the certificate authority (CA). Only masters mount it.
   caSecret: ""
-  # Each of these has a `token` from `tiflow token create --offline`, and `ca.crt`, a copy of tls.crt of the CA.
+  # Each of these holds a `token` from `tiflow token create --offline`, and `ca.crt`, a copy of tls.crt of the CA.
   # For executors, to join:
   joinSecret: ""
   # For Prometheus:
@@ -283,10 +289,10 @@ security:
   backupSecret: ""
   # For KEDA: tls.crt and tls.key from `tiflow cert issue --role metrics`, and ca.crt.
   autoscalerSecret: ""
-  # true: no TLS and no tokens. Anyone who reaches the ports, including every task, can do everything.
+  # If true, disables TLS and tokens. Anyone who can reach the ports, including every task, has full access.
   insecure: false
 
-# A hook that creates the missing Secrets before an installation or upgrade. Also: the pod keys but serviceAccount.
+# A hook that creates the missing Secrets before an installation or upgrade. Accepts the pod keys except serviceAccount.
 secretsJob:
   resources:
     requests: {cpu: 50m, memory: 64Mi}
@@ -298,10 +304,10 @@ networkPolicy:
   clients: []
   # Peers that reach only the HTTP port of masters, such as the ingress controller.
   httpClients: []
-  # Its pods reach that port if KEDA asks the masters.
+  # Pods in this namespace may reach the HTTP port if KEDA queries the masters.
   kedaNamespace: keda
 
-# Also: annotations, scrapeTimeout, relabelings, metricRelabelings.
+# Also accepts annotations, scrapeTimeout, relabelings, metricRelabelings.
 serviceMonitor:
   enabled: false
   interval: 15s
@@ -319,34 +325,34 @@ prometheusRule:
   # Additional rules.
   rules: []
 
-# A ConfigMap with the dashboard. The sidecar of Grafana finds it by these labels.
+# A ConfigMap with the dashboard. The Grafana sidecar finds it by these labels.
 grafanaDashboard:
   enabled: false
   labels: {grafana_dashboard: "1"}
   annotations: {}
 
-# The pod of `helm test`. Also: the pod keys.
+# The pod of `helm test`. Accepts the pod keys.
 tests:
   enabled: true
   resources:
     requests: {cpu: 50m, memory: 64Mi}
     limits: {memory: 256Mi}
 
-# A Job that runs `fake` jobs and fails if one of them counts wrong. Disturb the cluster while it runs: delete pods,
+# A Job that runs `fake` jobs and fails if any count is wrong. Disturb the cluster while it runs: delete pods,
 # drain nodes, pause MySQL. The Job itself does not disturb anything.
 #   kubectl logs -f job/RELEASE-chaos-test-case
 #   kubectl wait --for=condition=complete --timeout=30m job/RELEASE-chaos-test-case
 chaosTestCase:
   enabled: false
   duration: 20m
-  # Number of jobs at the same time, and maximum number of workers of each. They need jobs * (workers + 1) slots.
+  # Number of concurrent jobs, and maximum number of workers per job. They need jobs * (workers + 1) slots.
   jobs: 2
   workers: 4
-  # Time after the last change in which the counts of a job must be exact. Allow for the restart of pods.
+  # How soon after the last change a job's counts must be exact. Allow time for pods to restart.
   within: 5m
   resources:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {memory: 512Mi}
 
-# Further objects, as maps or texts. They can use templates, such as {{ .Release.Name }}.
+# Additional objects, as maps or strings. They can use templates, such as {{ .Release.Name }}.
 extraObjects: []

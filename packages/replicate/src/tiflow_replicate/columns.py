@@ -47,7 +47,7 @@ class Column(Struct, frozen=True):
     collation: str = ""
     #: As the server prints it. MariaDB quotes strings and prints NULL as "NULL", and MySQL does neither.
     default: str | None = None
-    expression: str = ""  #: of a generated column, as the server prints it
+    expression: str = ""  #: a generated column's expression, as the server prints it
     stored: bool = False  #: whether it is generated and STORED
     auto_increment: bool = False
 
@@ -99,7 +99,7 @@ def quote_text(text: str) -> str:
 
 
 def literal_sql(column: Column) -> str:
-    """Return an expression that gives the value of a column as a literal which stores exactly that value.
+    """Return an expression that formats a column's value as a literal that stores exactly that value.
 
     Its result is NULL only if the literal is larger than max_allowed_packet. The invalid empty value of an
     ENUM can be stored only without strict mode. For JSON, see `marked_literal_sql`.
@@ -117,7 +117,7 @@ def literal_sql(column: Column) -> str:
     if column.charset in UTF8 or column.type == "json":
         literal = f"QUOTE(CONVERT({name} USING utf8mb4))"
     else:
-        # Not converted, because some characters do not survive the way to Unicode and back.
+        # Not converted, because some characters do not survive a round trip through Unicode.
         prefix = f"_{column.charset} " if column.charset else ""
         literal = f"IF({name} IS NULL, 'NULL', CONCAT('{prefix}X''', HEX(CAST({name} AS BINARY)), ''''))"
     if column.type == "enum" and "''" in members(column):

@@ -1,4 +1,4 @@
-"""The configuration of `replicate` jobs. Keys that mean the same as in the task files of TiDB DM have their names."""
+"""The configuration of `replicate` jobs. Keys use the same names as TiDB DM task files where the meaning matches."""
 
 import re
 from collections.abc import Iterator
@@ -34,7 +34,7 @@ class _Table(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_f
 class Security(_Table, frozen=True, kw_only=True):
     """Makes TLS mandatory. The files are on the executors."""
 
-    ssl_ca: str  #: the certificate of the server is verified with it
+    ssl_ca: str  #: the CA that verifies the server's certificate
     ssl_mode: Literal["VERIFY_IDENTITY", "VERIFY_CA"] = "VERIFY_IDENTITY"  #: VERIFY_CA accepts any host name
     ssl_cert: str = ""
     ssl_key: str = ""
@@ -47,7 +47,7 @@ class Server(_Table, frozen=True, kw_only=True):
     port: Annotated[int, Meta(ge=1, le=65535)] = 3306
     user: str
     password: str = ""
-    password_env: str = ""  #: the variable of [secrets] that has the password
+    password_env: str = ""  #: the variable in [secrets] that holds the password
     security: Security | None = None
 
     def __str__(self) -> str:
@@ -67,7 +67,7 @@ class Source(_Table, frozen=True, kw_only=True):
 
     source_id: str
     server: Server = field(name="from")
-    enable_gtid: bool | None = None  #: None: if the server has GTIDs
+    enable_gtid: bool | None = None  #: None means: use GTIDs if the server has them
     meta: Start | None = None
     block_allow_list: str = ""
     route_rules: tuple[str, ...] = ()
@@ -90,7 +90,7 @@ class BlockAllowList(_Table, frozen=True, kw_only=True):
 
 
 class Extract(_Table, frozen=True, kw_only=True):
-    """A column of the target that gets the groups of a regular expression, matched with a name of the source."""
+    """A target column that is filled by matching a regular expression against a source, schema or table name."""
 
     target_column: str
 
@@ -108,7 +108,7 @@ class ExtractSource(Extract, frozen=True, kw_only=True):
 
 
 class Route(_Table, frozen=True, kw_only=True):
-    """Other names for schemas, tables and columns."""
+    """Renames schemas, tables and columns."""
 
     schema_pattern: str
     table_pattern: str = ""
@@ -122,7 +122,7 @@ class Route(_Table, frozen=True, kw_only=True):
 
 
 class Filter(_Table, frozen=True, kw_only=True):
-    """Kinds of changes that are skipped, or the only ones that are not."""
+    """The kinds of changes to skip, or the only kinds to keep."""
 
     schema_pattern: str
     table_pattern: str = ""
@@ -157,7 +157,7 @@ class Config(_Table, frozen=True, kw_only=True):
     expression_filter: dict[str, ExpressionFilter] = {}
     pool_size: Annotated[int, Meta(ge=1, le=64)] = 2
     worker_count: Annotated[int, Meta(ge=1, le=64)] = 4
-    max_rows_per_second: Annotated[int, Meta(ge=0)] = 0  #: that are copied or checked; 0: no limit
+    max_rows_per_second: Annotated[int, Meta(ge=0)] = 0  #: limits copying and checking; 0 means no limit
     safe_mode: bool = False
     check_after_copy: bool = True
     ignore_checking_items: tuple[str, ...] = ()
@@ -175,7 +175,7 @@ class Config(_Table, frozen=True, kw_only=True):
 
     @property
     def state_schema(self) -> str:
-        """The schema in the target that has the state of this replication."""
+        """The schema in the target that holds the state of this replication."""
         return self.meta_schema or "tiflow_" + re.sub(r"\W", "_", self.name)
 
     def source(self, source_id: str) -> Source:
@@ -188,16 +188,16 @@ class Config(_Table, frozen=True, kw_only=True):
 
 def _general_mistakes(config: Config) -> Iterator[str]:
     if not _is_name(config.name):
-        yield f"name = {config.name!r:.80}: must have 1 to 40 letters, digits, _, . and -"
+        yield f"name = {config.name!r:.80}: must be 1 to 40 letters, digits, _, . or -"
     if config.meta_schema and not _is_name(config.meta_schema):
-        yield f"meta-schema = {config.meta_schema!r:.80}: must have 1 to 40 letters, digits, _, . and -"
+        yield f"meta-schema = {config.meta_schema!r:.80}: must be 1 to 40 letters, digits, _, . or -"
     for item in config.ignore_checking_items:
         if item not in (*CHECKING_ITEMS, "all"):
             yield f"ignore-checking-items = {item!r:.80}: must be all or one of {', '.join(CHECKING_ITEMS)}"
     for server in (config.target_database, *(source.server for source in config.mysql_instances)):
         if not _is_host(server.host):
             shown = server.host.rpartition("@")[2]  # a URL may have a password
-            yield f"host = {shown!r:.80}: must be only a name or an address; the port has its own key"
+            yield f"host = {shown!r:.80}: expected a host name or address; set the port with `port`"
         if server.password and server.password_env:
             yield f"{server}: has both password and password-env; remove one"
 
@@ -207,9 +207,9 @@ def _source_mistakes(config: Config) -> Iterator[str]:
     for index, source in enumerate(config.mysql_instances):
         at = f"mysql-instances[{index}]"
         if not _is_name(source.source_id):
-            yield f"{at}.source-id = {source.source_id!r:.80}: must have 1 to 40 letters, digits, _, . and -"
+            yield f"{at}.source-id = {source.source_id!r:.80}: must be 1 to 40 letters, digits, _, . or -"
         if source.source_id in ids[:index]:
-            yield f"{at}.source-id = {source.source_id!r:.80}: is used twice; give each source its own"
+            yield f"{at}.source-id = {source.source_id!r:.80}: is used twice; source ids must be unique"
         for key, names, table, rules in (
             (
                 "block-allow-list",
@@ -226,7 +226,7 @@ def _source_mistakes(config: Config) -> Iterator[str]:
         if source.meta is None:
             continue
         if config.task_mode != "incremental":
-            yield f'{at}.meta: is only for task-mode = "incremental"; remove it, or set that'
+            yield f'{at}.meta: is only for task-mode = "incremental"; remove it, or change task-mode'
         if bool(source.meta.binlog_name) == (source.meta.binlog_gtid is not None):
             yield f"{at}.meta: must have either binlog-name and binlog-pos, or binlog-gtid"
         elif source.enable_gtid == bool(source.meta.binlog_name):

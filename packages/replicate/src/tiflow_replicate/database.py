@@ -21,8 +21,8 @@ from tiflow_replicate.columns import quote_name
 from tiflow_replicate.config import Security, Server
 
 CONNECT_S = 5
-DEAD_PEER_S = 6  #: a machine that acknowledges no packet for this long is taken as dead
-#: strict, so that a value that does not fit is an error, but all that a source may contain is accepted
+DEAD_PEER_S = 6  #: a machine that acknowledges no packets for this long is considered dead
+#: Strict, so that a value that does not fit is an error, but still accepts any value that a source may contain.
 SQL_MODE = "STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES,NO_ENGINE_SUBSTITUTION"
 
 # error numbers of the servers
@@ -35,7 +35,7 @@ _WRONG_HOST = (62, 64)  #: OpenSSL's codes for a certificate that lacks the host
 
 
 class Blocked(Exception):
-    """The work cannot continue until something changes. The text says what, and what a user can do."""
+    """The work cannot continue until something changes. The message says what, and how a user can fix it."""
 
     def __init__(self, text: str, *, table: Name | None = None, key: str = "", statement: str = "") -> None:
         super().__init__(text)
@@ -159,7 +159,7 @@ def connect(server: Server, **options: Any) -> "pymysql.Connection[Any]":
             **options,
         )
     except OSError as error:
-        raise Blocked(f"security of {server}: {error}; name files that exist on the executors") from None
+        raise Blocked(f"security of {server}: {error}; specify files that exist on the executors") from None
     except pymysql.OperationalError as error:
         if isinstance(error.__context__, ssl.SSLCertVerificationError):
             raise _rejected_certificate(server, error.__context__) from None
@@ -172,13 +172,15 @@ def connect(server: Server, **options: Any) -> "pymysql.Connection[Any]":
 
 
 class Database:
-    """A connection in which the literals of rows have their meaning. It never reconnects, so locks are never lost
-    unnoticed. All methods block, and raise SqlError."""
+    """A connection whose session is set up for row literals.
+
+    It never reconnects, so locks are never lost unnoticed. All methods block, and raise SqlError.
+    """
 
     def __init__(self, server: Server, role: str, *, timeout_s: float | None = None) -> None:
         """Connect. `role` names the server in errors. `timeout_s` limits the wait for each answer."""
         self.where = f"{role} ({server})"
-        self.warnings = 0  #: of the last statement
+        self.warnings = 0  #: the number of warnings from the last statement
         with self.errors():
             self.connection = connect(server, read_timeout=timeout_s)
         self.connection.decoders[NEWDECIMAL] = lambda value: Decimal(_decoded(value))
@@ -202,7 +204,7 @@ class Database:
 
     @contextmanager
     def session_like(self, variables: dict[str, str]) -> Iterator[None]:
-        """Set variables of the session to these literals for a while, as far as this server has and allows them."""
+        """Temporarily set session variables to these literals, skipping any that this server lacks or rejects."""
 
         def set_all(literals: dict[str, str]) -> None:
             for name, literal in literals.items():
@@ -246,8 +248,8 @@ class Database:
     def write(self, sql: str, count_invalid_enums: Callable[[], int]) -> int:
         """Run a statement that writes rows, in a transaction. Return the number of rows that it has changed.
 
-        A source may have the invalid empty value of an ENUM, which strict mode refuses. So that error is accepted
-        for as many values as the function counts.
+        A source may contain the invalid empty value of an ENUM, which strict mode rejects. That error is therefore
+        tolerated for as many values as `count_invalid_enums` returns.
         """
         try:
             return self.run(sql)
@@ -312,7 +314,7 @@ class Database:
 
     @property
     def in_transaction(self) -> bool:
-        """As of the last statement that has succeeded."""
+        """Whether a transaction was open after the last successful statement."""
         return bool(self.connection.server_status & SERVER_STATUS_IN_TRANS)  # type: ignore[attr-defined]
 
     def is_still_in_transaction(self) -> bool:
@@ -333,7 +335,7 @@ class Database:
 
     @contextmanager
     def snapshot(self) -> Iterator[None]:
-        """Let all queries of a block see the same moment."""
+        """Run all queries in the block on the same snapshot."""
         self.run("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         with self.transaction():
             yield
@@ -347,14 +349,14 @@ class Database:
             raise Blocked(f"{self.where}: {error}") from None
 
     def variables(self, *names: str) -> dict[str, str]:
-        """Return those of the global variables that this server has."""
+        """Return the values of these global variables, omitting any that this server lacks."""
         return dict(self.rows("SHOW GLOBAL VARIABLES WHERE Variable_name IN %s", names))
 
     def take_over(self, role: str) -> None:
         """Become the only connection with this role, until it closes.
 
-        The connection that had the role is ended, and its transaction has ended when this method returns. So the
-        process before this one, which may be frozen or cut off, holds no locks and can write nothing.
+        The previous holder of the role is killed, and its transaction has ended by the time this method returns. The
+        previous process, which may be frozen or cut off, therefore holds no locks and cannot write.
         """
         name = _lock_name(role)
         while not self.value("SELECT GET_LOCK(%s, 0)", name):
@@ -380,7 +382,7 @@ class Database:
 
     @property
     def release(self) -> tuple[int, ...]:
-        """For example (8, 4, 2)."""
+        """The server version, for example (8, 4, 2)."""
         return tuple(map(int, re.findall(r"\d+", self.version)[:3]))
 
 

@@ -103,14 +103,14 @@ def fingerprint(database: Database, name: Name) -> str:
 
 
 class Described(Struct, frozen=True):
-    """All that a server says about a table."""
+    """Everything that a server reports about a table."""
 
     definition: Definition
     declaration: Declaration
 
 
 def describe_table(database: Database, name: Name) -> Described | None:
-    """Return a table; None: it does not exist. Raises SqlError, also if the user may not read all of it."""
+    """Describe a table, or return None if it does not exist. Raises SqlError, even if only parts are unreadable."""
     try:
         with holding(database, name):
             definition = read_held_definition(database, name)
@@ -139,7 +139,7 @@ def time_zone_flaws(table: Definition, shown: str) -> Iterator[Flaw]:
             yield Flaw(
                 "time_zone",
                 f"the generated column {name} of {shown} depends on the time zone, which is not logged",
-                "Make it an ordinary column in the target. If all sessions use UTC, ignore the item time_zone.",
+                "Make it an ordinary column in the target. If all sessions use UTC, ignore the time_zone precheck.",
             )
 
 
@@ -152,7 +152,7 @@ def cascade_flaws(rules: Rules, table: Described, real_name: Callable[[Name], Na
         parent = real_name(named)
         if rules.skips_rows(child) or rules.skips_rows(parent):
             problem = f"filters skip changes, but {show_table(parent)} cascades to {show_table(child)}"
-            remedy = "Create the child in the target without the foreign key, and ignore the item foreign_key."
+            remedy = "Create the child in the target without the foreign key, and ignore the foreign_key precheck."
             yield Flaw("foreign_key", problem, remedy)
         if not rules.wants(parent):
             problem = f"changes of {show_table(parent)} cascade to {show_table(child)} unlogged"
@@ -176,7 +176,7 @@ class Comparer:
             yield Flaw("table_schema", f"{shown} has the engine {engine}, but transactions are needed", remedy)
         query = "SELECT 1 FROM information_schema.TRIGGERS WHERE EVENT_OBJECT_SCHEMA = %s AND EVENT_OBJECT_TABLE = %s"
         if self._target.rows(query, *table.name):
-            problem = f"{shown} has triggers in the target, which would repeat what those of the source have done"
+            problem = f"{shown} has triggers in the target, which would repeat the effects of the source's triggers"
             yield Flaw("other_objects", problem, "Drop them; the cut-over creates them.")
         try:
             mapping = Mapping(source.definition.name, list(source.definition.columns), destination, table)
@@ -203,10 +203,10 @@ class Comparer:
     def missing_indexes(self, source: Described, target: Described, destination: Destination) -> Iterator[Flaw]:
         for index in _indexes(source, destination) - _indexes(target, _as_it_is(destination)):
             problem = f"{show_table(destination.table)} lacks the {index} of the source"
-            yield Flaw("index", problem, "Add it in the target, or ignore the item index.")
+            yield Flaw("index", problem, "Add it in the target, or ignore the index precheck.")
 
     def deviations(self, source: Described, target: Described, destination: Destination) -> Iterator[str]:
-        """Yield how the columns of a target that fits differ from the columns that a copy would get."""
+        """Yield how the columns of a compatible target differ from the columns of a fresh copy."""
         wanted = {
             name.lower(): column
             for column in source.definition.columns.values()
@@ -220,7 +220,7 @@ class Comparer:
             elif old.collation and new.collation not in (old.collation, self.collations.get(old.collation)):
                 yield f"the column {name} has {new.collation} in the target, but {old.collation} in the source"
             elif self._is_same_kind and not destination.renamed and old.default != new.default:
-                yield f"the column {name} has another default in the target"
+                yield f"the column {name} has a different default in the target"
 
 
 def _column_flaws(old: Column, new: Column, mapping: Mapping) -> Iterator[Flaw]:

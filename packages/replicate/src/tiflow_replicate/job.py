@@ -23,15 +23,15 @@ from tiflow_replicate.status import Overview, Summary, read_overview, shortened,
 from tiflow_replicate.user_requests import Cutover, Requests, read_report
 
 POLL_S = 0.25
-TIMEOUT_S = 30.0  #: for an answer of the target
+TIMEOUT_S = 30.0  #: how long to wait for a response from the target
 CONNECT_WAIT_S = 5.0  #: how long a new job waits for a server that does not answer
-SLOT_WAIT_S = 5.0  #: how long a follower waits for a slot before the workers for chunks give up theirs
-RESULT_TABLES = 50  #: of the report of a cut-over that stay in the result of the job
-LINGER_S = 10.0  #: how long the workers for chunks stay, since one schema change often follows another
+SLOT_WAIT_S = 5.0  #: how long a follower waits for a slot before the chunk workers give up their slots
+RESULT_TABLES = 50  #: how many tables of a cut-over's report are kept in the job's result
+LINGER_S = 10.0  #: how long idle chunk workers stay, since one schema change often follows another
 #: how long a check waits for a follower that is stopped, and for one whose server does not answer
 STOPPED_WAIT_S, RETRYING_WAIT_S = 3.0, 30.0
 OWNER_KEY, WARNINGS_KEY = "owner", "warnings"
-#: a worker fails only if it is killed or has a bug, and each second of backoff is one of lag
+#: a worker fails only if it is killed or has a bug, and each second of backoff adds a second of lag
 RETRY: dict[str, Any] = {"retries": -1, "backoff": 0.2, "backoff_max": 2}
 
 T = TypeVar("T")
@@ -68,7 +68,7 @@ class Replicate(JobMaster):
         self._overview = Overview()
         self._followers_ran_s = time.monotonic()
         self._chunks_until_s = 0.0
-        self._stopped_s: dict[str, float] = {}  #: by follower: since when it has an error
+        self._stopped_s: dict[str, float] = {}  #: when each follower's current error began
         self._is_ready = False
         self._publish()
         self.route("GET", "/status", self._get_status)
@@ -84,7 +84,7 @@ class Replicate(JobMaster):
 
     async def run(self) -> dict[str, Any]:
         async with asyncio.TaskGroup() as tasks:
-            publishing = tasks.create_task(self._publish_forever())  # also while the target does not answer
+            publishing = tasks.create_task(self._publish_forever())  # even while the target is not responding
             await self._prepare()
             self._is_ready = True
             result = await self._supervise()
@@ -112,8 +112,11 @@ class Replicate(JobMaster):
     # ---- the start
 
     async def _prepare(self) -> None:
-        """Run the prechecks for the sources that are new, and create the state. A job that has begun waits for the
-        target for as long as it takes; a new one fails soon, since its address may be wrong."""
+        """Run the prechecks for new sources, and create the state.
+
+        A job that has already begun waits for the target indefinitely. A new job fails quickly, because the address
+        may be wrong.
+        """
         settings, is_new = self._settings, await self.load(OWNER_KEY) != self.job_id
         give_up_s = time.monotonic() + CONNECT_WAIT_S
         while True:
@@ -145,7 +148,7 @@ class Replicate(JobMaster):
                 self.log.error("precheck_failed", item=one.item, finding=str(one), fatal=one.fatal)
             # the error of a job is cut after 1,000 characters
             head = (
-                f"{len(fatal)} of the prechecks failed; `tiflow replicate precheck FILE` lists all. Then run "
+                f"{len(fatal)} of the prechecks failed; `tiflow replicate precheck FILE` lists them all. Then run "
                 f"`tiflow job retry {self.job_id}`."
             )
             raise Final("\n".join([head, *fatal]))
@@ -273,7 +276,7 @@ class Replicate(JobMaster):
             which = "no source has" if wanted is None else f"the source {wanted!r:.80} has not"
             raise ValueError(f"{which} {what}; see `tiflow replicate status {self.job_id}`")
         if len(found) > 1:
-            raise ValueError(f"several sources have stopped: {', '.join(found)}; name one with --source")
+            raise ValueError(f"several sources have stopped: {', '.join(found)}; choose one with --source")
         return found[0]
 
     async def _post_skip(self, request: Request) -> dict[str, Any]:

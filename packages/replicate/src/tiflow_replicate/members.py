@@ -15,7 +15,7 @@ from tiflow_replicate.follow.follower import Follower
 from tiflow_replicate.problems import Problem, describe
 
 REPORT_S = 0.25
-WAITING_MAX = 3  #: texts in a status
+WAITING_MAX = 3  #: the most waiting reasons in a status
 
 
 class Rate:
@@ -73,10 +73,15 @@ class _ThreadWorker(Worker):
     def status_of(self, problems: list[Problem], others: list[Blocked]) -> dict[str, Any]:
         for problem in problems:
             self.count_up_to("replicate_errors", problem.count, problem)
-        errors = [error for problem in problems if (error := problem.error) is not None] + others
+        errors = [problem.error for problem in problems if problem.error is not None] + others
         last = max((problem.last for problem in problems), key=lambda one: one.get("time", 0))
         waiting = [describe(error)[:1_200] for error in errors[:WAITING_MAX]]
-        return ({"waiting": waiting} if waiting else {}) | ({"last_error": last} if last else {})
+        found: dict[str, Any] = {}
+        if waiting:
+            found["waiting"] = waiting
+        if last:
+            found["last_error"] = last
+        return found
 
 
 class Follow(_ThreadWorker):
@@ -101,9 +106,9 @@ class Follow(_ThreadWorker):
             if isinstance(error, Blocked) and error.statement:
                 found["stopped_at"] = {"transaction": error.transaction, "statement": error.statement[:300]}
             lag = "" if lag_s is None else f"; lag {lag_s:.1f} s"
-            found["summary"] = (
-                f"{'waiting' if error else 'following'} at {found['position'][:60] or 'the start'}{lag}"
-            )
+            activity = "waiting" if error else "following"
+            position = found["position"][:60] or "the start"
+            found["summary"] = f"{activity} at {position}{lag}"
             return found | self.status_of([follower.problem], follower.activity.if_slow())
 
         await self.run_reporting(follower.run, status)

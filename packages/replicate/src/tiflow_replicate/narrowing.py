@@ -18,9 +18,9 @@ _TEMPORAL = {
 }
 _TEXT_BYTES = {"tinytext": 2**8 - 1, "text": 2**16 - 1, "mediumtext": 2**24 - 1, "longtext": 2**32 - 1}
 _BLOB_BYTES = {name.replace("text", "blob"): size for name, size in _TEXT_BYTES.items()}
-#: the longest text of those types of MariaDB that are printed in ASCII
+#: the maximum text length of the MariaDB types that are printed in ASCII
 _ASCII_CHARS = {"uuid": 36, "inet4": 15, "inet6": 39}
-#: the least and the most bytes of a character; in all other character sets, both are 1
+#: the minimum and maximum bytes per character; in all other character sets, both are 1
 _CHARACTER_BYTES = {
     **dict.fromkeys(("big5", "cp932", "euckr", "gb2312", "gbk", "sjis"), (1, 2)),
     **dict.fromkeys(("eucjpms", "ujis", "utf8mb3"), (1, 3)),

@@ -56,7 +56,7 @@ class StoredObject(Struct, frozen=True):
     character_set_client: str = ""
     collation_connection: str = ""
     collation_database: str = ""  #: the default for its parameters and variables; "" for a view
-    parameter_collations: tuple[str, ...] = ()  #: of the text parameters and the result of a routine
+    parameter_collations: tuple[str, ...] = ()  #: the collations of a routine's text parameters and result
 
     def __str__(self) -> str:
         return f"{self.kind} {show_table(self.name)}"
@@ -152,8 +152,8 @@ def create_objects(config: Config, objects: Sequence[StoredObject], *, is_trial:
             if _parameter_collations(target, one) != tuple(_collation(target, c) for c in one.parameter_collations):
                 # MySQL takes the default from the author's current schema, but does not record which one that was.
                 notes.append(  # noqa: PERF401
-                    f"The parameters of the {one} have other collations in the target. Create it again there with "
-                    f"COLLATE clauses for those of the source: {', '.join(one.parameter_collations)}."
+                    f"The parameters of the {one} have different collations in the target. Recreate it there with "
+                    f"COLLATE clauses for the source's collations: {', '.join(one.parameter_collations)}."
                 )
     return notes
 
@@ -174,7 +174,7 @@ def note_events(objects: Sequence[StoredObject]) -> list[str]:
     if not (events := [one for one in objects if one.kind == "event"]):
         return []
     return [
-        f"Events are not copied, because they would run in both servers: {_show(events)}. "
+        f"Events are not copied, because they would run on both servers: {_show(events)}. "
         "Disable them in the source, and create them in the target."
     ]
 
@@ -222,7 +222,7 @@ def _needed(grants: Grants, privilege: str, schemas: Iterable[str]) -> str:
 
 
 def _routed(rules: Rules, schemas: Iterable[str], tables: Iterable[Name]) -> list[str]:
-    """Return the schemas and tables that have other names or columns in the target."""
+    """Return the schemas and tables whose names or columns differ in the target."""
     routed = [schema for schema in schemas if rules.target_schema(schema) not in (schema, None)]
     return routed + [show_table(name) for name in tables if rules.destination(name) != Destination(name)]
 
@@ -334,7 +334,7 @@ def _try_trigger(schema: str, target: Database, one: StoredObject) -> None:
 
 
 def _create_views(target: Database, views: list[StoredObject]) -> None:
-    """A view may use other views, so those that fail are tried again for as long as any other one succeeds."""
+    """Create views. A view may use other views, so failed views are retried as long as any view succeeds."""
     while views:
         failed: dict[StoredObject, Blocked] = {}
         for one in views:
@@ -446,7 +446,7 @@ def _remedy(target: Database, one: StoredObject, error: SqlError) -> str:
 
 
 def _show(objects: Sequence[StoredObject]) -> str:
-    """List objects by name. Of a long list, the rest is counted by kind."""
+    """List objects by name. In a long list, the remaining objects are counted by kind."""
     names = list(dict.fromkeys(map(str, objects[:NAMES_SHOWN])))
     rest = [one.kind for one in objects[NAMES_SHOWN:]]
     return ", ".join(names + [f"{rest.count(kind)} more of the kind {kind}" for kind in dict.fromkeys(rest)])

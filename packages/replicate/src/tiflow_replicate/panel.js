@@ -139,10 +139,10 @@ function LastCheck({ job, check }) {
 }
 
 function startCheck(job, repair) {
-  const effect = repair ? "Rows of the target that differ are overwritten or deleted." : "It changes nothing.";
+  const effect = repair ? "Target rows that differ are overwritten or deleted." : "No data is changed.";
   confirm({
     title: `${repair ? "Repair" : "Check"} ${job.id}?`,
-    text: `This reads all rows of the sources and of the target, and compares them. ${effect}`,
+    text: `This reads and compares all rows in the sources and the target. ${effect}`,
     verb: repair ? "Check and repair" : "Start check",
     isDangerous: repair,
     async run() {
@@ -155,7 +155,7 @@ function startCheck(job, repair) {
 function skip(job, status) {
   confirm({
     title: `Skip a transaction of ${job.id}?`,
-    text: "The target never gets the transaction at which the source has stopped. Apply it by hand first.",
+    text: "The transaction that blocks the source will never be applied to the target. Apply it by hand first.",
     verb: "Skip transaction",
     isDangerous: true,
     fields: sourcesOf(status).length > 1 ? [{ label: "Source (if several have stopped)", name: "source" }] : [],
@@ -163,7 +163,7 @@ function skip(job, status) {
       // the dialog may have been open for hours
       const current = await get(pathOf("jobs", job.id, "master/status"));
       if (textsOf(current.waiting).join() !== textsOf(status.waiting).join()) {
-        throw new Error("nothing was done: the job no longer waits for the same reason; close this and look again");
+        throw new Error("nothing was done: the job's status has changed; close this dialog and check it again");
       }
       const done = await send("POST", pathOf("jobs", job.id, "master/skip"), { source: source || null });
       return `Skipped in source ${textOf(done.source)}: ${textOf(done.skipped).slice(0, 200)}`;

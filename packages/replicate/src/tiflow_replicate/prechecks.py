@@ -18,8 +18,9 @@ from tiflow_replicate.rules import Rules
 from tiflow_replicate.table_checks import TableChecks
 
 TIMEOUT_S = 60.0
-_OLDEST = {True: (10, 6), False: (8, 0, 14)}  #: by whether it is MariaDB; SKIP LOCKED, and names in the binary log
-_PERSIST = "and in the server's configuration file, so that it survives a restart"
+#: The oldest versions with SKIP LOCKED and column names in the binary log. The key is True for MariaDB.
+_OLDEST = {True: (10, 6), False: (8, 0, 14)}
+_PERSIST = "and set it in the server's configuration file so that it survives a restart"
 #: the value that each variable must have, if the server has it, and the name of its check
 _VARIABLES = {
     "binlog_format": ("ROW", "binlog_format"),
@@ -56,7 +57,7 @@ def run_prechecks(config: Config, sources: Sequence[Source] | None = None) -> li
         except Blocked as error:
             findings.append(Finding("connection", where, str(error), ""))
         except SqlError as error:
-            remedy = "Check host and port, and that the server runs." if error.is_temporary else ""
+            remedy = "Check host and port, and that the server is running." if error.is_temporary else ""
             remedy = "Check user and password." if error.code in (1045, 1698) else remedy
             problem = f"{error.text} (error {error.code})"
             findings.append(Finding("connection", where, problem, remedy, is_temporary=error.is_temporary))
@@ -104,15 +105,20 @@ def _binary_log(source: Source, database: Database) -> Iterator[Flaw]:
         yield Flaw("server_id", "server_id = 0", f"Run SET GLOBAL server_id = 1, {_PERSIST}.")
     for name, (wanted, item) in _VARIABLES.items():
         if found.get(name, wanted) != wanted:
-            yield Flaw(
-                item, f"{name} = {found[name]}", f"Run SET GLOBAL {name} = '{wanted}', and set it {_PERSIST[4:]}."
-            )
+            yield Flaw(item, f"{name} = {found[name]}", f"Run SET GLOBAL {name} = '{wanted}', {_PERSIST}.")
     wants_gtids = source.enable_gtid or (source.meta is not None and source.meta.binlog_gtid is not None)
     if wants_gtids and found.get("gtid_mode", "ON") != "ON":
         yield Flaw("meta_position", f"gtid_mode = {found['gtid_mode']}", "Switch it on, or remove enable-gtid.")
     if lax := [f"{name} = {found[name]}" for name in _DURABLE if found[name] != "1"]:
-        problem = f"with {' and '.join(lax)}, a power failure can take back changes that the target has"
-        yield Flaw("durability", problem, "Set 1, or run `tiflow replicate resync ID` after one.", fatal=False)
+        problem = (
+            f"with {' and '.join(lax)}, a power failure can roll back changes that the target has already applied"
+        )
+        yield Flaw(
+            "durability",
+            problem,
+            "Set the value to 1, or run `tiflow replicate resync ID` after a power failure.",
+            fatal=False,
+        )
 
 
 def _reading_binary_log(source: Source, rules: Rules, database: Database) -> Iterator[Flaw]:
@@ -127,7 +133,9 @@ def _reading_binary_log(source: Source, rules: Rules, database: Database) -> Ite
             options = f"binlog_do_db = {status[2]!r}, binlog_ignore_db = {status[3]!r}"
             problem = f"the binary log has only some schemas: {options}"
             yield Flaw(
-                "binlog_db", problem, "Remove these options, or ignore this item if it has all that you replicate."
+                "binlog_db",
+                problem,
+                "Remove these options, or ignore this precheck if the log covers everything that you replicate.",
             )
         with database.errors():
             start = database.position(source.enable_gtid is not False and has_gtids(database.connection))
@@ -139,18 +147,14 @@ def _reading_binary_log(source: Source, rules: Rules, database: Database) -> Ite
         if error.is_temporary:
             raise
         if error.code in DENIED:
-            yield Flaw("replication_privilege", "the user may not read the binary log", grant)
+            yield Flaw("replication_privilege", "the user is not allowed to read the binary log", grant)
         else:
-            yield Flaw(
-                "meta_position", f"the binary log cannot be read: {error.text}", "Correct meta of this source."
-            )
+            yield Flaw("meta_position", f"the binary log cannot be read: {error.text}", "Correct this source's meta.")
 
 
 def _target(config: Config, target: Database, schemas: set[str]) -> Iterator[Flaw]:
     if target.value("SELECT @@read_only") not in (0, "OFF"):
-        yield Flaw(
-            "target_privilege", "the server is read-only", "Name the primary, or run SET GLOBAL read_only = 0."
-        )
+        yield Flaw("target_privilege", "the server is read-only", "Use the primary, or run SET GLOBAL read_only = 0.")
     for schema in sorted(schemas | {config.state_schema}):
         if missing := list(_missing_privileges(target, (schema, f"tiflow_{os.urandom(8).hex()}"))):
             remedy = f"Run GRANT ALL ON {quote_name(schema)}.* TO {_user(target)}."
@@ -158,7 +162,7 @@ def _target(config: Config, target: Database, schemas: set[str]) -> Iterator[Fla
 
 
 def _missing_privileges(target: Database, absent: Name) -> Iterator[str]:
-    """Try statements on a table that does not exist. The server checks privileges first, also those from roles."""
+    """Try statements on a missing table. The server checks privileges first, including privileges from roles."""
     table = quote_table(absent)
     for privilege, sql in {
         "SELECT": f"SELECT 1 FROM {table}",

@@ -24,8 +24,8 @@ class Problem:
         self._source, self._log = source, log
         self._failures = 0
         self.error: Blocked | SqlError | None = None  #: what the work waits for
-        self.count = 0  #: of the failures that were shown
-        self.last: dict[str, Any] = {}  #: the last of them, for the status
+        self.count = 0  #: the number of failures shown
+        self.last: dict[str, Any] = {}  #: the last failure shown, for the status
 
     def note(self, error: Blocked | SqlError) -> float:
         """Count a failure. Return the seconds to wait before the next attempt."""
@@ -72,10 +72,10 @@ class Activity:
 
 
 def describe(error: Blocked | SqlError) -> str:
-    """Return what has happened and what to do. "<job>" stands for the id of the job."""
+    """Return what happened and what to do. "<job>" is a placeholder for the job id."""
     remedy = ""
     if isinstance(error, SqlError) and error.code in DISCONNECTED:
-        remedy = ". The job continues when the server answers; if it has moved, use `tiflow job update`."
+        remedy = ". The job continues when the server responds; if it has moved, use `tiflow job update`."
     elif isinstance(error, SqlError) and error.code in DENIED:
         remedy = ". Grant the privilege, or change user or password with `tiflow job update`."
     elif isinstance(error, SqlError) and error.code in CONFLICT:

@@ -41,7 +41,7 @@ class Destination(Struct, frozen=True):
     constants: dict[str, str] = {}  #: by column of the target: the text that all rows of this table get
 
     def column(self, name: str) -> str | None:
-        """Return the name of a column of the source in the target; None: it is ignored."""
+        """Return the target's name for a source column, or None if the column is ignored."""
         return None if name.lower() in self.ignored else self.renamed.get(name.lower(), name)
 
 
@@ -95,13 +95,13 @@ class Rules:
         return not is_filtered and self.destination(table) == Destination((schema, table[1]))
 
     def target_schema(self, schema: str) -> str | None:
-        """Return the schema that stands for a whole schema of the source; None: only its tables have routes."""
+        """Return the target schema for a whole source schema, or None if only its tables have routes."""
         routes = [one for one in self.routes if one.target_schema and self.matches(one.schema_pattern, schema)]
         whole = [one.target_schema for one in routes if one.table_pattern in ("", "*")]
         return whole[0] if whole else None if routes else schema
 
     def destination(self, table: Name) -> Destination:
-        """Combine all routes of a table. Those with a table pattern take precedence, then the earlier ones."""
+        """Combine all routes of a table. Routes with a table pattern take precedence, then earlier routes."""
         routes = sorted(
             (one for one in self.routes if self.covers(one, table)), key=lambda one: not one.table_pattern
         )
@@ -129,7 +129,11 @@ class Rules:
         """Whether the filters skip a kind of change. The name of the table is "" for a change of a schema."""
 
         def hits(rule: Filter) -> bool:
-            names = {event, "all", "all dml" if event in ROW_EVENTS else "all ddl" * (event in SCHEMA_EVENTS)}
+            names = {event, "all"}
+            if event in ROW_EVENTS:
+                names.add("all dml")
+            elif event in SCHEMA_EVENTS:
+                names.add("all ddl")
             found = sql and any(re.search(pattern, sql, re.IGNORECASE) for pattern in rule.sql_pattern)
             return bool(found) or not names.isdisjoint(rule.events)
 
@@ -178,7 +182,7 @@ class Rules:
 
 
 def originals(table: Name) -> list[Name]:
-    """Return the tables for which an online schema change would give this name to a temporary table."""
+    """Return the tables whose online schema change could create a temporary table with this name."""
     found = _SCRATCH.fullmatch(table[1])
     if found is None and len(table[1]) == NAME_CHARS:
         found = _CUT_SCRATCH.fullmatch(table[1])
@@ -197,4 +201,6 @@ def _compile(pattern: str, flags: int) -> Callable[[str], re.Match[str] | None]:
 
 def _groups(expression: str, text: str) -> str:
     found = re.search(expression, text)
-    return "" if found is None else "".join(found.groups("")) if found.groups() else found[0]
+    if found is None:
+        return ""
+    return "".join(found.groups("")) if found.groups() else found[0]

@@ -1,4 +1,4 @@
-"""Splits SQL into tokens. Statements are changed token by token, so that all else stays as its author wrote it."""
+"""Splits SQL into tokens. Statements are edited token by token, so everything else stays as it was written."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -10,12 +10,12 @@ from msgspec import Struct
 class Token(Struct, frozen=True):
     text: str  #: as it was written
     word: str = ""  #: the text in upper case, unless it is in quotes
-    name: str = ""  #: the name that it may stand for
+    name: str = ""  #: the identifier that it may represent
     spaced: bool = True  #: whether there is a space in front of it
 
 
 def tokenize(sql: str, *, ansi_quotes: bool = False, backslash_escapes: bool = True) -> list[Token]:
-    """Return the tokens without comments. The text in /*! … */ counts: a server logs it so only if it has run it."""
+    """Return the tokens without comments. Text in /*! … */ is kept, since a server logs it only if it ran it."""
     escape = r"\\.|" if backslash_escapes else ""
     double = '"(?:""|[^"])*+"' if ansi_quotes else f'"(?:{escape}""|[^"])*+"'
     pattern = (
@@ -41,9 +41,12 @@ def tokenize(sql: str, *, ansi_quotes: bool = False, backslash_escapes: bool = T
 
 def render(tokens: Iterable[Token]) -> str:
     pairs = pairwise([Token(""), *tokens])
-    return "".join(
-        " " * bool(new.spaced or (old.word.isalpha() and new.name)) + new.text for old, new in pairs
-    ).strip()
+    parts = []
+    for old, new in pairs:
+        if new.spaced or (old.word.isalpha() and new.name):
+            parts.append(" ")
+        parts.append(new.text)
+    return "".join(parts).strip()
 
 
 def closing(tokens: Sequence[Token], start: int) -> int:
@@ -76,7 +79,7 @@ class Reader:
         self.tokens, self.at = tokens, 0
 
     def take(self, *phrases: str) -> str:
-        """Pass the first of these phrases that comes next, for example "IF EXISTS", and return it; otherwise ""."""
+        """Consume and return the first of these phrases that comes next, such as "IF EXISTS". Otherwise return ""."""
         for phrase in phrases:
             words = phrase.split()
             if [token.word for token in self.tokens[self.at : self.at + len(words)]] == words:
@@ -85,7 +88,8 @@ class Reader:
         return ""
 
     def pass_to(self, *phrases: str) -> str:
-        """Pass all tokens up to and including the first of these phrases, and return it; otherwise ""."""
+        """Consume tokens up to and including the first of these phrases, and return the phrase, or "" if not
+        found."""
         while self.at < len(self.tokens):
             if found := self.take(*phrases):
                 return found
@@ -93,14 +97,14 @@ class Reader:
         return ""
 
     def name(self) -> str:
-        """Pass a name and return it. Raises ValueError."""
+        """Consume a name and return it. Raises ValueError."""
         if self.at >= len(self.tokens) or not self.tokens[self.at].name:
             raise ValueError("a name is missing")
         self.at += 1
         return self.tokens[self.at - 1].name
 
     def table(self, schema: str) -> tuple[str, str]:
-        """Pass the name of a table, which is in `schema` unless it names another. Raises ValueError."""
+        """Consume a table name, which is in `schema` unless it is qualified. Raises ValueError."""
         self.take(".")  # MariaDB accepts .t
         first = self.name()
         return (first, self.name()) if self.take(".") else (schema, first)

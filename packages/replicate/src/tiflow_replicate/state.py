@@ -80,7 +80,7 @@ _TABLES = {
 DOUBT_CHARS = 1_000
 _RETIRED = "{} (retired)"  #: no source can have this id
 
-#: the lane that has all rows of a table, or the indexes of the values whose hash chooses the lane of each row
+#: The lane that writes all rows of a table, or the indexes of the values whose hash picks each row's lane.
 Division: TypeAlias = int | tuple[int, ...]
 #: What a check does: "compare" rows, also "repair" them, or only raise the "counter" of a verified table.
 Mode: TypeAlias = Literal["compare", "repair", "counter"]
@@ -97,26 +97,26 @@ class Table(Struct, frozen=True):
     target: Name
     id: int
     source: str
-    #: Only the changes of a "followed" table are applied. A "new" one was never followed, and one "aside" was.
+    #: Changes are applied only to a "followed" table. A "new" table was never followed; an "aside" table once was.
     status: Literal["new", "followed", "aside"]
     version: int  #: grows before and after each schema change
     overwrite: int  #: not 0: the target may have a row that a change will insert
     #: Whether the target is meant to have rows that no followed shard has: a filter of any shard has kept them, or
     #: they are from a retired shard. This is derived from all shards, so it must never be written back.
     keeps_rows: bool
-    owned: bool  #: whether all rows of the target are from this replication, so that it may repair them unasked
+    owned: bool  #: whether all target rows came from this replication, so the job may repair them unasked
     keyless: bool  #: if so, its rows are not followed; it is copied again as a whole
-    made: str  #: the fingerprint of the target as the job has left it; "": a user has defined the target
+    made: str  #: the target's fingerprint as the job left it; "" if a user defined the target
     seen: str  #: the last fingerprint of the target that the job knows of
     rules: str  #: the signature of the rules under which it was followed
-    #: the comparison of definitions that is due: whether the target can hold the rows, or is also the same
+    #: which comparison of definitions is due: whether the target can hold the rows, or also that it is identical
     compare: Literal["", "fit", "same"]
     problem: str  #: what a user must change in the definitions or the privileges
     warning: str  #: why its rows cannot be trusted between two checks
     doubt: str  #: why a check is due
     verified: bool
     verdict: str  #: what the last check has left different
-    check_id: int  #: of the last check
+    check_id: int  #: the id of the last check
     doubts: int  #: grows with each doubt
     doubts_checked: int  #: the value of `doubts` when the last check began
 
@@ -162,7 +162,7 @@ class Chunk(Struct, frozen=True):
 
 
 class State(Database):
-    """A connection to the target whose default schema is that of the state."""
+    """A connection to the target that uses the state schema by default."""
 
     def __init__(self, config: Config, *, timeout_s: float | None = None, use: bool = True) -> None:
         super().__init__(config.target_database, "the target", timeout_s=timeout_s)
@@ -263,12 +263,12 @@ class State(Database):
         self.update(tables, keeps_rows=True)
 
     def retire(self, table: Table) -> None:
-        """Stop replicating a shard whose rows stay in the merged table, like those of a source that was removed."""
+        """Stop replicating a shard whose rows stay in the merged table, like the rows of a removed source."""
         self.run("DELETE FROM awaited WHERE table_id = %s", table.id)
         self.update([table], source=_RETIRED.format(table.source))
 
     def end_retirement(self, source: str, name: Name, target: Name) -> None:
-        """The old rows of a shard that returns may be outdated, or the only ones left. So a user decides on them."""
+        """Take back a retired shard. Its old rows may be outdated or the only copy, so a user decides about them."""
         where = "WHERE (source, source_schema, source_table, target_schema, target_table) = %s"
         key = _RETIRED.format(source), *name, *target
         if found := self.rows(f"SELECT keeps_rows FROM `tables` {where}", key):
@@ -330,7 +330,7 @@ class State(Database):
         self.run("DELETE FROM awaited WHERE table_id = %s", table.id)
 
     def invalidate_chunks(self, targets: Sequence[Name]) -> None:
-        """Make all chunks of these tables fail that are at work now."""
+        """Make all chunks of these tables that are now in progress fail."""
         for target in targets:
             self.run(
                 "UPDATE `tables` SET version = version + 1 WHERE target_schema = %s AND target_table = %s", *target
@@ -345,7 +345,7 @@ class State(Database):
         )
 
     def claim_chunk(self, except_tables: Sequence[int]) -> Chunk | None:
-        """Lock a chunk that no other worker has, until the end of the transaction."""
+        """Lock an unclaimed chunk until the end of the transaction."""
         rows = self.rows(
             "SELECT id, table_id, check_id, size, bounds FROM chunks FORCE INDEX (PRIMARY) WHERE source IN %s AND "
             "table_id NOT IN %s ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED",
@@ -356,7 +356,7 @@ class State(Database):
     def open_tables(self, condition: str = "TRUE") -> dict[int, str]:
         """Return the ids of the tables that have chunks `c` for which an SQL condition holds.
 
-        Each comes with an error if all these chunks keep failing, and otherwise with "".
+        Each id maps to an error if all these chunks keep failing, and otherwise to "".
         """
         query = (
             "SELECT t.id, MIN(c.error) FROM chunks c JOIN `tables` t ON t.id = c.table_id "

@@ -14,23 +14,23 @@ from tiflow_replicate.state import State, Table
 from tiflow_replicate.user_requests import Request, left_out_notes, read_request
 from tiflow_replicate.verification import IS_AWAITED, IS_RUNNING, TABLES_MAX
 
-TEXTS_MAX = 10  #: about single tables, of each kind
+TEXTS_MAX = 10  #: the most messages of each kind about individual tables
 
 
 class Overview(Struct, frozen=True):
     """The state at one moment; by default, before it is known."""
 
     phase: Literal["prechecks", "copying", "checking", "following"] = "prechecks"
-    tables: dict[str, int] = {}  #: their number, by source
+    tables: dict[str, int] = {}  #: the number of tables, by source
     verified: int = 0  #: tables
     copied: int = 0  #: rows
-    to_copy: int = 0  #: estimated, including those that are copied
+    to_copy: int = 0  #: estimated rows, including rows already copied
     checked: int = 0  #: rows, by the checks that are running
     to_check: int = 0
     different: int = 0  #: rows that the last checks of their tables have left different
     repaired: int = 0  #: rows, by all checks
     request: Request | None = None
-    problems: list[str] = []  #: of tables for which a user must act
+    problems: list[str] = []  #: problems with tables that need a user's action
     warnings: list[str] = []
 
     @property
@@ -103,16 +103,14 @@ def _warnings(state: State) -> list[str]:
     name = "source_schema, '.', source_table"
     warnings += _texts(state, f"CONCAT({name}, ' is set aside: ', doubt)", "status = 'aside'")
     is_doubted = "status = 'followed' AND doubts > 0 AND doubt <> '' AND NOT keyless"
-    warnings += _texts(
-        state, f"CONCAT({name}, ' may differ until it is checked, because of this: ', doubt)", is_doubted
-    )
+    warnings += _texts(state, f"CONCAT({name}, ' may differ until it is checked; reason: ', doubt)", is_doubted)
     awaited = state.rows(
         f"SELECT MIN(statement), COUNT(*), MIN(CONCAT({name}, ' of ', source)) FROM awaited "
         "JOIN `tables` ON id = table_id GROUP BY digest LIMIT 5"
     )
     for statement, count, first in awaited:
         shards = first if count == 1 else f"{first} and {count - 1} more shards"
-        warnings.append(f"{shards} did not yet follow: {statement[:200]}")
+        warnings.append(f"{shards} did not yet run: {statement[:200]}")
     return warnings + left_out_notes(state)
 
 
@@ -154,8 +152,8 @@ class Summary:
 
     def __init__(self, config: Config, job_id: str, warnings: list[str]) -> None:
         self._config, self._job_id = config, job_id
-        self.warnings = warnings  #: of the prechecks
-        self._lags: dict[str, tuple[float, float]] = {}  #: by worker: the last known lag, and when it was that
+        self.warnings = warnings  #: from the prechecks
+        self._lags: dict[str, tuple[float, float]] = {}  #: by worker: the last known lag, and when it was measured
         self._rates = {"copying": Rate(window_s=15), "checking": Rate(window_s=15)}
         self._last_error: dict[str, Any] = {}
 
@@ -201,7 +199,8 @@ class Summary:
             status["progress"]["left_s"] = None
         count = sum(overview.tables.values())
         verb = "" if "progress" in status or "waiting" in status else "following "
-        parts = [f"{verb}{count:,} table{'s' * (count != 1)}", speed]
+        noun = "table" if count == 1 else "tables"
+        parts = [f"{verb}{count:,} {noun}", speed]
         if status["lag_s"] is not None:
             parts.append(f"lag {status['lag_s']:.1f} s")
         return {"summary": "starting" if overview.phase == "prechecks" else "; ".join(parts)} | status
@@ -219,9 +218,12 @@ class Summary:
         texts = {describe(problem.error): ""} if problem.error else {}
         errors = [self._last_error, problem.last]
         for name, worker in workers.items():
-            source = f"source {name.removeprefix('follow-')}: " * name.startswith("follow-")
+            source = ""
+            if name.startswith("follow-"):
+                source = f"source {name.removeprefix('follow-')}: "
             for text in worker.status.get("waiting", []) if worker.state == "running" else []:
-                texts.setdefault(text, source * (not text.startswith(("the source", "the target ("))))
+                names_server = text.startswith(("the source", "the target ("))
+                texts.setdefault(text, "" if names_server else source)
             errors.append(worker.status.get("last_error", {}))
         texts |= dict.fromkeys(overview.problems, "")
         self._last_error = last = max(errors, key=lambda one: one.get("time", 0))

@@ -24,7 +24,7 @@ from tiflow_replicate.tables import (
     read_definition,
 )
 
-_IGNORE = "or put the table into ignore-tables."
+_IGNORE = "or add the table to ignore-tables."
 
 
 class TableChecks:
@@ -47,7 +47,7 @@ class TableChecks:
                 continue
             if kind != "BASE TABLE":
                 problem = f"{show_table(name)} is of type {kind}, which is not supported"
-                yield Flaw("table_schema", problem, "Put it into ignore-tables.")
+                yield Flaw("table_schema", problem, "Add it to ignore-tables.")
                 continue
             try:
                 table = describe_table(source, name)
@@ -85,7 +85,7 @@ class TableChecks:
                 named -= {
                     column for name in covered if (one := read_definition(source, name)) for column in one.columns
                 }
-                for column in sorted(named):  # a typing error must not let a secret column through
+                for column in sorted(named):  # a typo must not let a secret column through
                     yield Flaw(
                         "rules",
                         f"the route for {pattern} names the column {column}, which no table has",
@@ -93,7 +93,9 @@ class TableChecks:
                     )
         if self._target is not None and _is_same_server(source, self._target):
             for name in [name for name in names if rules.wants(rules.destination(name).table)][:1]:
-                problem = f"it is the target, too, and the copy of {show_table(name)} would be replicated again"
+                problem = (
+                    f"this server is also the target, and the copy of {show_table(name)} would be replicated again"
+                )
                 yield Flaw("rules", problem, "Select the schema with do-dbs, and route it to another one.")
 
     def _table(self, rules: Rules, source: Database, table: Described) -> Iterator[Flaw]:
@@ -101,7 +103,7 @@ class TableChecks:
         shown = show_table(name)
         if not table.definition.row_keys():
             problem = f"{shown} has no primary key or unique index of NOT NULL columns, so it will be set aside"
-            remedy = "Add a key. Otherwise it is copied again as a whole, also while the cut-over stops the writes."
+            remedy = "Add a key. Otherwise it is recopied in full, even while writes are stopped for the cut-over."
             yield Flaw("table_schema", problem, remedy, fatal=False)
         if self._target is None or read_definition(self._target, rules.destination(name).table) is None:
             yield from time_zone_flaws(table.definition, shown)
@@ -137,7 +139,9 @@ class TableChecks:
             for collation in {column.collation for column in first.columns.values()} - collations - {""}:
                 if collation.partition("_")[2] not in collations:  # MariaDB lists some without a character set
                     problem = f"it does not have the collation {collation} of {show_table(first.name)}"
-                    yield Flaw("character_set", problem, f"Create {show_table(name)} yourself, with another one.")
+                    yield Flaw(
+                        "character_set", problem, f"Create {show_table(name)} yourself, with another collation."
+                    )
             for described, destination, _ in shards[1:]:
                 other = described.definition
                 if _outline(other, destination) != _outline(first, shards[0][1]):

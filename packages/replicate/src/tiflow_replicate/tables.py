@@ -1,4 +1,4 @@
-"""Definitions of tables, and how the columns of a source table correspond to those of its target."""
+"""Table definitions, and how the columns of a source table map to the columns of its target."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -12,7 +12,7 @@ from tiflow_replicate.database import DENIED, NO_SUCH_TABLE, Blocked, Database, 
 from tiflow_replicate.rules import Destination, Rules
 
 KEYS_PER_STATEMENT = 500  #: with many more, servers stop using the index
-SHOWN_CHARS = 80  #: of a value of a key
+SHOWN_CHARS = 80  #: how much of a key value is shown
 _SENSITIVITIES = ("ai_ci", "as_ci", "as_cs")
 _HIDDEN = ("db_row_hash_", "!hidden!")  #: columns that a server adds for an index, and may write to its binary log
 
@@ -49,7 +49,7 @@ class ForeignKey(Struct, frozen=True):
 
 
 def read_definition(database: Database, name: Name) -> Definition | None:
-    """Return the definition of a table; None: it does not exist, or the user has no privilege for it."""
+    """Return a table's definition, or None if the table does not exist or the user has no privilege for it."""
     try:
         with holding(database, name):
             return read_held_definition(database, name)
@@ -61,7 +61,7 @@ def read_definition(database: Database, name: Name) -> Definition | None:
 
 @contextmanager
 def holding(database: Database, name: Name) -> Iterator[None]:
-    """Keep schema changes away from a table. While one runs, the information_schema of MariaDB may omit the table."""
+    """Block schema changes to a table. During a schema change, MariaDB's information_schema may omit the table."""
     with nullcontext() if database.in_transaction else database.transaction():
         database.rows(f"SELECT * FROM {quote_table(name)} LIMIT 0")
         yield
@@ -115,7 +115,7 @@ def read_foreign_keys(database: Database, schemas: Iterable[str]) -> list[Foreig
 
 
 def logs_cascades(source: Database) -> bool:
-    """Whether the binary log has the rows that a foreign key changes, as it has by default since MySQL 9.6."""
+    """Whether the binary log includes rows changed by foreign key cascades, which is the default since MySQL 9.6."""
     return source.variables("innodb_native_foreign_keys").get("innodb_native_foreign_keys") == "OFF"
 
 
@@ -151,7 +151,7 @@ def has_rows(database: Database, name: Name) -> bool:
 
 
 class Mapping:
-    """The columns of a source table, matched with those of its target. Names are in lower case.
+    """Maps the columns of a source table to the columns of its target. Names are in lower case.
 
     Raises Blocked if the target lacks a column.
     """
@@ -178,7 +178,7 @@ class Mapping:
         self.key = keys[0] if keys else ()
         #: the columns that each change sets
         self.written = [name for name in given if not target.columns[name].generated]
-        #: A shard may lack a column that another one has added. Its rows get the value that the old rows have got.
+        #: A shard may lack a column that another shard added. Its rows are given the same value as the existing rows.
         self.blanks = {
             name: blank(column)
             for name, column in target.columns.items()
@@ -212,7 +212,9 @@ def between(columns: Sequence[str], low: Row | None, high: Row | None) -> str:
             condition = f"({name} {inner} {value} OR {name} = {value} AND {condition})"
         return condition
 
-    return f"{compare(low, '>', '>') if low else 'TRUE'} AND {compare(high, '<', '<=') if high else 'TRUE'}"
+    above = compare(low, ">", ">") if low else "TRUE"
+    below = compare(high, "<", "<=") if high else "TRUE"
+    return f"{above} AND {below}"
 
 
 def show_key(columns: Sequence[str], key: Row) -> str:
@@ -221,7 +223,7 @@ def show_key(columns: Sequence[str], key: Row) -> str:
 
 
 def collation_substitutes(target: Database) -> dict[str, str]:
-    """Return the nearest collation of the target for the usual ones that only the other kind of server has."""
+    """Map common collations that exist only on the other kind of server to the target's nearest equivalents."""
     if not target.is_mariadb:
         pairs = [(f"uca1400_{pad}{kind}", f"0900_{kind}") for pad in ("", "nopad_") for kind in _SENSITIVITIES]
         pairs += [("nopad_bin", "0900_bin")]

@@ -35,7 +35,7 @@ from tiflow_replicate.visibility import wait_until_visible
 SOURCE_TIMEOUT_S = 10.0
 FOLLOWER_WAIT_S = 10.0
 POLL_S = 0.02
-ROUNDS = 3  #: of checks for the tables that get a doubt meanwhile
+ROUNDS = 3  #: the most rounds of checks for tables that are doubted again in the meantime
 
 
 class Cutover(Struct, frozen=True, forbid_unknown_fields=True):
@@ -53,9 +53,9 @@ class Request(Struct):
     stage: Literal["listing", "checking", "creating", "confirming", "done"] = "listing"
     changed_by: dict[str, str] = {}  #: by source: its last transaction when the checks began
     rounds: int = 0
-    objects: list[StoredObject] = []  #: that the target has lacked, without their statements
-    totals: dict[str, int] = {}  #: of the report
-    problems: list[str] = []  #: why it has failed; the report has those of single tables
+    objects: list[StoredObject] = []  #: the objects that the target lacked, without their statements
+    totals: dict[str, int] = {}  #: the report's totals
+    problems: list[str] = []  #: why it failed; problems with individual tables are in the report
     notes: list[str] = []
     passed: bool = False
 
@@ -89,7 +89,7 @@ def read_report(state: State) -> dict[str, Any] | None:
 
 
 class Requests:
-    """Methods raise SqlError for the target. Those that begin something raise ValueError if it is refused."""
+    """Methods raise SqlError for errors in the target. The `begin_*` methods raise ValueError if refused."""
 
     def __init__(self, config: Config, state: State) -> None:
         self._config, self._state = config, state
@@ -109,7 +109,7 @@ class Requests:
 
     def begin_cutover(self, options: Cutover) -> int:
         if self._config.task_mode == "full":
-            raise ValueError('a job with task-mode = "full" ends by itself, and has no cut-over')
+            raise ValueError('a job with task-mode = "full" ends automatically and has no cut-over')
         try:
             if not options.dry_run:
                 self._require_stillness()
@@ -118,7 +118,7 @@ class Requests:
             raise ValueError(str(error)) from None
         names = [name for table in self._state.tables() for name in (table.name, table.target)]
         for name in set(options.accept) - set(map(show_table, [*names, *(one.name for one in objects)])):
-            raise ValueError(f"--accept {name!r:.150}: no such table or object is selected; write SCHEMA.NAME")
+            raise ValueError(f"--accept {name!r:.150}: no such table or object is selected; expected SCHEMA.NAME")
         with self._state.transaction():
             return self._begin(cutover=options)
 
@@ -127,16 +127,15 @@ class Requests:
         state.run("SELECT 1 FROM job FOR UPDATE")
         last = read_request(state) or Request(0, stage="done")
         if last.stage != "done":
-            raise ValueError(
-                f"{'a cut-over' if last.cutover else f'check {last.number}'} is running; wait for its end"
-            )
+            running = "a cut-over" if last.cutover else f"check {last.number}"
+            raise ValueError(f"{running} is running; wait for it to finish")
         state.run("UPDATE sources SET asked = asked + 1")
         state.run("UPDATE job SET report = NULL")
         self._save(Request(last.number + 1, repair, cutover))
         return last.number + 1
 
     def advance(self, stopped: Sequence[str] = ()) -> None:
-        """Do what is due, also the automatic checks. `stopped` says why sources are not followed."""
+        """Do whatever is due, including automatic checks. `stopped` says why sources are not being followed."""
         self._verifier.conclude()
         request = read_request(self._state)
         if request is None or request.stage == "done":
@@ -256,7 +255,7 @@ class Requests:
             self._save(request)
 
     def _wait_for_follower(self, source_id: str) -> None:
-        """Raise Blocked unless a follower soon has all that its source has logged until now."""
+        """Wait briefly for a follower to reach its source's current position. Raise Blocked if it does not."""
         with self._source(source_id) as source:
             wait_until_visible(source)
             end = source.position(self._state.positions(source_id)[0].gtids is not None)
@@ -291,7 +290,7 @@ class Requests:
                     ]
                     notes.append(
                         f"Without XA_RECOVER_ADMIN, the job cannot see XA transactions that {source_id} has "
-                        "prepared before the job began. If you use XA, look for them with XA RECOVER."
+                        "prepared before the job started. If you use XA, look for them with XA RECOVER."
                     )
             if prepared:
                 raise Blocked(
@@ -305,7 +304,7 @@ class Requests:
             if transaction != request.changed_by.get(source_id):
                 raise Blocked(
                     f"the source {source_id} was written to during the cut-over, by the transaction {transaction}. "
-                    "Administrators and replicas can write in spite of read_only. Stop them, and try again."
+                    "Administrators and replicas can write despite read_only. Stop them, and try again."
                 )
 
     def _changed_by(self) -> dict[str, str]:
@@ -329,7 +328,7 @@ class Requests:
             server = self._config.source(source_id).server
             with Database(server, f"the source {source_id}", timeout_s=SOURCE_TIMEOUT_S) as source:
                 yield source
-        except SqlError as error:  # nobody should wait for a source while the application is stopped
+        except SqlError as error:  # do not wait for a source while the application is stopped
             raise Blocked(str(error)) from None
 
 
@@ -340,6 +339,6 @@ def _without_statement(one: StoredObject) -> StoredObject:
 def left_out_notes(state: State) -> list[str]:
     return [
         f"these tables of the source {source} count as temporary tables of an online schema change, and are not "
-        f"replicated: {names}. Drop them, or give them other names."
+        f"replicated: {names}. Drop them, or rename them."
         for source, names in state.rows("SELECT source, left_out FROM sources WHERE left_out <> ''")
     ]

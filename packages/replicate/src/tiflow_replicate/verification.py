@@ -1,7 +1,7 @@
 """Begins and concludes the checks of tables. The job master calls it; the workers in `chunks` compare the rows.
 
-A check covers the shards of one target that cannot be told apart there. The job begins one by itself for each table
-that has a doubt, and repairs what it finds. A user's request (`user_requests`) begins one for every table.
+A check covers the shards of one target that cannot be told apart there. The job automatically checks each table that
+has a doubt, and repairs any differences. A user's request (`user_requests`) starts a check of every table.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -16,8 +16,8 @@ from tiflow_replicate.rules import Rules
 from tiflow_replicate.state import Mode, State, Table
 from tiflow_replicate.tables import read_foreign_keys
 
-TRIES = 3  #: of a repair: one row may displace another one from a unique index
-WAIT_MAX_S = 60  #: between two automatic checks of a table whose changes keep being missed
+TRIES = 3  #: repair attempts; one row may displace another from a unique index
+WAIT_MAX_S = 60  #: the longest pause between automatic checks of a table whose changes keep being missed
 KEYLESS_WAIT_MAX_S = 3_600
 TABLES_MAX = 10_000  #: in a report
 
@@ -25,7 +25,7 @@ TABLES_MAX = 10_000  #: in a report
 IS_RUNNING = "check_id IN (SELECT id FROM checks WHERE is_open)"
 _HAS_DOUBT = "doubt <> '' AND status = 'followed' AND problem = ''"
 #: A check is still to come. A table without a key may always be waiting for one, so it counts only when that is due.
-#: None comes while another shard of the same target waits for a user.
+#: No check starts while another shard of the same target is waiting for a user.
 IS_AWAITED = (
     f"{_HAS_DOUBT} AND (NOT keyless OR due_s <= UNIX_TIMESTAMP()) AND (target_schema, target_table) NOT IN "
     "(SELECT target_schema, target_table FROM `tables` WHERE problem <> '' AND status <> 'new')"
@@ -40,7 +40,8 @@ class Verifier:
         self._rules = {source.source_id: Rules(config, source) for source in config.mysql_instances}
 
     def is_copying(self) -> bool:
-        """Whether a copy advances. Checks wait for that: cascades reach a child only if its parent is there."""
+        """Whether a copy is in progress. Checks wait for it, because cascades reach a child only if its parent
+        exists."""
         state = self._state
         return state.has_tables("status = 'new' AND compare <> ''") or not all(state.copying().values())
 
@@ -51,7 +52,7 @@ class Verifier:
             self._begin_doubted(is_due, self._own_mode, is_requested=False)
 
     def begin_again(self, *, repair: bool) -> bool:
-        """Check the tables again that have got a doubt during a request. Return whether there are any."""
+        """Recheck the tables that were doubted during a request. Return whether there were any."""
         is_due = f"{_HAS_DOUBT} AND NOT keyless AND NOT {IS_RUNNING}"
         if not self._state.has_tables(is_due):
             return False
@@ -124,7 +125,7 @@ class Verifier:
             columns = "table_id, mode, is_requested, rows_estimated, repaired_before, examples"
             state.run(f"INSERT INTO checks ({columns}) VALUES %s", values)
             check_id = state.value("SELECT LAST_INSERT_ID()")
-            for table in group:  # a doubt that has come since `group` was read is not settled by this check
+            for table in group:  # this check does not settle a doubt raised since `group` was read
                 state.update([table], check_id=check_id, doubts_checked=table.doubts)
             state.add_chunk(first.id, first.source, check_id)
 
@@ -217,7 +218,7 @@ class Verifier:
             if table.status != "followed":
                 return f"it is set aside: {table.doubt or 'it is new'}"
             if table.doubts != table.doubts_checked and table.check_id and not table.keyless:
-                return f"it needs another check, because of this: {table.doubt}"
+                return f"it needs another check; reason: {table.doubt}"
         return "filters skip some of its inserts or updates" if self._is_filtered(group) else ""
 
     def _is_filtered(self, group: Sequence[Table]) -> bool:
@@ -253,7 +254,7 @@ _NO_CHECK = ("", False, 0, 0, 0, "[]", 0, 0)
 
 
 def has_failed(entry: dict[str, Any]) -> bool:
-    """Whether an entry of a report leaves it open that a table is equal."""
+    """Whether a report entry fails to prove that a table is equal."""
     return bool(entry["skipped"]) or entry["different"] > entry["repaired"]
 
 

@@ -126,7 +126,7 @@ def _owners(text: str) -> set[str]:
 
 
 def _status(source: Database, *names: str) -> dict[str, str]:
-    """Return those of the status variables that this server has, with their names in lower case."""
+    """Return these status variables by lower-case name, omitting any that this server lacks."""
     return {name.lower(): value for name, value in source.rows("SHOW STATUS WHERE Variable_name IN %s", names)}
 
 

@@ -159,7 +159,7 @@ def test_objects_behave_in_the_target_as_in_the_source(pair: Pair) -> None:
 
     if MYSQL_ROOT:
         run(pair.source, "CREATE DEFINER = owner PROCEDURE hr_code.from_elsewhere(a TEXT) DO 1")
-        assert "from_elsewhere have other collations" in copy(pair, pair.read()[0])[0]
+        assert "from_elsewhere have different collations" in copy(pair, pair.read()[0])[0]
     run(pair.target, "ALTER DEFINER = owner VIEW a AS SELECT 2")
     with pytest.raises(Blocked, match=r"view hr_db\.a exists in the target with a different text"):
         copy(pair, found)

@@ -29,7 +29,7 @@ def test_a_replication_is_watched_and_steered(person: Person, http: Http, cluste
     eventually(lambda: client.job("shop").ask("set", post=state).status == 204, retry=(tiflow.TiflowError,))
     eventually(lambda: job.info().members[0].status)
 
-    person.opens("jobs/shop", "The job waits*DROP TABLE t", "Copying 250 of 1,000 rows*25 %, about 12 s left")
+    person.opens("jobs/shop", "The job is waiting*DROP TABLE t", "Copying 250 of 1,000 rows*25 %, about 12 s left")
     person.sees("Lag*2.5 s", "5,200", "0-1-77", "duplicate*key id = 7", "id = 7: missing", "copy.orders*25 %")
     person.finds_it_accessible()
     for button, verb in (("Skip…", "Skip transaction"), ("Repair…", "Check and repair")):

@@ -75,7 +75,7 @@ def test_the_lanes_of_a_batch_give_the_rows_of_the_source_in_any_order(edits, st
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"name": "a b"}, "name = 'a b': must have 1 to 40"),
+        ({"name": "a b"}, "name = 'a b': must be 1 to 40"),
         ({"pool_size": 2}, "unknown key pool_size; did you mean pool-size?"),
         ({"pool-size": 0}, "pool-size = 0"),
         ({"task-mode": "dump"}, "task-mode = 'dump': must be one of all, full, incremental"),
@@ -89,7 +89,7 @@ def test_the_lanes_of_a_batch_give_the_rows_of_the_source_in_any_order(edits, st
             "filters.f.events = 'drop'",
         ),
         ({"target-database": {"user": "u", "password": 123456}}, "target-database.password"),
-        ({"target-database": {"user": "u", "host": "a..b"}}, "host = 'a..b': must be only a name"),
+        ({"target-database": {"user": "u", "host": "a..b"}}, "host = 'a..b': expected a host name"),
         ({"target-database": {"user": "u", "host": "mysql://u:123456@db:3306"}}, "host = 'db:3306'"),
         ({"target-database": "mysql://u:123456@host"}, "target-database"),
     ],

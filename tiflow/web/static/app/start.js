@@ -82,7 +82,8 @@ function callOf(parameters, values) {
   const call = { args: [], kwargs: [] };
   for (const [at, { name, kind }] of parameters.entries()) {
     const json = given[at];
-    if (!json && at < lastByPosition) throw new Error(`argument ${name} is needed, because later ones have no names`);
+    if (!json && at < lastByPosition)
+      throw new Error(`argument ${name} is required because later arguments are positional`);
     if (!json) continue;
     if (kind === "var_positional") {
       call.args.push(...partsOf(json));
@@ -148,7 +149,7 @@ function Form({ name, parameters, values }) {
   try {
     command = html`<${Command} text=${commandOf(name, callOf(parameters, values))} />`;
   } catch {
-    command = html`<span class="muted">These arguments have no command.</span>`;
+    command = html`<span class="muted">These arguments cannot be shown as a command.</span>`;
   }
   return html`<div class="start">
     ${parameters.map((parameter) => html`<${Parameter} parameter=${parameter} values=${values} />`)}

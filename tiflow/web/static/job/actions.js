@@ -8,13 +8,13 @@ import { countsOf, isWorkflow, isLongRunning } from "../ui.js";
 
 const NAMES_MAX = 10;
 const ORDERS = [
-  { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No further tasks start." },
+  { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No new tasks will start." },
   { verb: "Resume", done: "Resumed", states: ["paused", "pausing"], effect: "Waiting tasks may start again." },
   {
     verb: "Cancel",
     done: "Canceled",
     states: ["waiting", "running", "paused", "pausing"],
-    effect: "Running tasks are stopped, and the others never start.",
+    effect: "Running tasks will be stopped, and waiting tasks will not start.",
   },
   {
     verb: "Delete",
@@ -31,7 +31,7 @@ async function unchanged(jobs, states) {
   if (fitting.length) return fitting;
   const { id, uid, state } = current[0];
   throw new Error(
-    `this no longer applies: ${id} is ${uid === jobs[0].uid ? state.toLowerCase() : "another job"} by now`,
+    `this no longer applies: ${id} is now ${uid === jobs[0].uid ? state.toLowerCase() : "a different job"}`,
   );
 }
 
@@ -65,7 +65,9 @@ function order({ verb, done, effect, states }, jobs, isList) {
       const left = await unchanged(jobs, states);
       const runningNow = sum(left, (job) => countsOf(job).running);
       if (verb === "Cancel" && runningNow > (running > TYPED_FROM ? 2 * running : TYPED_FROM)) {
-        throw new Error(`nothing was done: ${number(runningNow)} tasks are running by now; close this and ask again`);
+        throw new Error(
+          `nothing was done: ${number(runningNow)} tasks are now running; close this dialog and try again`,
+        );
       }
       if (verb === "Delete" && !isList) {
         await send("DELETE", pathOf("jobs", what));
@@ -74,7 +76,7 @@ function order({ verb, done, effect, states }, jobs, isList) {
         await sendBulk({ verb, done, ids: left.map((job) => job.id), reason });
         setQuery(noSelection(route.value.query));
       }
-      if (left.length < jobs.length) return `${done} ${left.length} of ${what}; the others had changed meanwhile`;
+      if (left.length < jobs.length) return `${done} ${left.length} of ${what}; the others changed in the meantime`;
       return `${done} ${what}`;
     },
   });
@@ -95,12 +97,12 @@ function retry(job) {
   const { failed, canceled, skipped } = countsOf(job);
   const kinds = Object.entries({ failed, canceled, skipped }).filter(([, count]) => count);
   const tasks = kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ");
-  const code = job.function.includes("/") ? "the current version of its app" : "the code that it had";
+  const code = job.function.includes("/") ? "the current version of its app" : "its original code";
   confirm({
     title: `Retry ${job.id}?`,
     text: isWorkflow(job)
       ? `This continues the job with ${code}. Steps that have succeeded do not run again.`
-      : `This runs ${tasks}, but no task that has succeeded.`,
+      : `This reruns ${tasks}. Tasks that succeeded do not run again.`,
     verb: isWorkflow(job) ? "Retry job" : "Retry tasks",
     async run(_, key) {
       await unchanged([job], [job.state]);
@@ -117,11 +119,9 @@ function clone(job) {
     : `It runs ${isWorkflow(job) ? "all steps again" : plural(countsOf(job).total, "task")}.`;
   confirm({
     title: `Clone ${job.id}?`,
-    text: `This submits a new job with the same description. ${effect}`,
+    text: `This submits a new job with the same spec. ${effect}`,
     verb: "Submit job",
-    fields: [
-      { label: "Id of the new job", name: "new_id", defaultValue: `${job.id.slice(0, 120)}-copy`, required: true },
-    ],
+    fields: [{ label: "New job id", name: "new_id", defaultValue: `${job.id.slice(0, 120)}-copy`, required: true }],
     async run(values, key) {
       await unchanged([job]);
       const { id } = await send("POST", pathOf("jobs", job.id, "clone"), values, key);
@@ -145,7 +145,7 @@ function sendSignal(job) {
   const awaited = job.explanations?.find((one) => one.signal)?.signal;
   confirm({
     title: `Send a signal to ${job.id}?`,
-    text: "The job gets the value when it waits for a signal with this name, now or later.",
+    text: "The job receives the value when it waits for a signal with this name, now or later.",
     verb: "Send signal",
     fields: [
       { label: "Name", name: "name", defaultValue: awaited ?? "", required: true, maxlength: 128 },
@@ -153,7 +153,7 @@ function sendSignal(job) {
     ],
     async run({ name, value }, key) {
       const { uid } = await get(pathOf("jobs", job.id));
-      if (uid !== job.uid) throw new Error(`this no longer applies: ${job.id} is another job by now`);
+      if (uid !== job.uid) throw new Error(`this no longer applies: ${job.id} is now a different job`);
       await send("POST", pathOf("jobs", job.id, "signal"), { name, value: valueOf(value) }, key);
       return `Sent ${name} to ${job.id}`;
     },

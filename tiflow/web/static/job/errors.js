@@ -26,7 +26,7 @@ function Where({ executors, count }) {
 
 function NoErrors({ job }) {
   if (job.error) {
-    return html`<${Empty} title="No task has failed, but the job has an error">${capital(job.error.message)}<//>`;
+    return html`<${Empty} title="No task has failed, but the job reported an error">${capital(job.error.message)}<//>`;
   }
   return html`<${Empty} title="No task has failed">
     Tasks appear here after their last retry. The timeline shows all attempts.
@@ -56,6 +56,6 @@ export function Errors({ job, most = Infinity }) {
     if (!errors.length && !omitted) return html`<${NoErrors} job=${job} />`;
     return html`<ul class="card errors">${errors.slice(0, most).map(row)}</ul>
       ${errors.length > most && html`<a href=${allHref}>All ${errors.length} errors</a>`}
-      <${Note}>${omitted > 0 && `Not shown: ${plural(omitted, "further failed task")}.`}<//>`;
+      <${Note}>${omitted > 0 && `Not shown: ${plural(omitted, "more failed task")}.`}<//>`;
   });
 }

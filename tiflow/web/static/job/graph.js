@@ -91,9 +91,9 @@ function Drawing({ job, page, query }) {
       </div>
     </nav>
     <p class="legend muted">
-      <span><i class="line" />takes the result as a future</span><span><i class="line after" />began afterwards</span>
+      <span><i class="line" />takes the result as a future</span><span><i class="line after" />started afterwards</span>
     </p>
-    <${Note}>${page.next_page_token && `These are the first ${numbers.length} nodes. The overview lists all.`}<//>
+    <${Note}>${page.next_page_token && `Showing the first ${numbers.length} nodes. The overview lists all steps.`}<//>
     <${Note}>${all.length > edges.length && `Only ${EDGES_MAX} of ${number(all.length)} edges are drawn.`}<//>`;
 }
 
@@ -101,7 +101,7 @@ export default function StepGraph({ job, query }) {
   const show = (page) =>
     page.steps.length
       ? html`<${Drawing} job=${job} page=${page} query=${query} />`
-      : html`<${Empty} title="No step is recorded" />`;
+      : html`<${Empty} title="No steps recorded" />`;
   return html`${loaded(useSteps(job, { fold: SERIES_MAX, page_size: NODES_MAX }), show)}
     ${query.step && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}`;
 }

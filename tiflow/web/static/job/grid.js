@@ -156,7 +156,7 @@ function Cells({ job, group, query, data }) {
   };
   return html`<div class="card figure">
     <canvas ref=${canvas} tabindex="0" role="application"
-      aria-label="Grid of ${plural(group.total, "task")}. Arrow keys move, and Enter opens."
+      aria-label="Grid of ${plural(group.total, "task")}. Use the arrow keys to move and Enter to open a task."
       onKeyDown=${onKeyDown} onWheel=${onWheel} onClick=${(event) => open(taskAt(event))}
       onPointerMove=${(event) => point(taskAt(event))}
       onPointerLeave=${() => point(null)} onBlur=${() => point(null)} />

@@ -131,7 +131,7 @@ function GoneSince({ name }) {
 
 function MatchCount({ blocks, wanted, isCut }) {
   const count = sum(blocks, (block) => linesOf(block.text, wanted).length);
-  return html`<p class="muted">${plural(count, "matching line")}${isCut && " in the part that is loaded"}</p>`;
+  return html`<p class="muted">${plural(count, "matching line")}${isCut && " in the loaded output"}</p>`;
 }
 
 export function Log({ path, query, attempt }) {
@@ -180,7 +180,7 @@ function Attempts({ attempts, chosen }) {
     ["Took", "w2 number wide", (one) => measured(one, duration(one.duration_ms))],
     ["CPU, memory", "w4 number wide", (one) => measured(one, usageOf(one))],
     ...(attempts.some((one) => one.gpus) ? [["GPU", "w1 wrap wide", (one) => one.gpus || "–"]] : []),
-    ["End", "wrap", (one) => html`<code>${endOf(one)}</code>`],
+    ["Exit reason", "wrap", (one) => html`<code>${endOf(one)}</code>`],
   ];
   return html`<${Table} label="Attempts" columns=${columns} rows=${attempts} id=${(one) => one.attempt} />`;
 }

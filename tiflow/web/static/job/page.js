@@ -79,7 +79,8 @@ function Spec({ job }) {
 /** The library of the graph is loaded only for this tab. */
 function Graph(props) {
   const [module, setModule] = useState({ default: Loading });
-  const NotLoaded = () => html`<${Empty} title="The graph could not be loaded">Reload it when a master answers.<//>`;
+  const NotLoaded = () =>
+    html`<${Empty} title="The graph could not be loaded">Reload it once a master is reachable.<//>`;
   useEffect(() => void import("./graph.js").then(setModule, () => setModule({ default: NotLoaded })), []);
   return html`<${module.default} ...${props} />`;
 }
@@ -168,7 +169,7 @@ export default function Job({ name, query }) {
   const content = ID.test(name)
     ? loaded(hasStyle ? answer : {}, () => html`<${Body} key=${job.uid} job=${job} query=${query} />`)
     : html`<${Empty} title="Not found">
-        The id of a job has up to 128 letters, digits, dots, dashes and underscores.
+        A job id consists of up to 128 letters, digits, dots, dashes and underscores.
       <//>`;
   return html`<${Heading} parent="jobs" title=${name} state=${job?.state}>
       ${job && html`<${JobActions} job=${job} />`}

@@ -82,7 +82,7 @@ export function FollowUp({ id, state, reason, is_notification, attempts, group }
     <div class="card padded">
       <p>
         <${State} of=${state}>${DELIVERY[state]}<//> · ${plural(attempts, "attempt")}
-        ${attempts > 0 && html` · <a href=${taskHref(id, group, 0)}>Log of the delivery</a>`}
+        ${attempts > 0 && html` · <a href=${taskHref(id, group, 0)}>Delivery log</a>`}
       </p>
       ${details}
     </div>
@@ -102,7 +102,7 @@ function LoadedPanel({ job }) {
     );
   }, []);
   const error = loadError ?? renderError;
-  if (error) return html`<${Note}>The panel for ${job.type} jobs has failed: ${String(error)}<//>`;
+  if (error) return html`<${Note}>The panel for ${job.type} jobs failed: ${String(error)}<//>`;
   return View && html`<${View} job=${job} />`;
 }
 

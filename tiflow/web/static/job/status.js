@@ -40,7 +40,7 @@ export function JobStatus({ job }) {
   const notice = (text) =>
     html`<div class="banner warn" role="status">
       <${Icon} name="warn" />
-      <p class="lines"><strong>The job waits</strong>${text.trim()}</p>
+      <p class="lines"><strong>The job is waiting</strong>${text.trim()}</p>
     </div>`;
   return html`${textsOf(status.waiting).slice(0, WAITING_MAX).map(notice)}
     ${(summary || work) && html`<div class="card padded status">${summary && html`<p>${summary}</p>`}${work}</div>`}`;

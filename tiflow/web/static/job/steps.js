@@ -13,7 +13,7 @@ const ROWS = 50;
 const SERIES_MAX = 20; // a longer series is one row
 const PAUSE_MS_MIN = 10000;
 const TICK_PIXELS = 80;
-const RUNNING = "The workflow is running. A plain call appears as a step when it has ended.";
+const RUNNING = "The workflow is running. A plain call appears as a step once it ends.";
 const CLOSED = { step: "", attempt: "" };
 const ATTEMPTS_MAX = 10;
 const WORST_FIRST = ["failed", "running", "waiting", "canceled", "skipped", "succeeded"];
@@ -38,7 +38,7 @@ export const describeCounts = (counts) =>
 
 /** Return the name of a step as the function has written it, such as `transform` or `wait for approved`. */
 export function nameOf({ kind, name }) {
-  if (kind === "sleep" && name) return "timer of a timeout";
+  if (kind === "sleep" && name) return "timeout timer";
   if (["call", "job"].includes(kind) && name) return name;
   return [VERBS[kind] ?? kind, name].filter(Boolean).join(" ");
 }
@@ -105,7 +105,7 @@ function Output({ job, step, query }) {
       ${attempts.length > 1 && html`<${Chips} name="attempt" label="Attempt" options=${options} keepsPage />`}
       <p class="muted">
         ${chosen.executor && describeAttempt(chosen)}
-        ${isShared && "The step ran in the process of the workflow, so this also has the output around it."}
+        ${isShared && "The step ran in the workflow's process, so this log also includes the surrounding output."}
       </p>
       <a class="last" href=${withSession(urlOf(path))} download="${job.id}-step-${step.number}.log">Download</a>
     </div>
@@ -317,12 +317,12 @@ export function Steps({ job, query }) {
     const signals = Object.entries(page.signals).map(([name, count]) => `${name} (${number(count)})`);
     const chart = page.steps.length
       ? html`<${Gantt} job=${job} steps=${page.steps} query=${query} />`
-      : html`<${Empty} title=${isFiltered ? "No step matches" : "No step is recorded"} />`;
+      : html`<${Empty} title=${isFiltered ? "No matching steps" : "No steps recorded"} />`;
     return html`${isElsewhere && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}
       ${chart}
       ${job.groups[0].running > 0 && html`<${State} of="running">${RUNNING}<//>`}
       <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
-      ${signals.length > 0 && html`<p class="muted">Signals not taken yet: ${signals.join(", ")}</p>`}`;
+      ${signals.length > 0 && html`<p class="muted">Pending signals: ${signals.join(", ")}</p>`}`;
   };
   return html`${answer.data?.total > 0 && html`<${Filters} query=${query} page=${answer.data} />`}
     ${loaded(answer, show)}`;

@@ -81,7 +81,7 @@ function Members({ job }) {
     ["Attempt", "w2 number wide", (one) => one.attempt || "–"],
     ["Status", "wrap", (one) => html`<p class="error">${one.error}</p><${Status} of=${one.status} />`],
   ];
-  if (!job.members) return html`<${Note}>Unknown: only a leader knows the members.<//>`;
+  if (!job.members) return html`<${Note}>Members are unavailable while there is no leader.<//>`;
   return paged(
     job.members.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true })),
     (rows) => html`<${Table} label="Members" columns=${columns} rows=${rows} id=${(one) => one.name} />`,
@@ -128,7 +128,7 @@ function WorkflowSummary({ job, query }) {
     ${job.warnings?.map(warning)}
     <${JobStatus} job=${job} />
     ${awaitsStep && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
-    ${reason && !awaitsStep && html`<${Section} title="Why tasks wait"><${Explanation} job=${job} /><//>`}
+    ${reason && !awaitsStep && html`<${Section} title="Why tasks are waiting"><${Explanation} job=${job} /><//>`}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     <${Steps} job=${job} query=${query} />`;
 }
@@ -145,8 +145,8 @@ function TaskSummary({ job, query, specs }) {
   const error = showsError && html`<p class="lines">${capital(job.error.message)}</p>`;
   const why = job.waiting
     ? html`<${Explanation} job=${job} group=${group} />`
-    : html`<${Note}>Unknown: only a leader knows it.<//>`;
-  const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks wait">${why}<//>`;
+    : html`<${Note}>The reason is unavailable while there is no leader.<//>`;
+  const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks are waiting">${why}<//>`;
   return html`
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
     ${isCall && html`<${Call} job=${job} />`}

@@ -31,7 +31,7 @@ export const GroupSelect = ({ job, group }) =>
 
 export const NoTasks = ({ job }) =>
   html`<${Empty} title="There are no tasks to show">
-    ${job.type === "calls" && "Calls that have succeeded are only counted once their results have been read."}
+    ${job.type === "calls" && "Once the result of a successful call has been read, the call is counted but no longer listed."}
   <//>`;
 
 const tookCell = ({ duration_ms, missing }) =>
@@ -40,7 +40,7 @@ const textCell = (text, classes = "") => html`<code class=${classes} title=${tex
 const outcomeCell = ({ state, result, reason }) => textCell(result || reason, state === "failed" ? "error" : "muted");
 
 function TaskTable({ job, tasks }) {
-  if (!tasks.length) return html`<${Empty} title="No task matches">Choose another state, or zoom out.<//>`;
+  if (!tasks.length) return html`<${Empty} title="No matching tasks">Choose another state, or zoom out.<//>`;
   const nameCell = ({ group, index }) =>
     html`<${Name} href=${taskHref(job.id, group, index)} text="${group}/${index}" />`;
   const columns = [

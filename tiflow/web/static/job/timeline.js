@@ -52,7 +52,7 @@ function Missing({ missing, omitted }) {
     reasons.length > 3 && `${reasons.length - 3} more executors are missing`,
     omitted && `${plural(omitted, "bar")} did not fit`,
   ];
-  return html`<${Note}>${text.some(Boolean) && `This is incomplete: ${text.filter(Boolean).join("; ")}.`}<//>`;
+  return html`<${Note}>${text.some(Boolean) && `The timeline is incomplete: ${text.filter(Boolean).join("; ")}.`}<//>`;
 }
 
 /** Return the time during which at least one of the bars ran. They are sorted by start. */
@@ -201,7 +201,7 @@ function Chart({ job, bars, length, from, to }) {
     : `${duration(to - from)} from ${timeOfDay(job.submitted_at_ms + from)}; drag to zoom`;
   return html`<div class="card figure">
     <canvas ref=${canvas} tabindex="0" role="application"
-      aria-label="Timeline. Plus and minus zoom, and arrow keys move." onKeyDown=${onKeyDown}
+      aria-label="Timeline. Use plus and minus to zoom and the arrow keys to move." onKeyDown=${onKeyDown}
       onPointerDown=${onPointerDown} onPointerMove=${onPointerMove}
       onPointerUp=${onPointerUp} onPointerLeave=${() => setPointer({})} />
     <div class="legend">
@@ -222,7 +222,7 @@ function Attempts({ job, bars }) {
     ["Took", "w3 number", (bar) => duration(bar.started_at_ms && tookMs(bar))],
   ];
   const table = (rows) => html`<${Table} label="Attempts" columns=${columns} rows=${rows} />`;
-  return html`<${Section} title="Attempts" aside="The longest first">
+  return html`<${Section} title="Attempts" aside="Longest first">
     ${paged(bars.toSorted(longestFirst), table)}
   <//>`;
 }

@@ -3,14 +3,14 @@
 import { hasRole, pathOf, send } from "../api.js";
 import { confirm } from "../confirm.js";
 
-const EFFECT = "Later failures show again. Nothing is retried, canceled or deleted.";
+const EFFECT = "New failures will still appear. Nothing is retried, canceled or deleted.";
 
 function acknowledgeAll(revision) {
   const executors = hasRole("operator") ? ", and all lost executors," : "";
   confirm({
     title: "Acknowledge all failures?",
-    text: `All failures so far in your projects${executors} leave this list for everybody, also those that are not
-      shown. ${EFFECT} Conditions that last, such as a job that waits, stay until their cause is removed.`,
+    text: `All failures so far in your projects${executors} are removed from this list for all users, even if not
+      shown here. ${EFFECT} Ongoing problems, such as a waiting job, stay until their cause is fixed.`,
     verb: "Acknowledge all",
     async run() {
       await send("POST", "overview/acknowledge-all", { revision });
@@ -24,7 +24,7 @@ export function acknowledge({ kind, name, state, revision }) {
   if (!name) return acknowledgeAll(revision);
   confirm({
     title: `Acknowledge ${name}?`,
-    text: `It leaves this list for everybody. ${EFFECT}`,
+    text: `This removes it from the list for all users. ${EFFECT}`,
     verb: "Acknowledge",
     async run() {
       if (kind === "executor") await send("POST", pathOf("executors", name, "acknowledge"), { revision });

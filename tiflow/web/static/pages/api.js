@@ -88,7 +88,7 @@ function Operation({ operation, schemas }) {
     <${Command} text=${curlCommand(operation, schemas)} />
     ${parameters.length > 0 && html`<h3>Parameters</h3><${Fields} fields=${parameters} schemas=${schemas} />`}
     ${requestBody && html`<h3>Body</h3><${Types} of=${requestBody} schemas=${schemas} />`}
-    <h3>Answer: ${Object.keys(answer).join(", ") || "none"}</h3>
+    <h3>Response: ${Object.keys(answer).join(", ") || "none"}</h3>
     <${Types} of=${answer} schemas=${schemas} />
     <h3>Errors: ${errors.join(", ")}</h3>
     <${Types} of=${responses[400]} schemas=${schemas} />
@@ -103,7 +103,7 @@ function Reference({ openapi: { paths, components }, filter = "" }) {
   const sections = Map.groupBy(all.filter(matches), ({ tags: [tag] }) => (SECTIONS.includes(tag) ? tag : "cluster"));
   const row = (one) => html`<${Operation} key=${one.operationId} operation=${one} schemas=${components.schemas} />`;
   return [...sections].map(
-    ([tag, operations]) => html`<${Section} title=${capital(tag)} aside="Below /api/v1/">
+    ([tag, operations]) => html`<${Section} title=${capital(tag)} aside="Under /api/v1/">
       <div class="card reference">${operations.map(row)}</div>
     <//>`,
   );

@@ -15,7 +15,7 @@ function Changes({ changes }) {
     html`<li>${capital(action)} ${kind} <b>${name}</b>${detail && html`<span class="muted">: ${detail}</span>`}</li>`;
   return html`<ul class="changes">
     ${changes.slice(0, CHANGES_MAX).map(line)}
-    ${changes.length > CHANGES_MAX && html`<li>${plural(changes.length - CHANGES_MAX, "further change")}</li>`}
+    ${changes.length > CHANGES_MAX && html`<li>${plural(changes.length - CHANGES_MAX, "more change")}</li>`}
   </ul>`;
 }
 
@@ -60,7 +60,7 @@ function Functions({ app }) {
   const stats = app.functions[0]?.stats;
   const table = (rows) =>
     html`<${Table} label="Functions" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
-  const aside = stats ? `Counted since ${timeOfDay(stats.from_ms)}` : "Only a leader knows the calls";
+  const aside = stats ? `Counted since ${timeOfDay(stats.from_ms)}` : "No call statistics without a leader";
   return html`<${Section} title="Functions" aside=${aside}>${paged(app.functions, table)}<//>`;
 }
 

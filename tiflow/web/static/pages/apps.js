@@ -16,8 +16,8 @@ const COLUMNS = [
 ];
 
 const NoApps = () =>
-  html`<${Empty} title="No app is deployed" command="tiflow deploy">
-    An app makes your tasks and workflows callable by name. Run this in the directory of its pyproject.toml.
+  html`<${Empty} title="No apps deployed" command="tiflow deploy">
+    An app makes your tasks and workflows callable by name. Run this in the directory with your pyproject.toml.
   <//>`;
 
 export default function Apps() {

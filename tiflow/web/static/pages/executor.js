@@ -18,8 +18,8 @@ const drain = ({ name, running }) =>
   confirm({
     title: `Drain ${name}?`,
     text:
-      `It gets no new tasks, even after a restart. It has ${plural(running, "task")}. ` +
-      "Tasks run to their end, or are stopped at the deadline and start elsewhere.",
+      `This executor has ${plural(running, "task")} and will accept no new ones, even after a restart. ` +
+      "Tasks run to completion, or are stopped at the deadline and restarted elsewhere.",
     verb: "Drain executor",
     stops: ({ seconds }) => (seconds ? running : 0),
     fields: [{ label: "Deadline in seconds (optional)", name: "seconds", type: "number", min: 0 }],
@@ -32,7 +32,7 @@ const drain = ({ name, running }) =>
 const undrain = ({ name, slots }) =>
   confirm({
     title: `Undrain ${name}?`,
-    text: `Tasks are placed on its ${plural(slots, "slot")} again.`,
+    text: `Tasks can be placed on its ${plural(slots, "slot")} again.`,
     verb: "Undrain executor",
     async run() {
       await send("POST", pathOf("executors", name, "undrain"));
@@ -95,10 +95,10 @@ function Log({ name }) {
 function troubleOf({ state, failure, gone_at_ms, trouble, drain_left_ms }) {
   if (state === "gone") {
     const cause = failure && `: ${failure}`;
-    return `Gone since ${absolute(gone_at_ms)}${cause}. Its logs can be read when it is started again.`;
+    return `Gone since ${absolute(gone_at_ms)}${cause}. Its logs will be available once it restarts.`;
   }
   if (trouble) return trouble;
-  return drain_left_ms > 0 && `Running tasks are moved in ${duration(drain_left_ms)}.`;
+  return drain_left_ms > 0 && `Running tasks will be moved in ${duration(drain_left_ms)}.`;
 }
 
 function Resource({ of, resource }) {
@@ -134,17 +134,21 @@ function Gpus({ gpus }) {
 
 function Reservations({ rooms }) {
   const jobCell = ({ job_id }) =>
-    job_id ? html`<${Name} href=${href("jobs", job_id)} text=${job_id} />` : "A job of another project";
+    job_id ? html`<${Name} href=${href("jobs", job_id)} text=${job_id} />` : "A job in another project";
   const freeCell = ({ free_in_ms }) => {
     if (free_in_ms === null) return "when tasks end";
     return free_in_ms ? `within ${duration(free_in_ms)}` : "now";
   };
   const columns = [
     ["For job", "wrap", jobCell],
-    ["Room", "wrap", (room) => [plural(room.tasks, "slot"), ...needsOf(Object.entries(room.resources))].join(", ")],
+    [
+      "Reserved",
+      "wrap",
+      (room) => [plural(room.tasks, "slot"), ...needsOf(Object.entries(room.resources))].join(", "),
+    ],
     ["Free", "w4 wrap number", freeCell],
   ];
-  return html`<${Section} title="Reservations" aside="Smaller tasks must leave this room free">
+  return html`<${Section} title="Reservations" aside="Smaller tasks cannot use this capacity">
     <${Table} label="Reservations" columns=${columns} rows=${rooms} />
   <//>`;
 }
@@ -171,7 +175,7 @@ function Details({ one, query }) {
       <//>
       <${Stat} label="Data" value=${isGone ? "–" : bytes(one.data_bytes)}>of jobs and clients<//>
       <${Stat} label="Attempts failed" value=${number(one.failed_last_hour)}>in the last hour<//>
-      <${Stat} label="Lease" value=${isGone ? "–" : duration(one.lease_age_ms)}>since its renewal<//>
+      <${Stat} label="Lease" value=${isGone ? "–" : duration(one.lease_age_ms)}>since last renewal<//>
     </dl>
     ${one.reservations?.length > 0 && html`<${Reservations} rooms=${one.reservations} />`}
     ${one.gpus?.length > 0 && html`<${Gpus} gpus=${one.gpus} />`}

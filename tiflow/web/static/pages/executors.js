@@ -97,7 +97,7 @@ export const GaugeLegend = () =>
     <span><${Gauge} used=${2} total=${3} />in use</span>
     <span><${Gauge} used=${0} requested=${2} total=${3} />requested by tasks</span>
     <span><${Gauge} used=${3} requested=${1} total=${3} />more than requested</span>
-    <span><${Gauge} used=${null} total=${1} />use unknown</span>
+    <span><${Gauge} used=${null} total=${1} />usage unknown</span>
   </p>`;
 
 /** A square for each executor. The table has the same data for keyboards and screen readers. */
@@ -166,14 +166,14 @@ const failedCell = (one) =>
 function nameCell(one) {
   const trouble = one.state === "gone" ? one.failure : one.trouble;
   const owners = one.reservations?.map((room) => room.job_id || "another project").join(", ");
-  const text = trouble || (owners ? `Keeps room for ${owners}` : labelsOf(one).join(" "));
+  const text = trouble || (owners ? `Reserved for ${owners}` : labelsOf(one).join(" "));
   return html`<${Name} href=${href("executors", one.name)} text=${one.name} />
     <div class="one-line ${trouble || owners ? "" : "muted"}" title=${text}>${text}</div>`;
 }
 
 function ExecutorTable({ executors, sort, leaderVersion }) {
   if (!executors.length) {
-    return html`<${Empty} title="No executor matches"><a href="#/executors">Clear the filters</a><//>`;
+    return html`<${Empty} title="No matching executors"><a href="#/executors">Clear the filters</a><//>`;
   }
   const versionCell = ({ version }) => {
     const isOld = leaderVersion && byVersion(version, leaderVersion) < 0;
@@ -204,14 +204,14 @@ function List({ all, query, masters }) {
     capital(state),
     found.filter((one) => stateOf(one) === state).length,
   ]);
-  const orders = [...SORTS.keys()].map((key) => [key, key ? `By ${key}` : "Trouble first"]);
+  const orders = [...SORTS.keys()].map((key) => [key, key ? `By ${key}` : "Problems first"]);
   const lacksLeader = masters.length > 0 && !version;
   return html`<div class="toolbar">
       <${Chips} name="state" label="State" options=${[["", "All", found.length], ...chips]} />
       <${Field} name="q" label="Name or label" class="last" />
       <${Select} name="sort" label="Order" options=${orders} />
     </div>
-    <${Note}>${lacksLeader && "Without a leader, it is unknown which executors are connected and healthy."}<//>
+    <${Note}>${lacksLeader && "Executor connectivity and health are unknown while there is no leader."}<//>
     ${shown.length > 0 && all.length >= SQUARES_FROM && html`<${Squares} executors=${shown} fill=${query.fill} />`}
     <${ExecutorTable} executors=${shown} sort=${query.sort} leaderVersion=${version} />
     <${GaugeLegend} />`;

@@ -16,8 +16,8 @@ const REFUSALS_MAX = 20;
 function retry({ retry_ids: ids, retry_note, message }, setRefusals) {
   confirm({
     title: `Retry ${plural(ids.length, "job")}?`,
-    text: html`The calls that failed with <code>${message}</code> run again, and so do other unhandled failures, with
-      the current version of the app. Steps that have succeeded do not. ${retry_note}`,
+    text: html`The calls that failed with <code>${message}</code> and any other unhandled failures run again with
+      the current version of the app. Steps that succeeded do not run again. ${retry_note}`,
     verb: "Retry jobs",
     async run(_, key) {
       const { errors } = await send("POST", "jobs/bulk", { action: "retry", ids }, key);
@@ -117,7 +117,7 @@ function Calls({ details }) {
   ];
   const queue = [["Queued", "run", (one) => one.queued_max]];
   const longest = stats && Math.max(queued, stats.queued_max);
-  const since = stats?.from_ms > from_ms && `The leader knows the calls since ${timeOfDay(stats.from_ms)}.`;
+  const since = stats?.from_ms > from_ms && `The leader has recorded calls since ${timeOfDay(stats.from_ms)}.`;
   return html`<${Section} title="Calls" aside=${html`<${Chips} name="minutes" label="Time" options=${WINDOWS} />`}>
     <div class="panels">
       <${Panel} details=${details} label="Calls per second" series=${rates} format=${rate} bars>
@@ -131,8 +131,8 @@ function Calls({ details }) {
       <${Times} details=${details} label="Waiting time" prefix="wait" />
       <${Times} details=${details} label="Running time" prefix="run" />
     </div>
-    ${since && html`<p class="muted small">${since} The hatched time is unknown.</p>`}
-    <${Note}>${!stats && "Only a leader knows the calls."}<//>
+    ${since && html`<p class="muted small">${since} There is no data for the hatched period.</p>`}
+    <${Note}>${!stats && "Call statistics are unavailable while there is no leader."}<//>
   <//>`;
 }
 
@@ -143,7 +143,7 @@ function RecentJobs({ app, name, project }) {
   const show = ({ jobs }) => {
     if (jobs.length)
       return html`<${Table} label="Recent jobs" columns=${JOB_COLUMNS} rows=${jobs} id=${(job) => job.uid} />`;
-    return html`<${Empty} title="No recent jobs">Calls that are steps belong to the jobs of their workflows.<//>`;
+    return html`<${Empty} title="No recent jobs">Calls made by a workflow appear in that workflow's job.<//>`;
   };
   return html`<${Section} title="Recent jobs" aside=${html`<a href=${href("jobs", "", filter)}>All jobs</a>`}>
     ${loaded(answer, show)}

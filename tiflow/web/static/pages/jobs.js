@@ -89,7 +89,7 @@ function Filters({ query, list }) {
 }
 
 const NoMatch = ({ hasOlder }) =>
-  html`<${Empty} title=${hasOlder ? "No match yet; older jobs are not searched" : "No job matches"}>
+  html`<${Empty} title=${hasOlder ? "No matches yet; older jobs have not been searched" : "No matching jobs"}>
     <a href="#/jobs">Clear the filters</a>
   <//>`;
 

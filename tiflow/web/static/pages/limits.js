@@ -7,13 +7,13 @@ import { duration, now, number, plural, quoted } from "../format.js";
 import { href, withQuery } from "../route.js";
 import { Bar, Empty, Heading, Icon, Name, Section, Stat, State, Table, loaded, useStyle } from "../ui.js";
 
-const HELD_BY = { concurrency: "Concurrency full", rate: "Rate used up" };
+const HELD_BY = { concurrency: "No free slots", rate: "Rate limited" };
 
 const countOf = (rate) => parseInt(rate) || 0;
 const rateText = (rate) => rate.replace(/\/1(?=[a-z]+$)/, "/");
 const waited = (ms) => (ms ? duration(now.value - ms, true) : "unknown");
 
-/** The caps apply to each key, so the fullest key is compared with them. */
+/** The caps apply to each key, so the busiest key is compared with them. */
 const fullest = (limit, field) => (limit.key ? Math.max(0, ...limit.keys.map((one) => one[field])) : limit[field]);
 
 /** `valuesOf` turns the fields of the dialog into the request. */
@@ -36,7 +36,7 @@ function edit(limit) {
     concurrency: Number(slots) === limit.concurrency ? null : Number(slots),
     rate: rate === rateText(limit.rate) ? null : rate,
   });
-  ask(limit, "Change", "The values win over those in the code. An empty field means unlimited.", valuesOf, [
+  ask(limit, "Change", "These values override the values in the code. An empty field means unlimited.", valuesOf, [
     { label: `Concurrency${each}`, name: "slots", type: "number", min: 1, defaultValue: limit.concurrency || "" },
     { label: `Rate${each}, such as 10/s or 5/10m`, name: "rate", defaultValue: rateText(limit.rate) },
   ]);
@@ -44,21 +44,21 @@ function edit(limit) {
 
 function reset(limit) {
   const text =
-    `It returns to the values in the code: concurrency ${limit.declared_concurrency || "unlimited"}, ` +
+    `This restores the values in the code: concurrency ${limit.declared_concurrency || "unlimited"}, ` +
     `rate ${rateText(limit.declared_rate) || "unlimited"}.`;
   ask(limit, "Reset", text, () => ({ reset: true }));
 }
 
 function togglePause(limit) {
-  if (limit.paused) ask(limit, "Resume", "Calls start again.", () => ({ paused: false }));
-  else ask(limit, "Pause", "No call that needs it starts.", () => ({ paused: true }));
+  if (limit.paused) ask(limit, "Resume", "Calls can start again.", () => ({ paused: false }));
+  else ask(limit, "Pause", "Calls that use this limit will not start.", () => ({ paused: true }));
 }
 
 /** `of` is a limit or one of its keys. */
 function Status({ of }) {
   if (of.paused || of.held_by === "pause") return html`<${State} of="paused" />`;
   if (of.held_by) return html`<${State} of="stuck">${HELD_BY[of.held_by]}<//>`;
-  if (of.queued) return html`<${State} of="running">Has room<//>`;
+  if (of.queued) return html`<${State} of="running">Below limit<//>`;
   return html`<${State} of="healthy">No queue<//>`;
 }
 
@@ -99,9 +99,10 @@ function Verdict({ limit }) {
   const calls = plural(limit.queued, "call");
   const whose = limit.key && " of its busiest keys";
   let text = `The ${limit.held_by}${whose} holds back the queue of ${calls}.`;
-  if (limit.paused) text = `This limit is paused, so no call that needs it starts. Its queue has ${calls}.`;
+  if (limit.paused) text = `This limit is paused, so calls that use it cannot start. Its queue has ${calls}.`;
   else if (!limit.queued) return null;
-  else if (!limit.held_by) text = "This limit has room. Its queue waits for executors or for another limit.";
+  else if (!limit.held_by)
+    text = "This limit has spare capacity. Its calls are waiting for executors or another limit.";
   const tone = limit.paused || limit.held_by ? "warn" : "wait";
   return html`<div class="banner ${tone}"><${Icon} name=${tone} /><p>${text}</p></div>`;
 }
@@ -116,7 +117,7 @@ function CapStat({ label, scope, used, cap, text, declared, children }) {
 }
 
 function Stats({ limit }) {
-  const scope = limit.key && ", fullest key";
+  const scope = limit.key && ", busiest key";
   const clears = limit.clears_in_ms === null ? "unknown" : duration(limit.clears_in_ms);
   return html`<dl class="card stats limit">
     <${CapStat} label="Concurrency" scope=${scope} used=${fullest(limit, "running")} cap=${limit.concurrency}
@@ -142,8 +143,8 @@ function Callers({ callers }) {
     ["Longest wait", "w3 number muted wide", (one) => waited(one.since_ms)],
     QUEUED_COLUMN,
   ];
-  return html`<${Section} title="Who waits">
-    <${Table} label="Who waits" columns=${columns} rows=${callers} id=${(one) => one.name} />
+  return html`<${Section} title="Waiting callers">
+    <${Table} label="Waiting callers" columns=${columns} rows=${callers} id=${(one) => one.name} />
   <//>`;
 }
 
@@ -195,7 +196,7 @@ function List({ limits }) {
   const table = (rows) => html`<${Table} label="Limits" columns=${COLUMNS} rows=${rows} id=${idOf} />`;
   const queuedFirst = (a, b) => Math.sign(b.queued) - Math.sign(a.queued);
   return html`${paged(limits.toSorted(queuedFirst), table)}
-    ${limits.some((one) => one.key) && html`<p class="muted">A limit with keys shows its fullest key.</p>`}`;
+    ${limits.some((one) => one.key) && html`<p class="muted">A limit with keys shows its busiest key.</p>`}`;
 }
 
 const NoLimits = () =>

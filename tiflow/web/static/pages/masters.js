@@ -20,7 +20,7 @@ const handOver = (to, leader) =>
 const snapshot = () =>
   confirm({
     title: "Write a snapshot?",
-    text: `The master at ${location.host} saves its state and shortens its log. Jobs are not affected.`,
+    text: `The master at ${location.host} saves its state and compacts its log. Jobs are not affected.`,
     verb: "Write snapshot",
     async run() {
       const { index } = await send("POST", "raft/snapshot");
@@ -31,7 +31,7 @@ const snapshot = () =>
 function troubleOf({ error, differs, learner }) {
   if (error) return error.match(/connection refused|deadline exceeded|no route to host/i)?.[0] ?? error;
   if (differs) return differs;
-  return learner ? "it has lost its data, and votes again when it has caught up" : "";
+  return learner ? "it lost its data and will vote again once it has caught up" : "";
 }
 
 const Disk = ({ state, freeBytes }) =>
@@ -87,7 +87,7 @@ function Leaders({ masters }) {
     ["Time", "w6 number muted wide", (row) => absolute(row.ms)],
     ["Elected", "w2 number muted", (row) => html`<${Time} ms=${row.ms} />`],
   ];
-  return html`<${Section} title="Leaders" aside="As far as the running masters remember">
+  return html`<${Section} title="Leaders" aside="As recorded by the running masters">
     <${Table} label="Leaders" columns=${columns} rows=${rows} />
   <//>`;
 }

@@ -91,7 +91,7 @@ function Problems({ problems, more, warning, acknowledged, revision }) {
   const offersAll = warning ? hasRole("submitter") : problems.some(mayAcknowledge);
   const aside = [more.map((state) => html`<${More} state=${state} />`), offersAll && all];
   const seen = html`<details class="muted">
-    <summary>Acknowledged last</summary>
+    <summary>Recently acknowledged</summary>
     ${acknowledged.map((one) => html`<${Acknowledged} ...${one} />`)}
   </details>`;
   return html`<${Section} title="Needs attention" aside=${aside}>
@@ -201,10 +201,10 @@ export const JOB_COLUMNS = [
 ];
 
 export function NoJobs() {
-  if (!hasRole("submitter")) return html`<${Empty} title="There are no jobs">They appear here when they start.<//>`;
+  if (!hasRole("submitter")) return html`<${Empty} title="There are no jobs">Jobs appear here once they start.<//>`;
   const command = `${CURL} ${new URL("api/v1/jobs", location.href)} --json '{"argv": ["sleep", "1"], "count": 50}'`;
   return html`<${Empty} title="Run your first job" command=${command}>
-    Put your token into <code>TIFLOW_TOKEN</code> and paste this into a terminal, or use
+    Put your token in <code>TIFLOW_TOKEN</code> and paste this into a terminal, or use
     ${" "}<code>tiflow job run FILE</code>.
   <//>`;
 }

@@ -19,7 +19,7 @@ const edit = (project) =>
     title: `Quotas of ${project.name}`,
     text:
       `It has ${plural(project.jobs, "active job")}. ` +
-      "A quota of 0 means unlimited. A lower quota stops no running task.",
+      "A quota of 0 means unlimited. Lowering a quota does not stop running tasks.",
     verb: "Save",
     fields: Object.entries(SETTINGS).map(([name, label]) => ({
       name,
@@ -69,7 +69,7 @@ function List({ projects }) {
   const table = (rows) => html`<${Table} label="Projects" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
   const hint =
     projects.length > 1
-      ? html`<p class="muted">Share compares a project's part of the running tasks with its fair share by weight.</p>`
+      ? html`<p class="muted">Share compares a project's running tasks with its fair share by weight.</p>`
       : html`<${OnlyOneProject} />`;
   return html`${paged(projects, table)}${hint}`;
 }

@@ -26,7 +26,7 @@ function Preview({ schedule: { name, timezone }, body }) {
     let isCurrent = true;
     const count = async () => {
       const { times_ms } = await send("POST", pathOf("schedules", name, "backfill"), { ...body, dry_run: true });
-      if (!times_ms.length) return "This starts no runs, because no time in this range matches.";
+      if (!times_ms.length) return "No runs will start, because this range contains no scheduled times.";
       const [first, last] = [times_ms[0], times_ms.at(-1)].map((ms) => inZone(ms, timezone));
       return `This starts ${plural(times_ms.length, "run")}, for ${first === last ? first : `${first} to ${last}`}.`;
     };
@@ -48,13 +48,13 @@ function backfill(schedule) {
   const order = overlap === "allow" ? "" : " The schedule allows only one run at a time.";
   confirm({
     title: `Backfill ${name}?`,
-    text: `Each past time in the range gets a new run, the oldest first. Dates are in ${timezone}.${order}`,
+    text: `This starts a run for each past time in the range, oldest first. Dates are in ${timezone}.${order}`,
     verb: "Start backfill",
     fields: [
       { label: "First day or time", name: "start", defaultValue: start, required: true },
       { label: "Last day or time", name: "end", defaultValue: end, required: true },
       ...(overlap === "allow" ? [concurrency] : []),
-      { label: "Only times that have failed or had no run", name: "gaps", type: "checkbox", defaultChecked: true },
+      { label: "Only failed or missing runs", name: "gaps", type: "checkbox", defaultChecked: true },
     ],
     form(values) {
       const body = bodyOf("start" in values ? values : { start, end, gaps: "on" });
@@ -70,7 +70,7 @@ function backfill(schedule) {
 const stop = (name) =>
   confirm({
     title: `Stop the backfill of ${name}?`,
-    text: "It starts no more runs. Runs that have started continue.",
+    text: "No more runs will start. Runs in progress continue.",
     verb: "Stop backfill",
     isDangerous: true,
     async run() {
@@ -95,7 +95,7 @@ function BackfillProgress({ schedule: { name, timezone, backfill: progress } }) 
       <${Bar} parts=${{ off: started - running, run: running }} total=${total} />
       <p>
         ${counts}, ${running} of at most ${concurrency} running.
-        ${next_at_ms && ` The next is for ${inZone(next_at_ms, timezone)}.`}${" "}
+        ${next_at_ms && ` The next run is for ${inZone(next_at_ms, timezone)}.`}${" "}
         <span class="error">${capital(error)}</span>
       </p>
     </div>
@@ -130,7 +130,7 @@ function Stats({ schedule: { paused, times_ms, timezone }, columns }) {
       ${count("failed")} failed${missing > 0 && `, ${gaps} without a run`}
     <//>
     <${Stat} label="Took, median" value=${took.length ? duration(took[took.length >> 1]) : "–"}>
-      ${took.length > 0 && `at most ${duration(took.at(-1))} for a success`}
+      ${took.length > 0 && `slowest success: ${duration(took.at(-1))}`}
     <//>
   </dl>`;
 }
@@ -143,7 +143,7 @@ function Runs({ schedule, grid, query }) {
   const empty = html`<${Empty} title="There are no runs yet">Trigger one, or start a backfill for past times.<//>`;
   return html`<${Section} title="Runs" aside=${links}>
       ${grid.columns.length ? html`<${Grid} grid=${grid} column=${column} row=${query.row ?? ""} />` : empty}
-      <${Note}>${grid.has_more_rows && `Only ${grid.rows.length} names of steps are shown, with failures first.`}<//>
+      <${Note}>${grid.has_more_rows && `Only ${grid.rows.length} step names are shown, failures first.`}<//>
     <//>
     ${column && html`<${Chosen} schedule=${schedule} column=${column} row=${query.row ?? ""} />`}`;
 }
@@ -152,7 +152,7 @@ function Body({ schedule, query }) {
   const path = withQuery(pathOf("schedules", schedule.name, "grid"), { before_ms: query.before });
   const answer = useData(path, { topics: ["revision"], everyMs: 3000, keeps: true });
   const hasNote = schedule.note && schedule.outcome !== "started";
-  const notification = schedule.follow_up && html` <a href=${href("jobs", schedule.follow_up)}>Its on-failure</a>`;
+  const notification = schedule.follow_up && html` <a href=${href("jobs", schedule.follow_up)}>On-failure job</a>`;
   return html`<${Byline} ...${schedule} />
     ${hasNote && html`<p><${State} of="degraded">${capital(schedule.note)}.${notification}<//></p>`}
     <${Stats} schedule=${schedule} columns=${answer.data?.columns ?? []} />

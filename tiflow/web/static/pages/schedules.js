@@ -10,9 +10,9 @@ import { Empty, Heading, Name, State, Time, loaded } from "../ui.js";
 const DAY_MS = 86400000;
 const TIMES_MAX = 100;
 const ORDERS = {
-  trigger: "This starts one run now. If another run has not ended, the overlap rule of the schedule applies.",
-  pause: "No runs start until it is resumed. Runs that have started continue.",
-  resume: "It runs again at its next time. Times that have passed are skipped.",
+  trigger: "This starts one run now. If another run is still active, the schedule's overlap rule applies.",
+  pause: "No runs will start until the schedule is resumed. Runs in progress continue.",
+  resume: "Runs resume at the next scheduled time. Missed times are skipped.",
 };
 
 const order = (verb, name) =>
@@ -82,7 +82,7 @@ const NoSchedules = () =>
     A schedule runs a workflow or a job file at fixed times.
   <//>`;
 
-const NoMatch = () => html`<${Empty} title="No schedule matches"><a href="#/schedules">Clear the filter</a><//>`;
+const NoMatch = () => html`<${Empty} title="No matching schedules"><a href="#/schedules">Clear the filter</a><//>`;
 
 function List({ schedules, query }) {
   if (!schedules.length) return html`<${NoSchedules} />`;

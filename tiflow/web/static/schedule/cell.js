@@ -19,7 +19,7 @@ function ask(run, title, text, verb, change) {
     verb,
     async run(_, key) {
       const { columns } = await get(withQuery(`${run.path}/grid`, { before_ms: run.at_ms + 1, columns: 1 }));
-      if (columns[0]?.id !== run.id) throw new Error("this time now has another run");
+      if (columns[0]?.id !== run.id) throw new Error("another run has been started for this time");
       return change(key);
     },
   });
@@ -37,9 +37,9 @@ function describeRepair({ repeated, from_step, new_keys, signals, version, previ
     from_step > 0 && `Step ${from_step} and all later steps run again, even if they have succeeded.`,
     steps.length ? `This repeats ${steps.join(", ")}.` : "No recorded step is repeated.",
     "The other steps keep their results, and the workflow then continues.",
-    new_keys > 0 && `New idempotency keys are given to ${plural(new_keys, "step")}, so their effects happen again.`,
-    signals.length > 0 && `It waits again for these signals: ${signals.join(", ")}.`,
-    version !== previous && `It moves from version ${previous} of the app to ${version}.`,
+    new_keys > 0 && `${plural(new_keys, "step")} will use new idempotency keys, so side effects will be repeated.`,
+    signals.length > 0 && `The workflow waits for these signals again: ${signals.join(", ")}.`,
+    version !== previous && `The app version changes from ${previous} to ${version}.`,
   ]
     .filter(Boolean)
     .join(" ");
@@ -68,14 +68,14 @@ async function retryWorkflow(run, row, cell) {
 function retryGroup(run, row, cell) {
   const what = cell ? `the tasks of ${row}` : "all tasks";
   const text = `This runs ${what} that have not succeeded, and then the groups that had to wait or were skipped.
-    No task that has succeeded runs again.`;
+    Tasks that succeeded do not run again.`;
   askToRetry(run, row, text, { group: cell ? row : "" });
 }
 
 function runAgain(run) {
   const effect = run.id ? "All steps run again from the beginning, with new idempotency keys." : "";
   const only = ["failed", "missing"].filter((state) => state === run.state);
-  ask(run, "Start a new run for", `This starts a backfill of this one time. ${effect}`, "Start run", async (key) => {
+  ask(run, "Start a new run for", `This backfills a single scheduled time. ${effect}`, "Start run", async (key) => {
     const { times_ms } = await send("POST", `${run.path}/backfill`, { start: run.local, end: run.local, only }, key);
     return `The backfill starts ${plural(times_ms.length, "run")}`;
   });
@@ -134,7 +134,7 @@ export function Chosen({ schedule, column, row }) {
   const facts = [
     run.id && html`<a href=${href("jobs", run.id)}>${run.id}</a>`,
     run.submitted_at_ms && `${run.state}, took ${duration(tookMs(run))}`,
-    run.is_triggered && "started by hand",
+    run.is_triggered && "started manually",
     run.runs > 1 && `the newest of ${run.runs} runs for this time`,
     !run.id && capital(run.error),
   ];

@@ -61,7 +61,7 @@ function Legend({ columns }) {
   const hasExpired = columns.some((one) => !one.id && ["succeeded", "failed"].includes(one.state));
   return html`<div class="legend">
     ${[...new Set(cells.map((one) => one.state))].sort().map(entry)}
-    <p>${hasExpired && "Runs without steps have expired. "}A number counts the steps in the state that is shown.</p>
+    <p>${hasExpired && "Runs without steps have expired. "}Numbers count the steps in the state shown.</p>
   </div>`;
 }
 
@@ -112,7 +112,7 @@ export function Grid({ grid: { rows, columns }, column, row }) {
     </tr>`;
 
   return html`<div class="card nights" ref=${scroller}>
-      <table aria-label="Runs by steps" style=${{ "--columns": columns.length }}>
+      <table aria-label="Runs by step" style=${{ "--columns": columns.length }}>
         <thead><tr><th scope="col">${unseen("Step")}</th>${labelsOf(columns).map(heading)}</tr></thead>
         <tbody onKeyDown=${onKeyDown}>
           <tr class="runs">

@@ -1,6 +1,6 @@
 # Alerts for one cluster, whose masters are the targets of the Prometheus job "tiflow"; see docs/monitoring.md.
 # The alerts about replication need the Prometheus job "tiflow-jobs".
-# deployments/engine/monitoring and helm/tiflow/files have the same file.
+# deployments/engine/monitoring and helm/tiflow/files hold identical copies of this file.
 groups:
   - name: tiflow
     rules:
@@ -81,7 +81,7 @@ groups:
         for: 2m
         labels: {severity: page, job: tiflow}
         annotations:
-          summary: "More than 20 % of the executors of an hour ago are gone; {{ $value }} are left."
+          summary: "More than 20 % of the executors have disappeared in the last hour; {{ $value }} are left."
           runbook_url: docs/runbooks.md#tiflowexecutorslost
       - alert: TiflowNothingPlaced
         expr: |
@@ -92,7 +92,7 @@ groups:
         for: 5m
         labels: {severity: page, job: tiflow}
         annotations:
-          summary: "Tasks wait and slots are unused, but nothing is placed."
+          summary: "Tasks are waiting and slots are free, but no tasks are being placed."
           runbook_url: docs/runbooks.md#tiflownothingplaced
       - alert: TiflowTasksFailing
         expr: |
@@ -102,7 +102,7 @@ groups:
         for: 10m
         labels: {severity: ticket, job: tiflow}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the attempts of tasks fail."
+          summary: "{{ $value | humanizePercentage }} of task attempts are failing."
           runbook_url: docs/runbooks.md#tiflowtasksfailing
       - alert: TiflowScheduleLate
         expr: |
@@ -134,7 +134,7 @@ groups:
         for: 1m
         labels: {severity: page, job: tiflow}
         annotations:
-          summary: "Data that jobs or clients need is on no executor or master that is running."
+          summary: "Data that jobs or clients need is not available on any running executor or master."
           runbook_url: docs/runbooks.md#tiflowdataatrisk
       - alert: TiflowMetadataBehind
         expr: |
@@ -144,7 +144,7 @@ groups:
         for: 15m
         labels: {severity: ticket, job: tiflow}
         annotations:
-          summary: "The metadata database is down or has a backlog, or the archive has an error."
+          summary: "The metadata database is down or has a backlog, or the archive reported an error."
           runbook_url: docs/runbooks.md#tiflowmetadatabehind
       - alert: TiflowCertificateExpires
         expr: |

@@ -22,7 +22,7 @@ Data = dict[str, str]
 
 
 def call(method: str, name: str = "", body: object = None) -> Data:
-    """Call the API of Kubernetes, and return the data of the Secret; {} if GET finds none."""
+    """Call the Kubernetes API and return the Secret's data, or {} if a GET finds no Secret."""
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
     api = HTTPSConnection(host, port, timeout=30, context=ssl.create_default_context(cafile=ACCOUNT / "ca.crt"))
     path = f"/api/v1/namespaces/{PLAN['namespace']}/secrets/{name}".rstrip("/")
@@ -34,7 +34,9 @@ def call(method: str, name: str = "", body: object = None) -> Data:
         api.request(method, path, json.dumps(body) if body else None, headers)
         response = api.getresponse()
     except OSError as error:
-        sys.exit(f"cannot reach Kubernetes at {host}:{port} ({error}); allow this, or use your own Secrets")
+        sys.exit(
+            f"cannot reach Kubernetes at {host}:{port} ({error}); allow this connection, or use your own Secrets"
+        )
     if (method, response.status) == ("GET", HTTPStatus.NOT_FOUND):
         return {}
     if response.status >= HTTPStatus.MULTIPLE_CHOICES:

@@ -10,7 +10,7 @@ data-dir = "/data"
 {{- $hosts = concat $hosts (include "tiflow.ingressHosts" . | fromYamlArray) }}
 {{- end }}
 {{- $hosts = toJson $hosts | trimAll "[]" }}
-{{- /* TOML allows a table only once, so the hosts go into that of the user if there is one */}}
+{{- /* TOML allows a table only once, so the hosts are added to the user's table if there is one */}}
 {{- $config := .Values.serverMaster.config | default "" }}
 {{- $list := `(?m)^[^#\n]*allowed-hosts\s*=\s*\[` }}
 {{- $table := `(?m)^\s*\[http\].*$` }}
@@ -81,7 +81,7 @@ token-file = "/keys/token"
 {{/* The part of a TOML text before its first table. */}}
 {{- define "tiflow.topLevel" -}}{{ regexSplit `(?m)^\s*\[` . 2 | first }}{{- end }}
 
-{{/* (key, config, settings): TOML allows a setting only once. `settings` has those of the chart, and the value for each. */}}
+{{/* (key, config, settings): TOML allows a setting only once. `settings` maps each setting that the chart writes to the value that controls it. */}}
 {{- define "tiflow.refuseSettings" -}}
 {{- $key := index . 0 }}
 {{- $config := index . 1 }}

@@ -1,5 +1,5 @@
 {{/*
-The enabled groups of executors, by name: the values of `executor` with those of the group merged over them, and
+The enabled executor groups, by name. Each group's values are merged over the values of `executor`, plus these keys:
   group, key (its place in the values), component, name (of its objects)
 */}}
 {{- define "tiflow.groups" -}}
@@ -9,7 +9,7 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- if dig "enabled" true $own }}
 {{- $isDefault := eq $group "default" }}
 {{- $values := mergeOverwrite (deepCopy $common) (deepCopy $own) }}
-{{- /* a component of its own, because the selectors of the default group must not match other groups */}}
+{{- /* each group is a separate component, because the selectors of the default group must not match other groups */}}
 {{- $component := $isDefault | ternary "executor" (printf "executor-%s" $group) }}
 {{- $_ := mergeOverwrite $values (dict
   "labels" ($values.labels | default dict)
@@ -24,7 +24,7 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- end }}
 
 {{- if not $isDefault }}
-{{- /* inherited keys that would win against those of the group */}}
+{{- /* inherited keys that would override the group's own keys */}}
 {{- $budget := $own.podDisruptionBudget | default dict }}
 {{- if or (hasKey $own "maxUnavailable") (hasKey $budget "maxUnavailable") }}
 {{- $_ := set $values "podDisruptionBudget" (mergeOverwrite (omit $values.podDisruptionBudget "minAvailable" "maxUnavailable") $budget) }}
@@ -40,7 +40,7 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- $offered := dict }}
 {{- with get $limits "nvidia.com/gpu" }}{{ $_ := set $offered "gpu" (int .) }}{{ end }}
 {{- if $values.autoscaling.enabled }}
-{{- /* masters compute with these numbers while the group has no executor, so executors get the same ones */}}
+{{- /* masters assume these numbers while the group has no executor, so executors must use the same numbers */}}
 {{- with $limits.cpu }}
 {{- $cores := include "tiflow.quantity" . | float64 }}
 {{- $_ := set $offered "cpu" $cores }}
@@ -56,7 +56,7 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- toYaml $groups }}
 {{- end }}
 
-{{/* A quantity of Kubernetes, such as 500m or 4Gi, as a number. */}}
+{{/* A Kubernetes quantity, such as 500m or 4Gi, as a number. */}}
 {{- define "tiflow.quantity" -}}
 {{- $units := dict "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
 {{- $unit := regexFind "[a-zA-Z]+$" (toString .) }}
@@ -66,7 +66,7 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- mulf (trimSuffix $unit (toString .)) (get $units $unit | default 1) }}
 {{- end }}
 
-{{/* (group, table): "true" if `config` of the group has this table. An option would replace all of it. */}}
+{{/* (group, table): "true" if `config` of the group has this table. A command-line option would replace the whole table. */}}
 {{- define "tiflow.configures" -}}
 {{- if regexMatch (printf `(?m)^\s*(\[%[1]s\]|%[1]s\s*[=.])` (index . 1)) ((index . 0).config | default "") }}true{{ end }}
 {{- end }}

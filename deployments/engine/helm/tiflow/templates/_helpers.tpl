@@ -2,7 +2,7 @@
 
 {{- define "tiflow.name" -}}{{ .Values.nameOverride | default "tiflow" }}{{- end }}
 
-{{/* The start of the name of each object. */}}
+{{/* The prefix of all object names. */}}
 {{- define "tiflow.fullname" -}}
 {{ .Values.fullnameOverride | default (list .Release.Name .Values.nameOverride | compact | join "-") }}
 {{- end }}
@@ -51,12 +51,12 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{/* Changes the map that it gets, and renders nothing. */}}
+{{/* Modifies its argument in place, and renders nothing. */}}
 {{- define "tiflow.removeNulls" -}}
 {{- range $key, $value := . }}{{ if kindIs "invalid" $value }}{{ $_ := unset $ $key }}{{ end }}{{ end }}
 {{- end }}
 
-{{/* (root, image): `image` is a text, or has registry, repository, tag and digest. */}}
+{{/* (root, image): `image` is a string, or a map with registry, repository, tag and digest. */}}
 {{- define "tiflow.image" -}}
 {{- $image := index . 1 }}
 {{- $registry := ((index . 0).Values.global).imageRegistry }}
@@ -125,7 +125,7 @@ spec:
 {{ .Values.metadata.mysql.existingSecret | default (include "tiflow.mysql" .) }}
 {{- end }}
 
-{{/* The tokens that masters know from their settings, by purpose. */}}
+{{/* The tokens that are configured in the masters' settings, by purpose. */}}
 {{- define "tiflow.tokens" -}}
 join: {name: "{{ include "tiflow.executors" . }}-*", role: join}
 metrics: {name: prometheus, role: metrics}

@@ -2,7 +2,7 @@
 The metadata and the spec of every pod of the chart. The argument is a dict:
   root, component
   values   the values of the component, with the pod keys of values.yaml
-  base     name of a template that gets this dict, and renders what is special about the component: `container`, and
+  base     name of a template that receives this dict, and renders what is special about the component: `container`, and
            optionally `annotations`, `spec`, and `token`, the purpose of the Secret that is mounted at /keys
 */}}
 {{- define "tiflow.pod" -}}
@@ -16,7 +16,7 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
 {{- /* the container */}}
 {{- $image := mergeOverwrite (deepCopy $all.image) (kindIs "map" $values.image | ternary $values.image dict) }}
 {{- if kindIs "map" $values.image }}
-{{- /* the digest of the common image does not fit another repository or tag */}}
+{{- /* the digest of the common image does not apply to another repository or tag */}}
 {{- if or $values.image.repository $values.image.tag }}{{ $_ := set $image "digest" ($values.image.digest | default "") }}{{ end }}
 {{- end }}
 {{- $container := mergeOverwrite (dict
@@ -34,7 +34,7 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
 {{- $env := $container.env | default list }}
 {{- $mounts := append ($container.volumeMounts | default list) (dict "name" "tmp" "mountPath" "/tmp") }}
 {{- $volumes := append (($base.spec).volumes | default list) (dict "name" "tmp" "emptyDir" dict) }}
-{{- /* a volume named tmp, or a mount at /tmp, replaces that of the chart */}}
+{{- /* a volume named tmp, or a mount at /tmp, replaces the chart's default */}}
 {{- range $values.extraVolumes }}{{ if eq .name "tmp" }}{{ $volumes = initial $volumes }}{{ end }}{{ end }}
 {{- range $values.extraVolumeMounts }}{{ if eq (toString .mountPath) "/tmp" }}{{ $mounts = initial $mounts }}{{ end }}{{ end }}
 {{- if and $base.token (not $all.security.insecure) }}
@@ -60,7 +60,7 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
 {{- range $key := list "startupProbe" "livenessProbe" "readinessProbe" }}
 {{- with get $values $key }}
 {{- $probe := get $container $key }}
-{{- /* a probe has one kind of check */}}
+{{- /* a probe may have only one kind of check */}}
 {{- range $kind, $_ := pick . "exec" "grpc" "httpGet" "tcpSocket" }}
 {{- if not (hasKey $probe $kind) }}{{ $probe = omit $probe "exec" "httpGet" "tcpSocket" }}{{ end }}
 {{- end }}

@@ -40,7 +40,7 @@ container:
     - |
       until /tiflow raft status; do sleep 5; done
       cd /backups
-      # only a verified backup gets its name and displaces an old one
+      # a backup is verified before it is renamed and replaces an old one
       trap 'rm -f "$HOSTNAME.tmp"' EXIT
       /tiflow cluster backup "$HOSTNAME.tmp"
       /tiflow cluster backup --verify "$HOSTNAME.tmp" || { mv -v "$HOSTNAME.tmp" "$PREFIX.incomplete"; exit 1; }

@@ -1,6 +1,6 @@
 {{- if .Values.chaosTestCase.enabled }}
 {{- $it := dict "root" . "name" (include "tiflow.chaos" .) "component" "chaos-test-case" "values" .Values.chaosTestCase "base" "tiflow.chaosPod" }}
-# Runs `fake` jobs while you disturb the cluster, and fails if one of them counts wrong. Kubernetes cannot change a Job,
+# Runs `fake` jobs while you disturb the cluster, and fails if any count is wrong. Kubernetes cannot change a Job,
 # so each upgrade of the release creates a new one.
 apiVersion: batch/v1
 kind: Job

@@ -72,7 +72,7 @@ container:
     {{- if not $hasHome }}
     - {name: HOME, value: /tmp}
     {{- end }}
-    {{- /* tasks have the user of the executor, so its tiflow settings must be hidden, too */}}
+    {{- /* tasks run as the executor's user, so that user's tiflow settings must be hidden, too */}}
     - {name: XDG_CONFIG_HOME, value: /data/.config}
   workingDir: /
   {{- end }}

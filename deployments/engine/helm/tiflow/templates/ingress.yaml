@@ -2,7 +2,7 @@
 {{- if .enabled }}
 {{- $masters := include "tiflow.masters" $ }}
 {{- $annotations := dict }}
-{{- /* The controller reads only ca.crt of this Secret. Each master, and nothing else, has this name in its certificate. */}}
+{{- /* The controller reads only ca.crt of this Secret. This name appears in every master's certificate, and in no other. */}}
 {{- $ca := include "tiflow.secret" (list $ "metrics") }}
 {{- $serverName := "master.tiflow.invalid" }}
 {{- if eq .controller "nginx" }}

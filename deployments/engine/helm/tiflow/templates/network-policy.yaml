@@ -31,7 +31,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     {{- range $pairs }}
-    {{- /* a rule without peers would allow all */}}
+    {{- /* a rule without peers would allow all traffic */}}
     {{- if first . }}
     - from: {{- first . | toYaml | nindent 8 }}
       ports:

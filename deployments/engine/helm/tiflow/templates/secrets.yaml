@@ -46,7 +46,7 @@ subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }}}
 {{- if $hasPassword }}
 ---
-# The one password of MySQL that is in the values. Helm deletes any Secret with this name, so it must be a rare one.
+# The MySQL password that is set in the values. Helm deletes any Secret with this name, so the name must be unusual.
 apiVersion: v1
 kind: Secret
 metadata: {{- include "tiflow.metadata" (merge (dict "name" (print $name "-hook-input")) $early) | nindent 2 }}

@@ -12,7 +12,7 @@
 {{- range $key, $value := .values.serviceAccount.annotations }}
 {{- $first := dig $name "annotations" $key $value $accounts }}
 {{- if ne $first $value }}
-{{- fail (printf "serviceAccount.annotations.%s is both %q and %q for the account %s; give each its own serviceAccount.name" $key $first $value $name) }}
+{{- fail (printf "serviceAccount.annotations.%s is both %q and %q for the account %s; give each component its own serviceAccount.name" $key $first $value $name) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- /* Renders nothing. Refuses what the schema cannot, or cannot explain. Helm renders templates from z to a. */}}
+{{- /* Renders nothing. Rejects invalid values that the schema cannot detect or cannot explain well. Helm renders templates from z to a. */}}
 {{- if hasKey .Values "tls" }}
 {{- fail "tls: was replaced by security, and TLS is now the default; remove tls from your values, and do not use --reuse-values (docs/kubernetes.md)" }}
 {{- end }}
@@ -6,7 +6,7 @@
 {{- fail "--reuse-values hides the defaults of this version of the chart; use --reset-then-reuse-values" }}
 {{- end }}
 
-{{- /* Keys of other charts, which the schema lets through for this message. */}}
+{{- /* Keys that other charts use. The schema accepts them so that this message can suggest the right key. */}}
 {{- $places := dict "" .Values "serverMaster." .Values.serverMaster "executor." .Values.executor "metadata.mysql." .Values.metadata.mysql "security." .Values.security }}
 {{- range $group, $values := .Values.executorGroups }}{{ $_ := set $places (printf "executorGroups.%s." $group) $values }}{{ end }}
 {{- $synonyms := dict
@@ -27,26 +27,26 @@
 
 {{- with .Values.metadata.mysql }}
 {{- if and .existingSecret (or .password .rootPassword) }}
-{{- fail (printf "metadata.mysql.existingSecret = %s: this Secret has the passwords; remove password and rootPassword" .existingSecret) }}
+{{- fail (printf "metadata.mysql.existingSecret = %s: this Secret already contains the passwords; remove password and rootPassword" .existingSecret) }}
 {{- end }}
 {{- end }}
 {{- if and .Values.metadata.externalUrlSecret .Values.metadata.mysql.enabled }}
 {{- fail (printf "metadata.externalUrlSecret = %s: masters would use the MySQL of the chart instead; set metadata.mysql.enabled = false" .Values.metadata.externalUrlSecret) }}
 {{- end }}
 {{- if and .Values.ingress.enabled (not .Values.ingress.hosts) }}
-{{- fail "ingress.hosts is empty: masters answer only to names that they know; add one, such as tiflow.example.org" }}
+{{- fail "ingress.hosts is empty: masters only accept requests for known host names; add a host, such as tiflow.example.org" }}
 {{- end }}
 {{- if and .Values.service.nodePorts (eq .Values.service.type "ClusterIP") }}
-{{- fail "service.nodePorts: needs service.type = NodePort or LoadBalancer, got ClusterIP" }}
+{{- fail "service.nodePorts: requires service.type = NodePort or LoadBalancer, got ClusterIP" }}
 {{- end }}
 {{- if hasKey (.Values.executorGroups | default dict) "default" }}
-{{- fail "executorGroups.default: this name is taken; set the values of the default group in executor" }}
+{{- fail "executorGroups.default: this name is reserved; set the values of the default group in executor" }}
 {{- end }}
 
 {{- $masterConfig := .Values.serverMaster.config | default "" }}
 {{- include "tiflow.refuseSettings" (list "serverMaster" $masterConfig (dict "http-addr" "" "data-dir" "" "security" "security")) }}
 {{- if and (regexMatch `(?m)^\s*http\s*[=.]` (include "tiflow.topLevel" $masterConfig)) (not (contains "allowed-hosts" $masterConfig)) }}
-{{- fail "serverMaster.config: the chart adds allowed-hosts to http; write these settings below a line [http]" }}
+{{- fail "serverMaster.config: the chart adds allowed-hosts to http; put these settings in an [http] section" }}
 {{- end }}
 
 {{- $masters := include "tiflow.masters" . }}
@@ -65,7 +65,7 @@
 {{- fail (printf "%s.labels: the name %q must be 1 to 128 letters, digits, '.', '_' or '-', beginning with a letter or digit; rename the label" $key $name) }}
 {{- end }}
 {{- if not (kindIs "string" $value) }}
-{{- fail (printf "%s.labels.%s = %s: must be a text, because YAML changes values such as 1.10; put it in quotes, or use --set-string" $key $name (toJson $value)) }}
+{{- fail (printf "%s.labels.%s = %s: must be a string, because YAML changes values such as 1.10; put it in quotes, or use --set-string" $key $name (toJson $value)) }}
 {{- end }}
 {{- if not (regexMatch `^[^,\pC]{0,256}$` $value) }}
 {{- fail (printf "%s.labels.%s = %q: must be at most 256 printable characters without a comma; use one label for each value" $key $name $value) }}
@@ -76,7 +76,7 @@
 {{- range $name, $limit := pick ($resources.limits | default dict) "cpu" "memory" "ephemeral-storage" }}
 {{- $request := get ($resources.requests | default dict) $name | default 0 }}
 {{- if gt (include "tiflow.quantity" $request | float64) (include "tiflow.quantity" $limit | float64) }}
-{{- fail (printf "%s.resources.limits.%s = %s: is less than the request, which is %s; lower %[1]s.resources.requests.%[2]s, too" $key $name (toJson $limit) (toJson $request)) }}
+{{- fail (printf "%s.resources.limits.%s = %s: is less than the request (%s); lower %[1]s.resources.requests.%[2]s, too" $key $name (toJson $limit) (toJson $request)) }}
 {{- end }}
 {{- end }}
 
@@ -92,7 +92,7 @@
 {{- $own := dig .group dict ($.Values.executorGroups | default dict) }}
 {{- $label := ($own.labels).group | default .labels.group | toString }}
 {{- if and (ne $label .group) (or $own .autoscaling.enabled) }}
-{{- fail (printf "%s.labels.group = %s: this label is the name of the group; use another key" .key $label) }}
+{{- fail (printf "%s.labels.group = %s: this label is reserved for the group name; use another key" .key $label) }}
 {{- end }}
 {{- if and (include "tiflow.configures" (list . "labels")) (or (ne .group "default") .autoscaling.enabled) }}
 {{- fail (printf "%s.config: [labels] would hide the label of the group; move the labels to %[1]s.labels" .key) }}
@@ -108,7 +108,7 @@
 {{- fail (printf "serverMaster.config: the chart sets [executor-groups.%s]; remove it, and use slots, labels and taskResources of %s" .group .key) }}
 {{- end }}
 {{- if not .slots }}
-{{- fail (printf "%s.slots = 0: autoscaling must know the size of an executor; set %[1]s.slots or %[1]s.resources.limits.cpu" .key) }}
+{{- fail (printf "%s.slots = 0: autoscaling needs to know the size of an executor; set %[1]s.slots or %[1]s.resources.limits.cpu" .key) }}
 {{- end }}
 {{- if and (eq .autoscaling.kind "hpa") (not .autoscaling.minReplicas) }}
 {{- fail (printf "%s.autoscaling.minReplicas = 0: only KEDA scales to zero; set it to 1, or kind to keda" .key) }}
@@ -117,7 +117,7 @@
 {{- fail (printf "%s.autoscaling.minReplicas = %v: must be at most maxReplicas, which is %v" .key .autoscaling.minReplicas .autoscaling.maxReplicas) }}
 {{- end }}
 {{- if not (or $.Values.results.store $.Values.results.acceptReruns) }}
-{{- fail (printf "%s.autoscaling: tasks would run twice if their large results leave with an executor; set results.store, or results.acceptReruns = true (docs/autoscaling.md)" .key) }}
+{{- fail (printf "%s.autoscaling: tasks would run twice if their large results are lost when an executor is removed; set results.store, or results.acceptReruns = true (docs/autoscaling.md)" .key) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -137,6 +137,6 @@
 {{- if and (eq .name "keys") .projected }}{{ $running = "tokens" }}{{ end }}
 {{- end }}
 {{- if ne $running $wanted }}
-{{- fail (printf "security changes from %q to %q, which needs a restart of all pods at once: run `kubectl delete statefulset --cascade=foreground -n %s %s`, which keeps the volumes, and upgrade again (docs/kubernetes.md)" $running $wanted $.Release.Namespace (join " " $statefulSets)) }}
+{{- fail (printf "security changes from %q to %q, which requires restarting all pods at once: run `kubectl delete statefulset --cascade=foreground -n %s %s`, which keeps the volumes, and upgrade again (docs/kubernetes.md)" $running $wanted $.Release.Namespace (join " " $statefulSets)) }}
 {{- end }}
 {{- end }}

@@ -36,7 +36,7 @@ _NO_FOREIGN_KEY_CHECKS = 0x02  #: a flag of row events
 #: the CRC32 of any bytes that end with their own CRC32
 _VALID_CRC = 0x2144DF1C
 
-# types of events; from 160 on, of MariaDB
+# event types; types from 160 up are specific to MariaDB
 _QUERY, _ROTATE, _FORMAT, _XID, _LOAD_DATA, _TABLE_MAP, _INCIDENT, _HEARTBEAT = 2, 4, 15, 16, 18, 19, 26, 27
 _GTID, _ANONYMOUS_GTID, _XA_PREPARE, _PARTIAL_UPDATE, _PAYLOAD, _TAGGED_GTID = 33, 34, 38, 39, 40, 42
 _MARIADB_GTID, _COMPRESSED_QUERY = 162, 165
@@ -52,12 +52,12 @@ _ROWS = {
 #: logged as rows; lists of earlier GTIDs; notes of group replication; checkpoints; the start of encryption.
 _NO_CHANGE = frozenset({3, 5, 9, 11, 13, 14, 17, 28, 29, 35, 36, 37, 160, 161, 163, 164})
 _REASONS = {
-    _LOAD_DATA: "LOAD DATA was logged as a statement; set binlog_format = ROW on the source, also in all sessions",
-    _INCIDENT: "the source has logged an incident: some of its changes are missing in the binary log; "
+    _LOAD_DATA: "LOAD DATA was logged as a statement; set binlog_format = ROW on the source, and in all its sessions",
+    _INCIDENT: "the source has logged an incident: some of its changes are missing from the binary log; "
     "see its error log",
     _PAYLOAD: "the transaction is compressed; set binlog_transaction_compression = OFF on the source",
 }
-_PARTIAL_JSON = "a JSON value was logged as a difference; set binlog_row_value_options = '' on the source"
+_PARTIAL_JSON = "a JSON value was logged as a partial update; set binlog_row_value_options = '' on the source"
 _CONTROL = re.compile(rb"(BEGIN|COMMIT|ROLLBACK)\Z|(SAVEPOINT|ROLLBACK TO|XA START|XA END|XA COMMIT|XA ROLLBACK) ")
 _END, _IDLE = End(), End(idle=True)
 
@@ -66,10 +66,10 @@ class Decoder:
     """Decodes one stream.
 
     Args:
-        source: its server.
-        first: file and offset of its first event.
-        gtids: the transactions before it, to which this adds; None: GTIDs are not used.
-        wanted: whether to decode the rows of a table.
+            source: The server that sends the stream.
+            first: The file and offset of the first event.
+            gtids: The transactions before the stream. The decoder adds to this set. None if GTIDs are not used.
+            wanted: Returns whether to decode the rows of a table.
     """
 
     def __init__(self, source: Source, first: Position, gtids: Gtids | None, wanted: Callable[[Name], bool]) -> None:
@@ -79,10 +79,10 @@ class Decoder:
         self._file, self._offset = first.file, first.offset
         self._created_s = 0
         self._checksums = False
-        # of the current transaction
+        # the state of the current transaction
         self._open = False
         self._gtid: tuple[str, int] | tuple[int, int, int] | None = None
-        self._until_commit = False  # otherwise it ends with its first statement
+        self._until_commit = False  # if false, the transaction ends with its first statement
         self._xid = ""
         self._tables: dict[bytes, Table | Unsupported | None] = {}  # by id; None: not wanted
 
@@ -97,7 +97,7 @@ class Decoder:
         return Place(self._file, self._offset, self._created_s)
 
     def decode(self, events: Iterable[bytes]) -> Iterator[Event]:
-        """Decode raw events, of which the first describes the format.
+        """Decode raw events. The first event must be the format description.
 
         Raises:
             pymysql.OperationalError: an event is damaged, or a transaction lacks its start or end.
@@ -107,7 +107,7 @@ class Decoder:
             time_s, kind, server_id, _, next_offset, flags = _HEADER.unpack_from(event)
             body = self._body(kind, event)
             if not self._open:
-                offset = next_offset or self._offset  # 0: the event is not in this place of the file
+                offset = next_offset or self._offset  # 0 means that the event is not stored at this place in the file
                 if kind in _BEGINS:
                     yield self._begin(kind, body, time_s, server_id)
                     if kind == _MARIADB_GTID and body[12] & _PREPARED_XA:
@@ -135,14 +135,15 @@ class Decoder:
             self._checksums = event[-5] == 1
         elif self._checksums:
             if zlib.crc32(event) != _VALID_CRC:
-                raise self._error("an event has a wrong checksum")
+                raise self._error("an event has the wrong checksum")
             return event[_HEADER.size : -4]
         return event[_HEADER.size :]
 
     def _between(self, kind: int, body: bytes, time_s: int, offset: int, flags: int) -> Iterator[Event]:
         """Handle an event that belongs to no transaction."""
         if kind == _HEARTBEAT:
-            # MySQL also sends heartbeats while it skips the transactions before the start. Those advance.
+            # MySQL also sends heartbeats while it skips the transactions before the start. These advance the
+            # position.
             if self._gtids is None or offset == self._offset:
                 yield _IDLE
                 return
@@ -163,7 +164,7 @@ class Decoder:
         self._open, self._until_commit = True, False
         if kind == _MARIADB_GTID:
             number, domain, flags = struct.unpack_from("<QIB", body)
-            self._until_commit = not flags & 1  # it stands for BEGIN, unless it has the flag "standalone"
+            self._until_commit = not flags & 1  # the GTID event implies BEGIN, unless it is flagged "standalone"
         elif kind != _TAGGED_GTID and len(body) >= 49:
             time_s = int.from_bytes(body[42:49], "little") % 2**55 / 1e6  # the time of the commit
         if self._gtids is None:
@@ -188,7 +189,7 @@ class Decoder:
         return _END
 
     def _within(self, kind: int, body: bytes, time_s: int, flags: int) -> tuple[Event | None, bool]:
-        """Return what to yield for an event of a transaction, and whether it is the last one."""
+        """Return what to yield for an event inside a transaction, and whether the event ends the transaction."""
         if kind == _TABLE_MAP:
             name, description = split_table_map(body)
             self._tables[body[:6]] = self._parse_table(name, description) if self._wanted(name) else None
@@ -243,12 +244,12 @@ class Decoder:
 
 
 def _other(kind: int, flags: int) -> Unsupported | None:
-    """Return why an event of a type that is not decoded cannot be replicated; None: it can be ignored."""
+    """Return why an event that we do not decode cannot be replicated, or None if it can be ignored."""
     if kind in _REASONS:
         return Unsupported(_REASONS[kind])
     if kind in _NO_CHANGE or flags & _IGNORABLE_FLAG:
         return None
-    return Unsupported(f"the binary log has an event of the unknown type {kind}; upgrade tiflow")
+    return Unsupported(f"the binary log has an event of unknown type {kind}; upgrade tiflow")
 
 
 @lru_cache(maxsize=256)

@@ -16,11 +16,11 @@ class Begin(Struct, frozen=True):
     """The start of a transaction. A schema change is a transaction, too."""
 
     id: str  #: its GTID, or file:offset of its first event if the stream does not use GTIDs
-    time_s: float  #: when it was written, by the clock of the source; it may be rounded down to whole seconds
+    time_s: float  #: when it was written, by the source's clock; may be rounded down to whole seconds
 
 
 class Rows(Struct, frozen=True):
-    """Changes of rows of one table, in their order."""
+    """Row changes in one table, in order."""
 
     table: Name
     columns: tuple[str, ...]  #: names of the values in each row
@@ -34,18 +34,18 @@ class Statement(Struct, frozen=True):
 
     schema: str  #: the default schema; "": none
     sql: str
-    #: the variables of its session that change its meaning, as SQL literals by name; for example sql_mode
+    #: the session variables that affect its meaning, such as sql_mode, as SQL literals by name
     session: dict[str, str] = {}
     ansi_quotes: bool = False  #: whether "a" is a name
     backslash_escapes: bool = True
-    charset: str = "utf8mb4"  #: of the client; it decides which bytes a literal stands for
+    charset: str = "utf8mb4"  #: the client's character set, which determines the bytes of each literal
     is_temporary: bool = False  #: whether it has used a temporary table, which may have the name of a real one
 
 
 class Unsupported(Struct, frozen=True):
     """A part of a transaction that cannot be applied as rows. The stream continues after it."""
 
-    reason: str  #: what it is, and how to prevent it in future
+    reason: str  #: what happened, and how to prevent it in future
     table: Name | None = None  #: None: it may have changed any table
 
 
@@ -55,15 +55,15 @@ class Control(Struct, frozen=True):
     verb: Literal[
         "SAVEPOINT", "ROLLBACK TO", "ROLLBACK", "XA START", "XA PREPARE", "XA ONE PHASE", "XA COMMIT", "XA ROLLBACK"
     ]
-    name: str = ""  #: of the savepoint, in lower case, or of the XA transaction that is prepared or ends
+    name: str = ""  #: the savepoint's name in lower case, or the XA transaction that is prepared or ended
 
 
 class Place(Struct, frozen=True):
-    """How far a file of the binary log was read. It shows later whether the server still has the same log."""
+    """How far a binlog file has been read. Used later to verify that the server still has the same log."""
 
     file: str = ""
     offset: int = 0
-    created_s: int = 0  #: when the file was begun, in seconds since 1970; 0: unknown
+    created_s: int = 0  #: when the file was created, in seconds since 1970; 0 if unknown
 
 
 class End(Struct, frozen=True):

@@ -78,7 +78,7 @@ def _fragile_numbers(value: object, path: str) -> Iterator[tuple[str, str]]:
 
 
 def json_text(data: bytes) -> str:
-    """Return the text of a value. No bytes mean null: that is the implicit default of a column."""
+    """Return the text of a value. Empty data means null, which is a column's implicit default."""
     return _value(data[0], data, 1) if data else "null"
 
 
@@ -117,7 +117,7 @@ def _container(data: bytes, start: int, *, is_array: bool, large: bool) -> str:
 
 
 def _sized(data: bytes, at: int) -> bytes:
-    """Return the bytes after a length that has 7 bits in each byte."""
+    """Return the bytes that follow a variable-length size prefix (7 bits per byte)."""
     length = shift = 0
     while True:
         length |= (data[at] & 127) << shift
@@ -142,7 +142,8 @@ def _opaque(kind: int, data: bytes) -> str:
         whole, microseconds = divmod(abs(number), 1 << 24)
         if kind == _DATE:
             return f'"{packed.date_text(whole >> 17)}"'
-        clock = "-" * (number < 0) + packed.time_text(whole) if kind == _TIME else packed.datetime_text(whole)
+        sign = "-" if number < 0 else ""
+        clock = sign + packed.time_text(whole) if kind == _TIME else packed.datetime_text(whole)
         return f'"{clock}.{microseconds:06}"'
     if kind == _VAR_STRING:
         return _quote(data.decode())

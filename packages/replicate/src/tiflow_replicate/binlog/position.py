@@ -36,7 +36,7 @@ class Gtids:
         ranges[:] = merged
 
     def covers(self, other: "Gtids") -> bool:
-        """Return whether all transactions of `other` are among these."""
+        """Return whether this set contains all transactions in `other`."""
         return all(
             self._has(uuid, first, last) for uuid, ranges in other.ranges.items() for first, last in ranges
         ) and all(self.domains.get(domain, (0, 0))[1] >= number for domain, (_, number) in other.domains.items())
@@ -57,7 +57,7 @@ def parse_gtids(text: str) -> Gtids:
     """Parse GTIDs as MySQL or MariaDB prints them.
 
     Raises:
-        ValueError: they are malformed or have tags.
+            ValueError: The GTIDs are malformed or tagged.
     """
     gtids = Gtids()
     for part in filter(None, "".join(text.lower().split()).split(",")):
@@ -91,7 +91,7 @@ class Position(Struct, frozen=True):
 
     file: str = ""
     offset: int = 0  #: in bytes
-    gtids: str | None = None  #: the transactions before it; None: `file` and `offset` count instead
+    gtids: str | None = None  #: the transactions before this position; if None, `file` and `offset` are used
 
     def covers(self, other: "Position") -> bool:
         """Return whether all transactions before `other` are also before this position.

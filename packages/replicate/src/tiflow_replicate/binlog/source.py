@@ -21,7 +21,7 @@ Connection: TypeAlias = "pymysql.Connection[Any]"
 
 HEARTBEAT_S = 0.1
 READ_TIMEOUT_S = 5
-#: the code of a server's error when it cannot send its log from a position
+#: the error code that a server returns when it cannot send its log from a position
 CANNOT_READ_LOG = 1236
 COM_BINLOG_DUMP_GTID = 0x1E
 
@@ -41,7 +41,7 @@ _UNDERSTANDS_GTIDS = 4  #: with a lower capability, MariaDB replaces its GTID ev
 
 
 class Source(Struct, frozen=True):
-    """What is needed to know about a server to decode its events."""
+    """The facts about a server that are needed to decode its events."""
 
     mariadb: bool
     version: tuple[int, ...]
@@ -50,7 +50,7 @@ class Source(Struct, frozen=True):
 
 
 def open_log(connect: Callable[..., Connection], start: Position) -> tuple[Connection, Source, Position]:
-    """Return a connection whose next packets are events, its server, and the file and offset of the first event.
+    """Start a binlog dump. Return the connection, the server's details, and the position of the first event.
 
     Raises:
         pymysql.OperationalError: the server cannot be reached, or does not have the position.
@@ -64,7 +64,7 @@ def open_log(connect: Callable[..., Connection], start: Position) -> tuple[Conne
         on_error.callback(close, connection)
         source = _describe(connection)
         _request_log(connection, source, start)
-        rotate = _read_event(connection)  # the server makes up this event to name the file
+        rotate = _read_event(connection)  # the server sends this artificial event to name the file
         on_error.pop_all()
     (offset,) = _ROTATE.unpack_from(rotate)
     return connection, source, Position(rotate[_ROTATE.size :].decode(), offset)
@@ -72,7 +72,7 @@ def open_log(connect: Callable[..., Connection], start: Position) -> tuple[Conne
 
 def read_events(connection: Connection) -> Iterator[bytes]:
     """Yield the raw events that follow `open_log`. Raises pymysql.OperationalError when they end."""
-    start = b""  # of an event that needs several packets
+    start = b""  # the first part of an event that spans several packets
     for packet in _read_packets(connection):
         if len(packet) == _PACKET_BYTES_MAX:
             start += packet
@@ -163,7 +163,7 @@ def _read_event(connection: Connection) -> bytes:
 
 
 def _encode_gtids(gtids: Gtids) -> bytes:
-    """Return a GTID set of MySQL in its binary form, in which a range excludes its end."""
+    """Encode a MySQL GTID set in its binary form, in which ranges exclude their end."""
     data = struct.pack("<Q", len(gtids.ranges))
     for uuid, ranges in gtids.ranges.items():
         data += UUID(uuid).bytes + struct.pack("<Q", len(ranges))

@@ -12,7 +12,7 @@ from tiflow_replicate.columns import quote_text
 # codes of the status variables
 _FLAGS, _SQL_MODE, _CHARSETS, _TIME_ZONE, _CATALOG, _INVOKER, _SCHEMAS, _MICROSECONDS = 0, 1, 4, 5, 6, 11, 12, 13
 _EXPLICIT_DEFAULTS, _UTF8MB4_COLLATION, _MARIADB_MICROSECONDS, _ALTER_PHASE = 16, 18, 128, 130
-#: Sizes in bytes. Servers write new variables last, so the first unknown one can end the parsing.
+#: Sizes in bytes. Servers write newer variables last, so parsing can stop at the first unknown variable.
 _SIZES = {0: 4, 1: 8, 3: 4, 4: 6, 7: 2, 8: 2, 9: 8, 10: 4, 13: 3, 16: 1, 17: 8, 18: 2, 19: 1, 20: 1, 128: 3, 129: 8}
 _ANSI_QUOTES, _NO_BACKSLASH_ESCAPES = 1 << 2, 1 << 20
 _THREAD_SPECIFIC = 0x04  #: a flag of the event
@@ -27,9 +27,10 @@ _CODECS = {
     "macce": "mac-latin2",
     "euckr": "cp949",
 }
-#: The latin1 of MySQL is cp1252, plus the five bytes that this leaves undefined.
+#: MySQL's latin1 is cp1252, plus the five bytes that cp1252 leaves undefined.
 _LATIN1 = "".join(bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256))
-#: For CREATE TABLE … SELECT, a server logs its own text. That is UTF-8, but has the character set of the client.
+#: For CREATE TABLE … SELECT, the server logs text that it generated. The text is UTF-8, but is labeled with the
+#: client's character set.
 _GENERATED = re.compile(rb"CREATE (OR REPLACE )?TABLE .* \(\n  ")
 
 
@@ -42,7 +43,7 @@ def query_text(body: bytes, *, compressed: bool) -> bytes:
 def parse_statement(
     source: Source, body: bytes, text: bytes, time_s: int, flags: int
 ) -> Statement | Unsupported | None:
-    """Decode a query event. Return None for the phases of an ALTER TABLE of MariaDB that change nothing."""
+    """Decode a query event. Return None for the phases of a MariaDB ALTER TABLE that change nothing."""
     schema_at = 13 + body[11] + (body[12] << 8)
     status = _status(body[13:schema_at])
     if status.get(_ALTER_PHASE, b"\0")[0] & (_START_ALTER | _ROLLBACK_ALTER):

@@ -44,7 +44,7 @@ _NO_PARAMETER = {*_INTEGER_SIZES, _Type.DATE, _Type.YEAR}
 _TWO_PARAMETERS = {_Type.VARCHAR, _Type.VARCHAR_COMPRESSED, _Type.BIT, _Type.DECIMAL, _Type.CHAR}
 _NUMBERS = {*_INTEGER_SIZES, _Type.FLOAT, _Type.DOUBLE, _Type.DECIMAL, _Type.YEAR}
 _STRINGS = {_Type.CHAR, _Type.VARCHAR, _Type.BLOB, _Type.VARCHAR_COMPRESSED, _Type.BLOB_COMPRESSED, _Type.VECTOR}
-# the optional fields of a table map; the field after each of *_CHARSETS has the same in another format
+# the optional fields of a table map; the field after each *_CHARSETS field holds the same data in another format
 _SIGNS, _STRING_CHARSETS, _NAMES, _SET_MEMBERS, _ENUM_MEMBERS, _MEMBER_CHARSETS = 1, 2, 4, 5, 6, 10
 
 
@@ -65,7 +65,7 @@ class Table(Struct, frozen=True):
     readers: tuple[values.Reader, ...]
 
     def decode(self, action: Action, body: bytes, *, compressed: bool) -> Rows | Unsupported:
-        """Decode a row event, from its number of columns on.
+        """Decode a row event, starting at its column count.
 
         Raises:
             ValueError, LookupError, struct.error, zlib.error: it is malformed.
@@ -77,7 +77,7 @@ class Table(Struct, frozen=True):
             if int.from_bytes(body[at : at + size], "little") & everything != everything:
                 return Unsupported(
                     f"a change of {'.'.join(self.name)} was logged without some of its columns; "
-                    "set binlog_row_image = FULL on the source, also in all sessions",
+                    "set binlog_row_image = FULL on the source, and in all its sessions",
                     self.name,
                 )
             at += size
@@ -120,7 +120,7 @@ def parse_table(source: Source, name: Name, description: bytes) -> Table | Unsup
     if unknown := set(types) - set(_Type):
         return Unsupported(
             f"{'.'.join(name)} has a column of the unknown or obsolete type {min(unknown)}; "
-            "ALTER TABLE … FORCE on the source converts dates and times in the format of MySQL 5.5",
+            "ALTER TABLE … FORCE on the source converts dates and times from the MySQL 5.5 format",
             name,
         )
     columns = [_column(_Type(code), parameters) for code in types]
@@ -142,7 +142,7 @@ def parse_table(source: Source, name: Name, description: bytes) -> Table | Unsup
 def _column(kind: _Type, parameters: BytesIO) -> _Column:
     first = 0 if kind in _NO_PARAMETER else parameters.read(1)[0]
     second = parameters.read(1)[0] if kind in _TWO_PARAMETERS else 0
-    if kind == _Type.CHAR:  # the real type, in which two bits are inverted bits of the size
+    if kind == _Type.CHAR:  # this holds the real type, two bits of which are inverted bits of the size
         return _Column(_Type(first | 0x30), second | (~first & 0x30) << 4, 0)
     if kind in (_Type.VARCHAR, _Type.VARCHAR_COMPRESSED):
         return _Column(kind, first | second << 8, 0)
@@ -150,7 +150,7 @@ def _column(kind: _Type, parameters: BytesIO) -> _Column:
 
 
 def _add_details(source: Source, columns: list[_Column], fields: dict[int, bytes]) -> None:
-    """Apply the optional fields. Each has entries only for the columns of some types."""
+    """Apply the optional fields. Each field has entries only for columns of certain types."""
     for index, column in enumerate(column for column in columns if column.type in _NUMBERS):
         column.signed = not fields[_SIGNS][index // 8] & 0x80 >> index % 8
     strings = _STRINGS | {_Type.GEOMETRY} if source.mariadb else _STRINGS

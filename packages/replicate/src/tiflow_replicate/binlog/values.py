@@ -29,7 +29,7 @@ def integer(size: int, *, signed: bool) -> Reader:
 
 
 def floating(size: int) -> Reader:
-    """Read a FLOAT or DOUBLE. A FLOAT gets all digits of the equal DOUBLE, as which servers compare it."""
+    """Read a FLOAT or DOUBLE. Servers compare a FLOAT as a DOUBLE, so it is printed with all the DOUBLE's digits."""
     unpack = struct.Struct("<f" if size == 4 else "<d").unpack_from
 
     def read(data: bytes, at: int) -> tuple[str, int]:
@@ -116,7 +116,7 @@ def enum(size: int, members: Sequence[bytes], charset: str) -> Reader:
 
 def set_of(size: int, members: Sequence[bytes], charset: str) -> Reader:
     """Read a SET of `size` bytes."""
-    if b"" in members:  # names cannot tell whether a value has this member
+    if b"" in members:  # a list of names cannot show whether a value includes the empty member
         return integer(size, signed=False)
     quote, comma = quote_in(charset), _COMMAS.get(charset, b",")
 
@@ -131,7 +131,9 @@ def quote_in(charset: str) -> Quote:
     """Return the function that quotes strings of a character set."""
     if charset == "binary":
         return lambda value: f"X'{value.hex()}'"
-    return partial(_quote, charset, "utf-8" if charset in UTF8 else "ascii" if charset in ("ascii", "latin1") else "")
+    if charset in UTF8:
+        return partial(_quote, charset, "utf-8")
+    return partial(_quote, charset, "ascii" if charset in ("ascii", "latin1") else "")
 
 
 def _quote(charset: str, codec: str, value: bytes) -> str:

@@ -1,8 +1,9 @@
 """Compares a chunk of the target with its sources by checksums, and repairs it, while both change.
 
-A row counts as different only if it stays the same in the source while the follower catches up and the target is
-read, several times in a row. A row that changes meanwhile is written by the follower, with all its columns.
-The second read of the source waits until it sees all that is logged, since the target may have that already.
+A row counts as different only if, several times in a row, it stays unchanged in the source while the follower
+catches up and the target is read. If the row changes in the meantime, the follower writes all of its columns anyway.
+The second read of the source waits until every logged transaction is visible, because the target may already
+contain those transactions.
 """
 
 from collections.abc import Sequence
@@ -22,8 +23,8 @@ from tiflow_replicate.state import Chunk, Mode, as_json
 from tiflow_replicate.tables import KEYS_PER_STATEMENT, show_key
 
 ROUNDS = 4
-ROWS_MAX = 50_000  #: that are compared one by one
-EXAMPLES = 10  #: keys for each table
+ROWS_MAX = 50_000  #: the most rows that are compared one by one
+EXAMPLES = 10  #: the number of example keys reported per table
 
 Digests: TypeAlias = dict[Row, str]  #: the checksum of each row, by its key
 
@@ -61,7 +62,7 @@ def add_results(
 
 
 def raise_counter(servers: Servers, shard: Shard, chunk: Chunk) -> None:
-    """Raise AUTO_INCREMENT to that of the sources. The log does not have the ids of rows that were rolled back."""
+    """Raise AUTO_INCREMENT to match the sources. The log omits the ids of rows that were rolled back."""
     target, shards = shard.mapping.target, siblings(servers, shard)
     is_requested = servers.target.value("SELECT is_requested FROM checks WHERE id = %s", chunk.check_id)
     is_due = is_requested or servers.config.task_mode == "full"  # such a job has no cut-over
@@ -84,7 +85,7 @@ def raise_counter(servers: Servers, shard: Shard, chunk: Chunk) -> None:
 
 
 def compared_columns(shards: Sequence[Shard]) -> list[str]:
-    """Return the columns that all shards have, except those that both sides compute alike whenever they are read."""
+    """Return the columns common to all shards, except columns that both sides compute identically on every read."""
     first, in_target = shards[0], shards[0].mapping.target.columns
 
     def is_virtual(name: str) -> bool:
@@ -102,7 +103,7 @@ class _Comparison:
         self._target = Side(servers.target, first.table.target, first.mapping.target.columns, first.only)
         self._names = compared_columns(self._shards)
         self._keeps_rows = any(table.keeps_rows for table in self._tables)
-        self.kept = 0  #: rows that only the target has, and is meant to have
+        self.kept = 0  #: the number of rows that exist only in the target, by design
 
     def compare(self, chunk: Chunk) -> tuple[int, dict[Row, str]]:
         """Return the number of rows in the sources, and the keys that differ with the kind of difference."""
@@ -140,10 +141,10 @@ class _Comparison:
         return rows, {key: kind for key, kind in suspects.items() if kind != "extra" or not self._keeps_rows}
 
     def repair(self, differences: dict[Row, str]) -> int:
-        """Write these rows as the sources have them. Raises Again if one of them has changed until it was locked.
+        """Overwrite these rows with the sources' values. Raises Again if a row changed before it was locked.
 
-        Return how many are equal now, less the rows that they have displaced from a unique index: those may be
-        missing now.
+        Return the number of rows that are now equal, minus the number of rows that they displaced from a unique
+        index, because the displaced rows may now be missing.
         """
         state, keys = self._servers.state, list(differences)
         conditions: dict[Side, list[str]] = {shard: shard.among(self._key, keys) for shard in self._shards}
@@ -202,12 +203,22 @@ class _Comparison:
 
 
 def _differences(source: Digests, target: Digests) -> dict[Row, str]:
-    """A key has another literal in a column of another character set. So rows with equal checksums are equal."""
+    """Return how each key differs.
+
+    The same key has a different literal in a column with a different character set, so rows with equal checksums
+    count as equal even if their keys differ.
+    """
     only_source = {key: digest for key, digest in source.items() if target.get(key) != digest}
     only_target = {key: digest for key, digest in target.items() if source.get(key) != digest}
     equal = set(only_source.values()) & set(only_target.values())
-    return {
-        key: "extra" if key not in source else "missing" if key not in target else "different"
-        for key, digest in (only_target | only_source).items()
-        if digest not in equal
-    }
+    differences = {}
+    for key, digest in (only_target | only_source).items():
+        if digest in equal:
+            continue
+        if key not in source:
+            differences[key] = "extra"
+        elif key not in target:
+            differences[key] = "missing"
+        else:
+            differences[key] = "different"
+    return differences

@@ -1,12 +1,12 @@
 """Copies a chunk while the follower applies changes to the same table. Nothing is locked in the source.
 
 1. Read the rows, and wait until the follower has applied all changes up to then.
-2. Insert those that the target lacks. The others were written by the follower, and are at least as new.
+2. Insert the rows that the target lacks. The follower wrote the other rows, so they are at least as new.
 3. Read the keys again, and delete the rows that are gone: the follower may have deleted them before step 2. Later
    changes wait for the locks of step 2.
 
 A source logs a transaction before its readers see it, and the follower may apply it in between. So both reads wait
-until all that is logged is visible.
+until every logged transaction is visible.
 """
 
 import re
@@ -28,7 +28,7 @@ from tiflow_replicate.database import (
 from tiflow_replicate.state import Chunk
 from tiflow_replicate.tables import show_key
 
-CHUNK_CHARS_MAX = 8 << 20  #: unless it is one row
+CHUNK_CHARS_MAX = 8 << 20  #: a single row may exceed this
 
 
 def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
@@ -59,7 +59,7 @@ def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     if servers.position(shard.table.source) != before:
         gone = _keys(shard, missing_in(listing, shard.listing(listed, condition)))
         if any(shard.listing(listed, one) for one in shard.among(shard.identity, gone)):
-            raise Again  # it is back, or has only changed: its key from 'a' to 'A', or a value by a cascade
+            raise Again  # the row is back, or only changed (its key from 'a' to 'A', or a value by a cascade)
         for one in shard.in_target(gone):
             servers.state.run(f"DELETE FROM {quote_table(shard.table.target)} WHERE {one}")
     if inserted < count:
@@ -72,7 +72,7 @@ def _keys(shard: Shard, rows: list[Row]) -> list[Row]:
 
 
 def _refuse_conflicts(servers: Servers, shard: Shard, keys: set[Row]) -> None:
-    """Raise Blocked if a row was not inserted because of another row, and not because the follower had written it."""
+    """Raise Blocked if a row was skipped because it conflicts with a different row, not with the follower's copy."""
     for other in siblings(servers, shard):
         if other is not shard:
             for condition in other.among(shard.identity, list(keys)):
@@ -101,7 +101,7 @@ def _first_missing(servers: Servers, shard: Shard, keys: list[Row]) -> Row | Non
 
 
 def siblings(servers: Servers, shard: Shard) -> list[Shard]:
-    """Return the shards whose rows cannot be told from those of this one in the target, including itself."""
+    """Return this shard and all shards whose rows are indistinguishable from its rows in the target."""
     constants = servers.rules[shard.table.source].destination(shard.name).constants
     return [
         shard if table.id == shard.table.id else servers.shard(table)

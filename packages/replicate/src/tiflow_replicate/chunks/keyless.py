@@ -15,7 +15,7 @@ from tiflow_replicate.state import Chunk
 
 STATEMENT_CHARS = 200_000
 
-#: is called with a number of rows and the time at which their work began, and waits if that was too fast
+#: Called with a number of rows and the time when work on them began. Sleeps if the work was too fast.
 Throttle: TypeAlias = Callable[[int, float], None]
 
 
@@ -43,15 +43,15 @@ def check_whole(servers: Servers, shard: Shard, chunk: Chunk, throttle: Throttle
         expected = _rewrite(servers, shards, throttle) or expected
         is_equal = target.checksum(names, "TRUE") == expected
         servers.wait_for_followers(one.table for one in shards)
-    if was_equal or (is_equal and has_changed):  # a difference after known changes is no news
+    if was_equal or (is_equal and has_changed):  # a difference is expected after known changes
         add_results(servers, chunk, expected[0], 0, 0, [])
     else:
-        add_results(servers, chunk, expected[0], 1, int(is_equal), ["without a key, the rows cannot be named"])
+        add_results(servers, chunk, expected[0], 1, int(is_equal), ["without a key, the rows cannot be listed"])
     return expected[0]
 
 
 def _rewrite(servers: Servers, shards: list[Shard], throttle: Throttle) -> tuple[int, int] | None:
-    """Return the number of written rows and the sum of their checksums; None: the target has rows to keep."""
+    """Return the number of rows written and the sum of their checksums, or None if the target has rows to keep."""
     state, first = servers.state, shards[0]
     rows = f"FROM {quote_table(first.table.target)} WHERE {first.only}"
     is_protected = any(one.table.keeps_rows for one in shards) or not (first.table.owned or first.table.check_id)

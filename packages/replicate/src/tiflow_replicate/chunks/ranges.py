@@ -18,7 +18,7 @@ from tiflow_replicate.rules import Destination
 from tiflow_replicate.state import Bounds, Table
 from tiflow_replicate.tables import Definition, Mapping, among, between, logs_cascades, read_definition
 
-#: between rows and between values. Literals have neither, because QUOTE escapes them
+#: Separators for rows and values. Literals contain neither, because QUOTE escapes them.
 _ROWS, _VALUES = "\0", "\x1a"
 _CUT = (1260, 1301)  #: warnings about a result that is too large
 
@@ -45,7 +45,7 @@ class Side:
         return list(among([self.columns[name].name for name in key], keys))
 
     def key_after(self, key: Sequence[str], bounds: Bounds, rows: int) -> Row | None:
-        """Return the bound after the first `rows` rows of a range; None: it has fewer."""
+        """Return the bound after the first `rows` rows of a range, or None if the range has fewer rows."""
         columns = [self.columns[name] for name in key]
         values = [literal_sql(one) if can_order(one) else f"{quote_name(one.name)} + 0" for one in columns]
         order = ", ".join(quote_name(one.name) for one in columns)
@@ -132,17 +132,17 @@ class Shard(Side):
         return int(self.database.value(f"SELECT SUM({self.invalid_enums_sql()}) {self._from} {condition}") or 0)
 
     def in_target(self, keys: Sequence[Row]) -> list[str]:
-        """Return conditions for the rows of the target that have these values of `identity`."""
+        """Return conditions that select the target rows with these `identity` values."""
         return [f"{self.only} AND {condition}" for condition in among(self.identity, keys)]
 
     @property
     def only(self) -> str:
-        """A condition for the rows of the target that can be from this table."""
+        """A condition that selects the target rows that may have come from this table."""
         return " AND ".join(f"{quote_name(name)} = {text}" for name, text in self.mapping.constants.items()) or "TRUE"
 
 
 def source_key(source: Definition, mapping: Mapping) -> list[str]:
-    """Return the index by which a table is divided into chunks, in the names of the target. Raises Blocked."""
+    """Return the index that divides a table into chunks, using the target's column names. Raises Blocked."""
     names = {mapping.origins[name]: name for name in mapping.key if name in mapping.origins}
     for key in source.row_keys():
         if names.keys() >= set(key):
@@ -159,7 +159,7 @@ def rows_of(listing: str) -> list[Row]:
 
 
 def missing_in(listing: str, other: str) -> list[Row]:
-    """Return the rows of a listing that the other one does not have."""
+    """Return the rows that are in `listing` but not in `other`."""
     return [] if listing == other else rows_of(_ROWS.join(set(listing.split(_ROWS)) - set(other.split(_ROWS))))
 
 

@@ -17,7 +17,7 @@ from tiflow_replicate.visibility import wait_until_visible
 FOLLOWER_WAIT_S = 2.0
 VISIBLE_WAIT_S = 2.0
 POLL_S = 0.01
-LOCK_WAIT_S = 2  #: shorter than that of the lanes, so that a chunk gives way to changes
+LOCK_WAIT_S = 2  #: shorter than the lanes' timeout, so that a chunk gives way to changes
 
 
 class Servers:
@@ -26,12 +26,12 @@ class Servers:
     def __init__(self, config: Config, name: str, resources: ExitStack) -> None:
         self.config, self._resources = config, resources
         self.rules = {source.source_id: Rules(config, source) for source in config.mysql_instances}
-        self.state = resources.enter_context(State(config))  #: has the transaction of the chunk
+        self.state = resources.enter_context(State(config))  #: runs the chunk's transaction
         self.state.take_over(f"{self.state.schema} {name}")
         self.state.run(f"SET SESSION innodb_lock_wait_timeout = {LOCK_WAIT_S}, wait_timeout = 600")
-        self.target = resources.enter_context(State(config))  #: reads, and keeps no locks that a schema change needs
+        self.target = resources.enter_context(State(config))  #: for reads; holds no locks that block schema changes
         self.target.run(f"SET SESSION lock_wait_timeout = {LOCK_WAIT_S}")
-        self.waited_s = 0.0  #: for followers, in total
+        self.waited_s = 0.0  #: the total time spent waiting for followers
         self._sources: dict[str, Database] = {}
         self._shards: dict[int, Shard] = {}
         self._applied: dict[str, Position] = {}
@@ -56,7 +56,7 @@ class Servers:
         self._shards = {}
 
     def position(self, source_id: str) -> Position | None:
-        """Return the end of the binary log of a source; None: changes are not followed."""
+        """Return the end of a source's binary log, or None if changes are not followed."""
         if self.config.task_mode == "full":
             return None
         if source_id not in self._applied:
@@ -64,7 +64,7 @@ class Servers:
         return self.source(source_id).position(self._applied[source_id].gtids is not None)
 
     def wait_for_followers(self, tables: Iterable[Table]) -> None:
-        """Wait until the target has all changes that the sources of these tables have now. Raises Behind."""
+        """Wait until the target has caught up with the current position of these tables' sources. Raises Behind."""
         start_s = time.monotonic()
         for source_id in {table.source for table in tables}:
             if (position := self.position(source_id)) is None:
@@ -77,7 +77,7 @@ class Servers:
         self.waited_s += time.monotonic() - start_s
 
     def wait_until_visible(self, tables: Iterable[Table]) -> None:
-        """Wait until reads in the sources of these tables see all that the target may have got. Raises Blocked."""
+        """Wait until every change that the target may have received is visible in the sources. Raises Blocked."""
         if self.config.task_mode != "full":
             start_s = time.monotonic()
             for source_id in {table.source for table in tables}:
@@ -85,7 +85,7 @@ class Servers:
             self.waited_s += time.monotonic() - start_s
 
     def is_unchanged(self, table: Table) -> bool:
-        """Whether it is certain that no schema change of a table has happened since it was read from the state."""
+        """Whether the table's schema has certainly not changed since the table was read from the state."""
         try:
             self.wait_for_followers([table])
         except Behind:

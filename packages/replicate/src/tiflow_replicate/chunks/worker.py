@@ -23,11 +23,11 @@ from tiflow_replicate.problems import RETRY_S, Problem, describe
 from tiflow_replicate.state import WHOLE, Chunk, State, Table, as_json
 from tiflow_replicate.tables import show_key
 
-FIRST_ROWS, ROWS_MAX = 2_000, 20_000  #: of a chunk
-CHUNK_S = 0.25  #: how long the statements of a chunk should take: changes of its rows wait for them
-PIECES = 4  #: cut off the rest of a table at a time
+FIRST_ROWS, ROWS_MAX = 2_000, 20_000  #: the initial and the maximum number of rows per chunk
+CHUNK_S = 0.25  #: how long a chunk's statements should take; they block changes to the chunk's rows
+PIECES = 4  #: how many chunks are split off the rest of a table at a time
 IDLE_S = 0.05
-SHOWN_S = 5.0  #: after the last failure of a table; another worker may have done its chunk since
+SHOWN_S = 5.0  #: how long a table's last failure is shown; another worker may have finished the chunk since
 
 
 class ChunkWorker:
@@ -35,15 +35,15 @@ class ChunkWorker:
 
     def __init__(self, config: Config, name: str, log: Any, stopping: threading.Event) -> None:
         self._config, self._name, self._log, self._stopping = config, name, log, stopping
-        self.rows = 0  #: copied by this process
-        self._problem = Problem("", log)  #: with the connections
+        self.rows = 0  #: the number of rows that this process has copied
+        self._problem = Problem("", log)  #: tracks connection errors
         self._failed: dict[int, tuple[Problem, float]] = {}  #: by table: its problem, and when it is tried again
         self._sizes: dict[
             tuple[int, bool], int
         ] = {}  #: by table and whether it is checked: the rows of the next chunks
-        #: the share of this worker in `max-rows-per-second`
+        #: this worker's share of `max-rows-per-second`
         self._rows_per_s = config.max_rows_per_second / config.pool_size or math.inf
-        self._races: dict[int, int] = {}  #: by chunk: how many it has lost
+        self._races: dict[int, int] = {}  #: the number of races lost, by chunk
 
     def problems(self) -> list[Problem]:
         now_s = time.monotonic()
@@ -95,7 +95,7 @@ class ChunkWorker:
                 self._races[chunk.id] = self._races.get(chunk.id, 0) + (not isinstance(error, Behind))
                 self._stopping.wait(IDLE_S)
                 return True
-            if not servers.is_unchanged(table):  # the definitions may differ only until the follower has got there
+            if not servers.is_unchanged(table):  # the definitions may differ just because the follower is behind
                 return True
             problem, due_s = self._failed.get(table.id, (None, 0.0))
             problem = problem if problem and now_s < due_s + SHOWN_S else Problem(table.source, self._log)
@@ -115,7 +115,7 @@ class ChunkWorker:
             self._stopping.wait(max(0.0, start_s + rows / self._rows_per_s - time.monotonic()))
 
     def _work(self, servers: Servers, chunk: Chunk, table: Table) -> int:
-        """Do a chunk, or replace it by smaller ones. Return its number of rows."""
+        """Process a chunk, or split it into smaller chunks. Return its number of rows."""
         state, shard = servers.state, servers.shard(table)
         if chunk.bounds.order not in ("", shard.order):
             whole = "SELECT 1 FROM chunks WHERE table_id = %s AND check_id = %s AND bounds = %s"
@@ -166,7 +166,7 @@ class ChunkWorker:
         return rows
 
     def _cut(self, state: State, chunk: Chunk, shard: Shard, side: Side, rows: int) -> None:
-        """Add the first few pieces of a chunk with `rows` rows of `side` each, and the rest."""
+        """Split a chunk into a few pieces of `rows` rows of `side` each, plus one chunk for the rest."""
         table, rest = shard.table, replace(chunk.bounds, order=shard.order)
         rows = max(1, int(min(rows, self._rows_per_s)))
         for _ in range(PIECES):

@@ -11,7 +11,7 @@ from tiflow_replicate.cli.running import check, cutover, resync, skip, status
 def replicate() -> None:
     """Inspect, check and finish jobs that replicate a database (beta).
 
-    `tiflow job` starts, pauses, updates and cancels them, like other jobs.
+    Use `tiflow job` to start, pause, update and cancel them, like any other job.
 
     \b
     Example:

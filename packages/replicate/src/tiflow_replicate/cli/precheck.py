@@ -9,10 +9,10 @@ from tiflow.errors import InvalidArgument
 @command(local=True)
 @click.argument("file", type=click.Path())
 def precheck(file: str) -> int:
-    """Check the databases of a job file before the start.
+    """Check the databases in a job file before starting the job.
 
-    This connects to the databases from this machine, and changes nothing. Set the variables that password-env names
-    first. The job runs the same checks when it starts. The exit code is 1 if it would fail.
+    This connects to the databases from this machine and changes nothing. First export the variables named by
+    password-env. The job runs the same checks when it starts. The exit code is 1 if the job would fail.
 
     \b
     Example: tiflow replicate precheck replicate.toml
@@ -32,5 +32,6 @@ def precheck(file: str) -> int:
             kind = "error" if one.fatal else "warning"
             echo(f"{kind} [{one.item}] {one.where}: {one.problem}\n{one.remedy}".strip())
         counts = f"errors: {errors}, warnings: {len(findings) - errors}"
-        echo(f"the job {'cannot' if errors else 'can'} start; {counts}")
+        verdict = "cannot" if errors else "can"
+        echo(f"the job {verdict} start; {counts}")
     return int(errors > 0)

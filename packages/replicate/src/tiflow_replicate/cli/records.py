@@ -1,4 +1,4 @@
-"""The answers of the job master of `replicate`, as the commands print them."""
+"""The responses of the `replicate` job master, as the commands print them."""
 
 from msgspec import Struct
 
@@ -44,7 +44,7 @@ class CheckedTable(Struct, frozen=True):
     trusted: bool = False  #: whether a cut-over has relied on an earlier check
     accepted: bool = False  #: whether a cut-over was told that it need not be equal
     kept: int = 0  #: rows that only the target has, because of a filter or a shard that is no longer selected
-    next_id: int = 0  #: to which its AUTO_INCREMENT was raised
+    next_id: int = 0  #: the value that its AUTO_INCREMENT was raised to
 
     @property
     def has_failed(self) -> bool:
@@ -63,8 +63,8 @@ class Check(Struct, frozen=True):
     rows: int = 0
     different: int = 0
     repaired: int = 0
-    not_checked: int = 0  #: tables
-    problems: tuple[str, ...] = ()  #: that are not about a single table
+    not_checked: int = 0  #: a number of tables
+    problems: tuple[str, ...] = ()  #: problems that do not concern a single table
     # not in `Status`
     tables: tuple[CheckedTable, ...] = ()
     notes: tuple[str, ...] = ()
@@ -73,7 +73,8 @@ class Check(Struct, frozen=True):
     def __str__(self) -> str:
         if self.state != "done":
             return f"check {self.number} is running"
-        text = f"check {self.number} has {'passed' if self.passed else 'failed'}"
+        outcome = "passed" if self.passed else "failed"
+        text = f"check {self.number} has {outcome}"
         text += f": {self.rows:,} rows, {self.different:,} different"
         if self.problems and not self.rows:
             text = f"check {self.number} has failed"

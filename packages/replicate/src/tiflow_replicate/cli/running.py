@@ -30,14 +30,14 @@ from tiflow_replicate.cli.records import Check, CheckedTable, LastError, Skipped
 T = TypeVar("T")
 
 POLL_S = 0.25
-RESTART_WAIT_S = 60.0  #: for a job master
+RESTART_WAIT_S = 60.0  #: how long to wait for a job master to restart
 SHOWN_TABLES = 30
 
 
 @command(reads=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 def status(job_id: str) -> None:
-    """Show lag, sources, tables, and what the job waits for.
+    """Show the lag, sources and tables, and what the job is waiting for.
 
     \b
     Example: tiflow replicate status shop --watch
@@ -47,21 +47,21 @@ def status(job_id: str) -> None:
     try:
         found = msgspec.structs.replace(found, tables=_ask(job_id, "tables", Tables).tables)
     except (FailedPrecondition, Unavailable) as error:  # the list comes from the target, which may be down
-        echo(f"warning: the tables are unknown: {error}", err=True)
+        echo(f"warning: cannot list the tables: {error}", err=True)
     if not print_data(found, [job_id]):
         _show_status(found)
 
 
 @command()
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--repair", is_flag=True, help="Also make the rows that differ equal to those of the source.")
-@click.option("--no-wait", is_flag=True, help="Only start the check.")
+@click.option("--repair", is_flag=True, help="Also repair differing rows to match the source.")
+@click.option("--no-wait", is_flag=True, help="Start the check without waiting for it.")
 def check(job_id: str, repair: bool, no_wait: bool) -> int:
     """Compare the tables, definitions and rows of the target with the sources.
 
     The exit code is 0 only if every selected table was checked and is equal. It is 1 if a source is stopped, or if
     a table differs, cannot be read or cannot be checked. Replication continues meanwhile, and Ctrl-C does not stop
-    the check. If a check is running, this waits for that one.
+    the check. If a check is already running, this command waits for it.
 
     \b
     Examples:
@@ -78,17 +78,17 @@ def check(job_id: str, repair: bool, no_wait: bool) -> int:
 
 @command()
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--dry-run", is_flag=True, help="Rehearse it while the writes continue. The job does not end.")
+@click.option("--dry-run", is_flag=True, help="Rehearse while writes continue. The job keeps running.")
 @click.option(
-    "--accept", multiple=True, metavar="SCHEMA.NAME", help="Go on although this table or object may differ."
+    "--accept", multiple=True, metavar="SCHEMA.NAME", help="Continue even if this table or object may differ."
 )
 @click.option("--without-objects", is_flag=True, help="Do not copy views, routines and triggers.")
 def cutover(job_id: str, dry_run: bool, accept: tuple[str, ...], without_objects: bool) -> int:
     """Finish a migration, so that the application can use the target.
 
-    Make the sources read-only first. This waits for their last changes, checks the tables that are not verified
-    yet, raises AUTO_INCREMENT, copies views, routines and triggers, and ends the job. If anything is not equal,
-    the exit code is not 0 and the replication continues. Ctrl-C does not stop a cut-over.
+    Make the sources read-only first. This waits for their last changes, checks the tables that are not yet
+    verified, raises AUTO_INCREMENT, copies views, routines and triggers, and ends the job. If anything differs,
+    the exit code is nonzero and replication continues. Ctrl-C does not stop a cut-over.
 
     \b
     Examples:
@@ -107,12 +107,13 @@ def cutover(job_id: str, dry_run: bool, accept: tuple[str, ...], without_objects
 
 @command()
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--source", metavar="SOURCE-ID", help="The source that has stopped. Needed only if several have.")
+@click.option("--source", metavar="SOURCE-ID", help="The stopped source. Required if several have stopped.")
 def resync(job_id: str, source: str | None) -> int:
     """Recover from a purged binary log, or from a failover that has lost transactions.
 
-    The stopped source continues at the end of its log, and a check makes the target equal to it. That deletes the
-    rows which only the target has, so save them first if the source has lost them. The exit code is that of `check`.
+    The stopped source resumes at the end of its log, and a check makes the target match the source. This deletes
+    rows that exist only in the target, so save them first if the source has lost them. The exit code is the same as
+    for `check`.
 
     \b
     Example: tiflow replicate resync shop
@@ -125,11 +126,11 @@ def resync(job_id: str, source: str | None) -> int:
 
 @command()
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--source", metavar="SOURCE-ID", help="The source that has stopped. Needed only if several have.")
+@click.option("--source", metavar="SOURCE-ID", help="The stopped source. Required if several have stopped.")
 def skip(job_id: str, source: str | None) -> None:
     """Skip the transaction at which a source has stopped.
 
-    The target never gets its changes, so apply them by hand first. Its tables are checked afterwards.
+    Its changes never reach the target, so apply them by hand first. Its tables are checked afterwards.
     `tiflow replicate status` shows the statement.
 
     \b
@@ -144,9 +145,9 @@ def skip(job_id: str, source: str | None) -> None:
 def _running_job(job_id: str, job: JobInfo | None = None, *, may_be_paused: bool = False) -> JobInfo:
     job = job or connect().job(job_id).info()
     if job.type != "replicate":
-        raise FailedPrecondition(f"job {job_id} has the type {job.type}; name a job of the type replicate")
+        raise FailedPrecondition(f"job {job_id} has the type {job.type}; expected a replicate job")
     if job.state == "paused" and not may_be_paused:
-        raise FailedPrecondition(f"job {job_id} is paused; continue it with `tiflow job resume {job_id}`")
+        raise FailedPrecondition(f"job {job_id} is paused; resume it with `tiflow job resume {job_id}`")
     if job.state == "succeeded":
         raise FailedPrecondition(f"job {job_id} has completed its copy or its cut-over, and no longer replicates")
     if job.ended:
@@ -166,7 +167,7 @@ def _ask(job_id: str, route: str, shape: type[T], post: object = None) -> T:
         return msgspec.json.decode(reply.body, type=shape)
     except msgspec.DecodeError as error:
         raise FailedPrecondition(
-            f"job {job_id}: cannot read its answer to /{route} ({error}); install the release that the job runs"
+            f"job {job_id}: cannot parse its response to /{route} ({error}); install the release that the job runs"
         ) from None
 
 
@@ -177,7 +178,7 @@ def _last_check(job_id: str) -> Check | None:
 
 
 def _start_check(job_id: str, repair: bool) -> Check:
-    """Start a check, or return the one that runs."""
+    """Start a check, or return the check that is already running."""
     last = _last_check(job_id)
     if last is None or last.state == "done" or last.cutover:
         try:
@@ -293,7 +294,7 @@ def _wait(job_id: str, started: Check) -> Check:
 
     if found.state != "done":
         show_progress(updates())
-    if found.number != started.number:  # it is the next one, which may have had other options
+    if found.number != started.number:  # a later check, which may have used other options
         raise FailedPrecondition(f"check {found.number} has replaced check {started.number}; run this command again")
     return found
 
@@ -317,13 +318,15 @@ def _show_outcome(job_id: str, found: Check) -> int:
 def _show_cutover(found: Check, is_dry_run: bool) -> None:
     _show_details(found, [one for one in found.tables if not one.trusted])
     if found.objects:
-        echo(f"{'to be copied' if is_dry_run else 'copied'}: {', '.join(found.objects)}")
+        label = "to be copied" if is_dry_run else "copied"
+        echo(f"{label}: {', '.join(found.objects)}")
     accepted = [one.table for one in found.tables if one.accepted]
     equal = f"all tables are equal, except perhaps {', '.join(accepted)}" if accepted else "all tables are equal"
     if not found.passed:
-        echo(f"the cut-over {'would fail' if is_dry_run else 'has failed'}; the replication continues")
+        outcome = "would fail" if is_dry_run else "has failed"
+        echo(f"the cut-over {outcome}; the replication continues")
         if any(one.skipped and not one.accepted for one in found.tables):
-            note("--accept SCHEMA.TABLE goes on without a table that cannot be checked")
+            note("--accept SCHEMA.TABLE proceeds without a table that cannot be checked")
     elif is_dry_run:
         echo(f"ready for the cut-over: {equal}")
     else:
@@ -340,7 +343,7 @@ def _show_details(found: Check, listed: Sequence[CheckedTable]) -> None:
         if one.skipped:
             echo(f"{one.table} was not checked: {one.skipped}")
         if one.kept:
-            echo(f"{one.table}: rows that only the target has, and keeps by the rules: {one.kept:,}")
+            echo(f"{one.table}: rows that the rules keep only in the target: {one.kept:,}")
         if one.next_id:
             echo(f"{one.table}: AUTO_INCREMENT was raised to {one.next_id}, as in the source")
         if one.keys:

@@ -28,7 +28,7 @@ from tiflow_replicate.tables import (
 
 _COLLATION = "SELECT DEFAULT_COLLATION_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = %s"
 _KEYLESS = "its rows have changed"
-_NAMES_MAX = 10_000  #: of tables that are remembered as not selected
+_NAMES_MAX = 10_000  #: how many unselected tables are remembered
 
 
 class Alteration(Struct, frozen=True):
@@ -41,8 +41,8 @@ class Alteration(Struct, frozen=True):
 class Catalog:
     """The tables of one source. Only the connection that has taken over the source may add or remove them.
 
-    `reload` replaces all shapes, and a batch must have only one shape for each table. So whatever changes a table in
-    the middle of a batch raises Again: the next session reads the batch once more.
+    `reload` replaces all shapes, and a batch must use only one shape per table. Any code that changes a table in
+    the middle of a batch therefore raises Again, and the next session rereads the batch.
     """
 
     def __init__(self, config: Config, rules: Rules, source: Database, state: State, log: Any) -> None:
@@ -66,7 +66,7 @@ class Catalog:
         """A user may have updated the rules since the last session."""
         state, rules, name = self.state, self.rules, table.name
         if not name[1]:
-            return  # it stands for the hidden tables of a schema
+            return  # this entry represents the hidden tables of a schema
         if not rules.wants(name) or rules.destination(name).table != table.target:
             if table.status != "new" and self.is_merged(table):
                 state.retire(table)
@@ -82,7 +82,7 @@ class Catalog:
             miss_in_prepared(state, table.source, {name})
 
     def reload(self) -> None:
-        """Read the tables again, and forget all that was derived from their definitions."""
+        """Reread the tables, and forget everything derived from their definitions."""
         self._read_tables()
         self._shapes, self._keyless, self._unwanted, self._foreign_keys = {}, set(), set(), None
 
@@ -94,10 +94,10 @@ class Catalog:
         return self.rules.wants(name) and self.real_table(name) is None
 
     def real_table(self, name: Name) -> Name | None:
-        """Return the table that an online schema change alters by way of this one, if this one is left out.
+        """If this is an excluded temporary table of an online schema change, return the table being altered.
 
-        Such a temporary table is replicated like any other if it can take the place of the real one in the target.
-        That is not so if rules or a user have made the target differ. Then only its ALTER TABLE is repeated.
+        Such a temporary table is replicated like any other table if it can replace the real table in the target. It
+        cannot if rules or a user have made the target differ. In that case, only its ALTER TABLE is repeated.
         """
         if name in self.tables:
             return None
@@ -114,7 +114,7 @@ class Catalog:
         return json.decode(text or "[]", type=list[Alteration])
 
     def follows(self, name: Name) -> bool:
-        """Whether the rows of a table in the binary log are needed. Earlier ones are part of its copy."""
+        """Whether a table's rows in the binary log are needed. Earlier rows are covered by the table's copy."""
         if name in self._unwanted:
             return False
         if self.table(name) is not None:
@@ -126,7 +126,7 @@ class Catalog:
         return False
 
     def table(self, name: Name) -> Table | None:
-        """Return a followed table. Without a copy, each selected table that exists in the target is one."""
+        """Return a followed table. If the job makes no copy, every selected table in the target is followed."""
         table = self.tables.get(name)
         if table is None and self._is_incremental and self.wants(name):
             exists = read_definition(self.state, self.rules.destination(name).table) is not None
@@ -136,7 +136,7 @@ class Catalog:
         return table if table is not None and table.status == "followed" else None
 
     def add(self, name: Name, **fields: Any) -> int:
-        """Add a table to the state, in place of one with this name. Return its id."""
+        """Add a table to the state, replacing any table with this name. Return its id."""
         if name in self.tables:
             self.state.remove_table(self.tables[name])
         fields["keeps_rows"] = fields.get("keeps_rows") or self.rules.skips_deletes(name)
@@ -159,7 +159,7 @@ class Catalog:
     # ---- rows
 
     def shape(self, rows: Rows) -> Shape | None:
-        """Return how these rows are written; None: they are not. Raises Again and Blocked."""
+        """Return how to write these rows, or None if they are not written. Raises Again and Blocked."""
         key = rows.table, rows.columns, rows.action
         if key not in self._shapes:
             self._shapes[key] = None if self.rules.skips(rows.table, rows.action) else self._shape(rows)
@@ -205,7 +205,7 @@ class Catalog:
     # ---- changes that are not applied
 
     def is_repairable(self, table: Table) -> bool:
-        """Whether a check can make up for changes that are not applied. It cannot restore what only the log had."""
+        """Whether a check can make up for missed changes. A check cannot restore data that was only in the log."""
         return bool(table.owned) and not self.keeps_rows(table) and not self.rules.skips_writes(table.name)
 
     def keeps_rows(self, table: Table) -> bool:
@@ -223,8 +223,11 @@ class Catalog:
         return is_untouched and self.is_repairable(table) and not self.is_merged(table)
 
     def followed(self, names: Iterable[Name] | None = None) -> list[Table]:
-        """Return those of these tables that are followed; by default, all."""
-        return [table for name in list(self.tables if names is None else names) if (table := self.table(name))]
+        """Return the followed tables among `names`, or all followed tables by default."""
+        if names is None:
+            names = self.tables
+        tables = [self.table(name) for name in list(names)]
+        return [table for table in tables if table]
 
     def miss(self, tables: Sequence[Table], reason: str) -> None:
         """Note that a change of these tables is not applied. Raises Again unless they overwrite rows already."""
@@ -278,7 +281,7 @@ class Catalog:
         )
 
     def create_schema(self, source_schema: str, target_schema: str) -> None:
-        """Create a schema in the target unless it exists, with the default collation of one of the source."""
+        """Create a schema in the target unless it exists, using the source schema's default collation."""
         if self.state.value(_COLLATION, target_schema) is None:
             create = f"CREATE DATABASE IF NOT EXISTS {quote_name(target_schema)}"
             try:
@@ -287,7 +290,7 @@ class Catalog:
                 self.state.run(create)
 
     def inherited_collation(self, source_schema: str, target_schema: str) -> str:
-        """Return the collation that new tables get in the source; "": they get the same in the target."""
+        """Return the default collation for new tables in the source, or "" if the target has the same default."""
         collation = self.source.value(_COLLATION, source_schema) or ""
         collation = self.comparer.collations.get(collation, collation)
         return "" if collation == self.state.value(_COLLATION, target_schema) else collation

@@ -1,11 +1,11 @@
-"""Turns a batch of changes into few statements for each lane, a connection that works in parallel to others. No I/O.
+"""Turns a batch of changes into a few statements per lane (one of several parallel connections). It does no I/O.
 
 All changes of a key go to the same lane, and only their net effect is written: first the deletions, then the rows
 that remain. So values of a unique index may change places within a batch.
 """
 
 import re
-from _socket import AF_INET, AF_INET6, inet_ntop  # pysyncobj replaces that of `socket` by one for Windows
+from _socket import AF_INET, AF_INET6, inet_ntop  # pysyncobj replaces `socket.inet_ntop` with a Windows version
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from operator import itemgetter
@@ -28,9 +28,9 @@ def _inet6_text(data: bytes) -> str:
     return text if "::" in text else re.sub(r"(^|:)0(:|$)", "::", text, count=1)  # MariaDB also omits a single 0
 
 
-#: types of which two values are the same key only if they have the same literal, unlike 'a' and 'A'
+#: types in which equal keys always have the same literal, unlike text, where 'a' can equal 'A'
 _EXACT_TYPES = frozenset({"tinyint", "smallint", "mediumint", "int", "bigint", "binary", "varbinary", "uuid"})
-#: types of MariaDB that its binary log has as BINARY
+#: MariaDB types that appear as BINARY in the binary log
 _AS_TEXT: dict[str, Callable[[bytes], object]] = {
     "uuid": lambda data: UUID(bytes=data),
     "inet4": partial(inet_ntop, AF_INET),
@@ -47,7 +47,7 @@ class Shape:
         table_id: See `state.Table`.
         mapping: Made from `columns`.
         columns: The names of the values in each row.
-        foreign_keys: Those of the target if it has to repeat cascades, which are not in the binary log; else none.
+            foreign_keys: The target's foreign keys if it must repeat cascades, which are not logged. Otherwise empty.
         types: The types of the columns in the source, as far as they are known, by name in lower case.
         overwrite: Whether an insert replaces a row that exists. Otherwise that is an error.
         is_partial: Whether inserts may have been skipped, so that an update must not create its row.
@@ -102,15 +102,16 @@ class Shape:
             self.division = crc32(show_table(target.name).encode())
 
     def converted(self, rows: Rows) -> Rows:
-        """Return changes with the values that the copy gives the same rows."""
+        """Convert the values in these changes to the form that the copy writes."""
+
+        def convert_value(at: int, value: str) -> str:
+            as_text = self._as_text.get(at)
+            if as_text and value[0] == "X":
+                return f"'{as_text(bytes.fromhex(value[2:-1]))}'"
+            return value
 
         def convert(row: Row | None) -> Row | None:
-            return row and tuple(
-                f"'{as_text(bytes.fromhex(value[2:-1]))}'"
-                if (as_text := self._as_text.get(at)) and value[0] == "X"
-                else value
-                for at, value in enumerate(row)
-            )
+            return row and tuple(convert_value(at, value) for at, value in enumerate(row))
 
         return replace(rows, changes=[(convert(a), convert(b)) for a, b in rows.changes]) if self._as_text else rows
 
@@ -139,16 +140,19 @@ class Step(Struct, frozen=True):
             (condition,) = among(mapping.key, list(map(shape.key_of, self.rows)))
             table = quote_table(mapping.target.name)
             assigned = ", ".join(f"{quote_name(name)} = {value}" for name, value in self.assigned.items())
-            return f"{f'UPDATE {table} SET {assigned}' if assigned else f'DELETE FROM {table}'} WHERE {condition}"
+            if assigned:
+                return f"UPDATE {table} SET {assigned} WHERE {condition}"
+            return f"DELETE FROM {table} WHERE {condition}"
         values = "),(".join([",".join(shape.values_of(row)) for row in self.rows])
-        sql = f"{'REPLACE' if self.verb == 'replace' else 'INSERT'} {mapping.into()}({values})"
+        verb = "REPLACE" if self.verb == "replace" else "INSERT"
+        sql = f"{verb} {mapping.into()}({values})"
         if self.verb == "upsert":  # columns that only the target has keep their values
             names = map(quote_name, mapping.written)
             sql += " ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = VALUES({name})" for name in names)
         return sql
 
     def count_invalid_enums(self) -> int:
-        """Return how many of the written values may be the invalid one of an ENUM."""
+        """Return how many of the written values may be the invalid ENUM value."""
         mapping = self.shape.mapping
         rows = (
             [self.assigned]

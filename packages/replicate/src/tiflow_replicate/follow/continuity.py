@@ -1,8 +1,8 @@
-"""Makes sure that a follower continues exactly where it has stopped. A gap is final, until a user asks for a resync.
+"""Ensures that a follower resumes exactly where it stopped. After a gap, it waits until a user requests a resync.
 
-A position alone does not prove that. After a reset of its log or a restore from a backup, a server gives the same
-numbers to other transactions. So each position is saved with a place in a file, and with the time at which that
-file was begun.
+A position alone cannot prove that there is no gap. After a log reset or a restore from a backup, a server reuses the
+same numbers for other transactions. Each position is therefore saved together with a place in a file and that file's
+creation time.
 """
 
 from contextlib import closing
@@ -34,15 +34,15 @@ def prepare_positions(config: Config, settings: Source, source: Database, state:
     if server != known:
         if positions[0].gtids is None or not all(map(source.position(use_gtid=True).covers, positions)):
             raise Blocked(
-                f"{settings.server} is another server than before, and does not have the position {positions[0]}. "
-                f"Name a server that has it. If there is none, run {_RESYNC}"
+                f"{settings.server} is a different server than before, and lacks the position {positions[0]}. "
+                f"Use a server that has it. If there is none, run {_RESYNC}"
             )
         with state.transaction():
             state.run("UPDATE sources SET server = %s WHERE source = %s", server, source_id)
             tables = state.tables("source = %s", source_id)
             # A replica may have drifted. The target may then have the better rows, so only a user repairs them.
             state.update([table for table in tables if table.verified], owned=False)
-            state.doubt([table.target for table in tables], "another server is its source now", has_missed=False)
+            state.doubt([table.target for table in tables], "its source is now a different server", has_missed=False)
     for place in {mark.place for mark in state.marks(source_id) if mark.server == server}:
         if reason := _why_not_the_same_log(settings, source, place):
             raise note_gap(state, source_id, reason)
@@ -87,7 +87,7 @@ def _start(config: Config, settings: Source, source: Database, state: State, ser
             *(server, source_id),
         )
     if not is_first:
-        raise Again  # this connection has the roles of the lanes
+        raise Again  # this connection has taken over the lanes' roles
 
 
 def _why_not_the_same_log(settings: Source, source: Database, place: Place) -> str:

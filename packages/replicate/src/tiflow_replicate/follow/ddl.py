@@ -46,12 +46,12 @@ _INDEX_CLAUSES = {
     "drop index": ("DROP INDEX", "DROP KEY"),
 }
 _HOW = ("ALGORITHM", "LOCK")
-#: the beginnings of the clauses of ALTER TABLE that leave all rows as they are; any other one causes a check
+#: prefixes of the ALTER TABLE clauses that leave all rows unchanged; any other clause triggers a check
 _KEEPING_VALUES = (
     *(phrase for phrases in _INDEX_CLAUSES.values() for phrase in phrases),
     *("RENAME INDEX", "RENAME KEY", "ALTER", "COMMENT", "AUTO_INCREMENT", "ADD PARTITION", *_HOW),
 )
-#: the clauses of ALTER TABLE that bring in or take away rows which are not in the binary log
+#: the ALTER TABLE clauses that add or remove rows without logging them
 _MOVING_ROWS = ("EXCHANGE PARTITION", "IMPORT", "DISCARD", "CONVERT PARTITION", "CONVERT TABLE")
 
 
@@ -65,7 +65,7 @@ class Change(Struct, frozen=True, dict=True):
     event: str  #: one of `config.SCHEMA_EVENTS`; "harmless": it changes no table; "unknown": it may change any
     tables: tuple[Name, ...] = ()  #: what it changes, in order; (schema, "") for a schema
     new_names: tuple[Name, ...] = ()  #: one for each table, if it renames them
-    body: tuple[Token, ...] = ()  #: what follows the name; for an index, the clause of an equal ALTER TABLE
+    body: tuple[Token, ...] = ()  #: the tokens after the name; for an index, the clause of the equivalent ALTER TABLE
     flag: str = ""  #: OR REPLACE, IF NOT EXISTS or IGNORE
     like: Name | None = None  #: the model of CREATE TABLE … LIKE
     partners: tuple[Name, ...] = ()  #: the tables with which it exchanges partitions
@@ -77,7 +77,7 @@ class Change(Struct, frozen=True, dict=True):
 
     @cached_property
     def effects(self) -> set[str]:
-        """The events by which filters judge it. For example, a filter that keeps dropped tables keeps partitions."""
+        """The events that filters match against. For example, a filter that keeps dropped tables keeps partitions."""
         effects = {self.event}
         if self.new_names:
             effects.add("rename table")
@@ -144,7 +144,7 @@ def _parse(reader: Reader, schema: str) -> Change:
         return Change("harmless" if other and not may_call_functions else "unknown")
     if noun in ("DATABASE", "SCHEMA"):
         if flag:
-            return Change("drop database", ((reader.name(), ""),))  # the new schema comes with its first table
+            return Change("drop database", ((reader.name(), ""),))  # the new schema is created with its first table
         unnamed = verb == "ALTER" and Reader(reader.rest()).take("DEFAULT", "CHARACTER", "CHARSET", "COLLATE", "READ")
         name = schema if unnamed else reader.name()
         return Change(f"{verb.lower()} database", ((name, ""),), body=tuple(reader.rest()))
@@ -152,7 +152,8 @@ def _parse(reader: Reader, schema: str) -> Change:
         start = reader.at
         reader.pass_to("ON")
         index, table = reader.tokens[start : reader.at - 1], reader.table(schema)
-        words = f"{'ADD' if verb == 'CREATE' else 'DROP'} {index_kind} INDEX {condition}".split()
+        action = "ADD" if verb == "CREATE" else "DROP"
+        words = f"{action} {index_kind} INDEX {condition}".split()
         end = Reader(rest := reader.rest())
         rest = rest[: end.at - 1] if _pass_outside(end, "ALGORITHM", "LOCK", "NOWAIT", "WAIT") else rest
         drop = [*tokenize("DROP INDEX IF EXISTS"), index[0], Token(",", ",")] if flag else []
@@ -227,8 +228,8 @@ class Translator(Struct, frozen=True):
 
     table: Name
     destination_of: Callable[[Name], Destination]
-    collations: Mapping[str, str] = {}  #: substitutes for those that the target lacks
-    sees_cascades: Callable[[Name], bool] = lambda _: True  #: whether those from a table reach the target
+    collations: Mapping[str, str] = {}  #: substitutes for the collations that the target lacks
+    sees_cascades: Callable[[Name], bool] = lambda _: True  #: whether a table's cascades reach the target
 
     def create(self, change: Change, collation: str = "") -> str:
         """Return the CREATE TABLE for the target, with `collation` unless it names one. Raises NotFollowed."""
@@ -262,7 +263,7 @@ class Translator(Struct, frozen=True):
                 raise NotFollowed("it moves rows that are not in the binary log")
             if reader.take("ADD (", "ADD COLUMN ("):
                 clauses += [[Token("ADD", "ADD"), *one] for one in split(reader.rest()[:-1])]
-            elif not (reader.take(*_HOW) and len(clause) <= 3):  # the target chooses what it can do
+            elif not (reader.take(*_HOW) and len(clause) <= 3):  # the target chooses its own algorithm and locks
                 clauses.append(clause)
         return [new for clause in clauses if (new := self._clause(clause))]
 
@@ -322,7 +323,7 @@ class Translator(Struct, frozen=True):
         own_end, parent = reader.at - 2, reader.table(self.table[0])
         if not self.sees_cascades(parent) and Reader(reader.rest()).pass_to("CASCADE", "SET NULL"):
             raise NotFollowed(
-                f"the cascades from {show_table(parent)} are not logged, and the rules would give them another effect"
+                f"the cascades from {show_table(parent)} are not logged, and the rules would change their effect"
             )
         if not (constants := self.destination_of(parent).constants):
             return clause
@@ -348,19 +349,21 @@ class Translator(Struct, frozen=True):
         return [*clause[:end], *(Token(f", {quote_name(name)}", spaced=False) for name in constants), *clause[end:]]
 
     def _inline_keys(self, clauses: list[list[Token]]) -> list[str]:
-        """Return the keys that are part of the definition of a column, as clauses of their own."""
+        """Return the keys that are declared inside column definitions, as separate clauses."""
         destination = self.destination_of(self.table)
-        return [
-            f"{kind} ({', '.join(map(quote_name, [name, *destination.constants]))})"
-            for clause in clauses
-            if not Reader(clause).take(*_NO_COLUMN)
-            and (kind := _pass_outside(Reader(clause), "PRIMARY KEY", "UNIQUE"))
-            and (name := destination.column(clause[0].name))
-        ]
+        keys = []
+        for clause in clauses:
+            if Reader(clause).take(*_NO_COLUMN):
+                continue
+            kind = _pass_outside(Reader(clause), "PRIMARY KEY", "UNIQUE")
+            if kind and (name := destination.column(clause[0].name)):
+                columns = ", ".join(map(quote_name, [name, *destination.constants]))
+                keys.append(f"{kind} ({columns})")
+        return keys
 
 
 def _for_innodb(options: list[Token]) -> list[Token]:
-    """Substitute the engine, and leave out the options of others: only InnoDB commits rows and positions together."""
+    """Switch to InnoDB and drop other engines' options. Only InnoDB commits rows and positions together."""
     reader, result = Reader(options), list[Token]()
     while reader.at < len(options):
         start = reader.at
@@ -420,7 +423,7 @@ def turn_among_shards(clause: Sequence[Token]) -> Literal["first", "last"]:
 
 
 def renamed_columns(clauses: Sequence[Sequence[Token]]) -> dict[str, str]:
-    """Return the new names of the columns that clauses of ALTER TABLE are about, by their old ones."""
+    """Map the old names of the columns in these ALTER TABLE clauses to their new names."""
     places = [(clause, at) for clause in clauses if (at := _column_places(clause))]
     return {clause[at[0]].name.lower(): clause[at[-1]].name.lower() for clause, at in places}
 

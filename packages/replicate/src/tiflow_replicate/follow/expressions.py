@@ -45,7 +45,7 @@ def without_skipped(batch: list[tuple[Shape, Rows]], rules: Rules, target: Datab
 
 
 def _conditions(rule: ExpressionFilter, action: Action) -> list[tuple[int, str]]:
-    """Return the expressions that must all hold, each with 0 for the row before the change, or 1."""
+    """Return the expressions that must all hold, each with the row it tests: 0 before the change, 1 after."""
     if action == "update":
         return [(0, rule.update_old_value_expr), (1, rule.update_new_value_expr)]
     return [(1, rule.insert_value_expr)] if action == "insert" else [(0, rule.delete_value_expr)]
@@ -57,7 +57,10 @@ def _matching(target: Database, shape: Shape, columns: Sequence[str], expression
     in_target = {origin: mapping.target.columns[name] for name, origin in mapping.origins.items()}
     used = [(at, name, in_target.get(name.lower())) for at, name in enumerate(columns) if name.lower() in named]
     # the first part of the union has no rows, and gives the columns the collations of the target
-    typed = [f"{quote_name(column.name) if column else 'NULL'} AS {quote_name(name)}" for _, name, column in used]
+    typed = []
+    for _, name, column in used:
+        value = quote_name(column.name) if column else "NULL"
+        typed.append(f"{value} AS {quote_name(name)}")
     head = f"SELECT {', '.join(['0 AS tiflow_row', *typed])} FROM {quote_table(mapping.target.name)} WHERE FALSE"
     forms = [(at, f"CAST({{}} AS {_CASTS[c.type]})" if c and c.type in _CASTS else "{}") for at, _, c in used]
     found: set[int] = set()

@@ -30,9 +30,9 @@ from tiflow_replicate.rules import Rules
 from tiflow_replicate.sql import tokenize
 from tiflow_replicate.state import Mark, State, Table
 
-BATCH_S = 0.05  #: the least time between two commits, unless a batch is full
-BATCH_CHARS = 2 << 20  #: of literals
-IDLE_S = 1.0  #: between two commits of nothing but a position
+BATCH_S = 0.05  #: the minimum time between commits, unless a batch is full
+BATCH_CHARS = 2 << 20  #: the total length of a full batch's literals
+IDLE_S = 1.0  #: the time between commits that save only a position
 CHORES_S = 0.25
 SAMPLE_S = 0.1
 EXPECT_S = 3.0
@@ -41,14 +41,14 @@ _NO_TRANSACTION = Transaction("")
 
 
 class Follower:
-    """What lasts from one session to the next. Other threads may read the attributes."""
+    """The state that outlives a session. Other threads may read the attributes."""
 
     def __init__(self, config: Config, source_id: str, log: Any, stopping: threading.Event) -> None:
         self.config, self.source, self.log, self.stopping = config, config.source(source_id), log, stopping
         self.rules = Rules(config, self.source)
         self.lag = Lag()
         self.problem = Problem(source_id, log)  #: why the binary log is not followed
-        self.changes = 0  #: applied by this process
+        self.changes = 0  #: the number of changes that this process has applied
         self.activity = Activity()
 
     def run(self) -> None:
@@ -110,19 +110,19 @@ class _Session:
         self._lanes = Lanes(
             follower.config, follower.rules, self._state, resources, self._on_applied, follower.activity
         )
-        self._saved = self._lanes.start  #: the end of the last batch that the lanes have got
+        self._saved = self._lanes.start  #: the end of the last batch handed to the lanes
         self._changed_by = self._lanes.mark.changed_by
         self._has_trusted = self._lanes.mark.has_trusted
         self._finished_xid = ""
         delete_prepared(self._state, self._source_id, self._lanes.mark.finished_xid)
         follower.lag.see_applied(self._saved)
         self._skipped = self._state.value("SELECT skipped FROM sources WHERE source = %s", self._source_id)
-        #: the monotonic clock minus that of the source
+        #: the offset of the monotonic clock from the source's clock
         self._clock_s = time.monotonic() - float(self._source.value("SELECT UNIX_TIMESTAMP(NOW(6))"))
         self._stream = resources.enter_context(closing(self._open_stream()))
-        self._batch: list[tuple[Shape, Rows]] = []  #: of transactions that have ended
+        self._batch: list[tuple[Shape, Rows]] = []  #: the changes of completed transactions
         self._chars = 0
-        self._open = _NO_TRANSACTION  #: that is being read
+        self._open = _NO_TRANSACTION  #: the transaction being read
         self._begun_s: float | None = None  #: when the first transaction after `_saved` was written
         self._commit_s = self._save_s = self._chores_s = 0.0  #: when each of these is due
         self._has_chunks = True
@@ -151,7 +151,7 @@ class _Session:
         except SqlError as error:
             if error.code != BINLOG_UNREADABLE:
                 raise
-            remedy = "If that does not pass, run `tiflow replicate resync <job>`."
+            remedy = "If this persists, run `tiflow replicate resync <job>`."
             raise Blocked(f"cannot read the binary log after {self._saved}: {error.text}. {remedy}") from None
 
     def _read_events(self) -> None:
@@ -224,7 +224,7 @@ class _Session:
             self._miss(probable, reason, also=possible, statement=shortened(statement.sql))
             self._has_trusted |= len(probable) + len(possible) < len(self._catalog.tables)
         elif change.event == "harmless":
-            # The source has shown its objects as they were later, which may have been after this statement.
+            # We saw the source's objects as they were at a later time, possibly after this statement.
             words = [token.word for token in tokens]
             is_about_code = not {"TRIGGER", "VIEW", "FUNCTION"}.isdisjoint(words)
             if self._has_trusted and is_about_code and words[0] in ("CREATE", "ALTER", "DROP"):
@@ -245,7 +245,7 @@ class _Session:
             too_late = transaction.roll_back(event.name if event.verb == "ROLLBACK TO" else None)
             self._miss(catalog.followed(too_late), "a large transaction was logged although it was rolled back")
         elif event.verb == "XA START":
-            self._commit(wait=True)  # what `unfollowed` gets from now on is from this transaction
+            self._commit(wait=True)  # anything added to `unfollowed` from now on is from this transaction
             transaction.xa = Prepared()
         elif event.verb == "XA PREPARE":
             prepared, transaction.xa = transaction.xa or Prepared(), None
@@ -263,7 +263,7 @@ class _Session:
 
     def _apply_prepared(self, prepared: Prepared | None) -> None:
         if prepared is None:
-            self._miss(self._catalog.followed(), "an XA transaction was prepared before the job has seen it")
+            self._miss(self._catalog.followed(), "an XA transaction was prepared before the job could see it")
             return
         self._miss(self._catalog.followed(prepared.missed), "the rows of an XA transaction could not be kept")
         for rows in prepared.changes:
@@ -271,14 +271,14 @@ class _Session:
                 self._add(rows)
 
     def _miss(self, tables: Sequence[Table], reason: str, also: Iterable[Table] = (), statement: str = "") -> None:
-        """Go on without a change of `tables`, which checks will repair, or raise Blocked if they cannot."""
+        """Skip a change to `tables` and let checks repair them. Raise Blocked if checks cannot repair them."""
         transaction = self._open
         for table in tables:
             if not self._catalog.is_repairable(table) and not table.keyless and transaction.id != self._skipped:
                 shown = statement or f"transaction {transaction.id}"
                 raise Blocked(
                     f"stopped at this statement:\n{shown}\nIt cannot be followed: {reason}. The job cannot repair "
-                    f"{show_table(table.name)} by itself, because filters apply to it or it has rows from elsewhere. "
+                    f"{show_table(table.name)} itself, because filters apply to it or it has rows from elsewhere. "
                     "Make the change in the target yourself, then run `tiflow replicate skip <job>`.",
                     table=table.name,
                     statement=shown,
@@ -321,11 +321,11 @@ class _Session:
 
     def _check_idle_stream(self, now_s: float) -> None:
         if not self._stream.position.covers(self._expected[1]):
-            raise Again  # GTIDs were added that are in no log; the source says so to a new stream
+            raise Again  # some GTIDs are in no log; the source reports this to a new stream
         self._expected = now_s + EXPECT_S, self._source.position(self._saved.gtids is not None)
 
     def _commit(self, *, wait: bool = False) -> None:
-        """Write the transactions that have ended, unless a part of the next one is written."""
+        """Write the completed transactions, unless part of the next transaction has already been written."""
         if self._open.xa is None:
             self._catalog.flush()
         position = self._stream.position

@@ -1,6 +1,7 @@
 """The lag of a source: the age of its oldest change that the target does not have.
 
-It is measured by asking the source for its position, so it needs no clocks that agree, and no writes to the source.
+The lag is measured by polling the source's position, so it needs neither synchronized clocks nor writes to the
+source.
 """
 
 import threading
@@ -15,9 +16,10 @@ class Lag:
     """Times are seconds of a monotonic clock. All methods may be called in any thread."""
 
     def __init__(self) -> None:
-        self.position: Position | None = None  #: up to which the changes are applied
+        self.position: Position | None = None  #: changes are applied up to here
         self._lock = threading.Lock()
-        #: positions of the source that are not yet applied, each with the time at which it still had an earlier one
+        #: source positions that are not yet applied, each with the last time when the source was at an earlier
+        #: position
         self._samples: deque[tuple[float | None, Position]] = deque()
         self._seen_s: float | None = None
         self._written_s: float | None = None
@@ -42,7 +44,7 @@ class Lag:
         self._written_s = time_s
 
     def seconds(self, now_s: float) -> float | None:
-        """Return the lag; None: it is not known yet. It grows while the source does not answer."""
+        """Return the lag, or None if it is not known yet. The lag grows while the source is not responding."""
         with self._lock:
             if self.position is None:
                 return None

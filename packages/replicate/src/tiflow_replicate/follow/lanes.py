@@ -1,7 +1,7 @@
 """Writes batches of changes to the target, on several connections at once.
 
 Each lane commits its part of a batch together with its position. After a crash, some lanes may be one batch ahead of
-the others. They sit out until the others have reached them, so each change is written exactly once.
+the others. Those lanes stay idle until the others catch up, so each change is written exactly once.
 """
 
 from collections.abc import Callable
@@ -20,9 +20,9 @@ from tiflow_replicate.problems import Activity
 from tiflow_replicate.rules import Rules
 from tiflow_replicate.state import Division, Mark, State
 
-LOCK_WAIT_S = 4  #: ends a circle of waits that the server cannot see, because a part of it is in a worker
+LOCK_WAIT_S = 4  #: breaks deadlocks that the server cannot detect, because part of the cycle is in a worker
 _FOREIGN_KEY_FAILS = (1451, 1452)
-_SLOW = "the target has not yet taken a batch of changes. Look for locks there with SHOW PROCESSLIST."
+_SLOW = "still waiting for the target to apply a batch of changes. Look for locks there with SHOW PROCESSLIST."
 
 
 def earliest(positions: list[Position]) -> Position:
@@ -38,12 +38,12 @@ class Lanes:
     """The lanes of a source. One batch is written while the caller prepares the next.
 
     Args:
-        config: Of the job.
-        rules: Of the source.
+            config: The job's configuration.
+            rules: The source's rules.
         state: The connection that has taken over the source.
         resources: Closes the connections.
         on_applied: Called in another thread with a position and a number of changes, when all lanes have committed.
-        activity: Is told when a batch is written.
+            activity: Notified when a batch is written.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Lanes:
             self._writing = None
 
     def write(self, batch: list[tuple[Shape, Rows]], position: Position | None, mark: Mark) -> None:
-        """Begin to write a batch that ends at `position`. With None, it is part of a larger one and not committed."""
+        """Start writing a batch that ends at `position`. None means a partial batch, which is not committed."""
         self.finish()
         self.mark = mark
         self._writing = self._threads.submit(self._write, batch, position)
@@ -175,6 +175,6 @@ def _run_with_foreign_keys(target: State, sql: str, *, is_incomplete: bool) -> N
     except SqlError as error:
         if not is_incomplete or error.code not in _FOREIGN_KEY_FAILS:
             raise
-        target.run("SET foreign_key_checks = 0")  # the row that it misses is not yet copied
+        target.run("SET foreign_key_checks = 0")  # the row that it refers to has not been copied yet
         target.run(sql)
     target.run("SET foreign_key_checks = 0")

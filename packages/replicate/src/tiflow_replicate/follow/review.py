@@ -22,8 +22,8 @@ from tiflow_replicate.state import DOUBT_CHARS, Table
 from tiflow_replicate.tables import Mapping, has_rows, hidden_schemas, list_tables
 
 RETRY_S = 2.0  #: between two reviews of a table that has a problem
-TABLES_MAX = 50  #: in one review, since no changes are applied meanwhile
-ALL_TABLES = ""  #: the name of the entry that stands for the tables which the user cannot see in a schema
+TABLES_MAX = 50  #: per review, because no changes are applied during a review
+ALL_TABLES = ""  #: the name of the entry that represents the tables in a schema that the user cannot see
 
 
 class Found(Struct, frozen=True):
@@ -127,7 +127,7 @@ class Review:
         if kind == "VIEW":
             return Found()
         if kind != "BASE TABLE":
-            return Found(problem=f"{shown} is of type {kind}, which is not supported. Put it into ignore-tables.")
+            return Found(problem=f"{shown} is of type {kind}, which is not supported. Add it to ignore-tables.")
         try:
             return Found(describe_table(self._source, name), int(rows or 0))
         except SqlError as error:
@@ -135,7 +135,7 @@ class Review:
                 raise
             remedy = grant if error.code in DENIED else "Repair it"
             return Found(
-                problem=f"{shown} cannot be read: {error.text}. {remedy}, or put the table into ignore-tables."
+                problem=f"{shown} cannot be read: {error.text}. {remedy}, or add the table to ignore-tables."
             )
 
     # ---- what to do with a table
@@ -182,7 +182,7 @@ class Review:
             yield from self._comparer.missing_indexes(source, target, destination)
 
     def _is_outdated(self, table: Table, source: Described, target: Described) -> bool:
-        """Whether the job has got the definition of the target wrong, and may make it anew."""
+        """Whether the job created the target with the wrong definition, and may recreate it."""
         if table.status == "aside" and not table.problem:
             return self._catalog.is_replaceable(table)
         if table.compare != "same" or not self._catalog.is_replaceable(table):
@@ -196,7 +196,7 @@ class Review:
         return bool(reasons)
 
     def _create(self, table: Table, source: Described) -> Described:
-        """Create the target of a table, in place of one that exists."""
+        """Create the target of a table, replacing any existing target."""
         state, name = self._state, table.name
         try:
             sql = self._catalog.translator(name).create(ddl.parse(tokenize(source.declaration.sql), name[0]))
@@ -211,7 +211,7 @@ class Review:
                 raise
             raise Blocked(
                 f"{show_table(table.target)} cannot be created in the target: {error}. Create it there yourself, or "
-                f"put {show_table(name)} into ignore-tables."
+                f"add {show_table(name)} to ignore-tables."
             ) from None
         state.forget_retired_shards(table.target)
         state.update(state.shards(table.target), owned=True)
@@ -223,7 +223,7 @@ class Review:
     def _warning(self, table: Table, mapping: Mapping, ignored: list[Flaw]) -> str:
         shown = show_table(table.name)
         if not mapping.key:
-            later = "It is copied again as a whole: at growing intervals, for each check, and at the cut-over."
+            later = "It is recopied in full at growing intervals, for each check, and at the cut-over."
             if table.keeps_rows or self._rules.skips_rows(table.name):
                 later = "Its changes do not reach the target, since a new copy would ignore the filters."
             elif table.status == "followed" and not table.owned:

@@ -1,7 +1,7 @@
-"""Repeats the schema changes of a source in the target, and has their effects verified.
+"""Repeats a source's schema changes in the target, and queues checks of their effects.
 
-A schema change cannot be part of a transaction. So the state first gets a fingerprint of the tables, then the
-statement runs, then the state records that. After a crash in between, the fingerprint shows whether it has run.
+A schema change cannot be part of a transaction. So we save a fingerprint of the tables in the state, run the
+statement, and then record that it ran. After a crash in between, the fingerprint shows whether the statement ran.
 
 The same statement may have another effect in the target, for more reasons than can be listed. So afterwards the
 definitions are compared, and the rows are checked unless the statement is known to leave them alone.
@@ -29,16 +29,16 @@ from tiflow_replicate.tables import has_rows, read_target
 
 _HAS_LISTED = "SELECT answered FROM sources WHERE source = %s"
 _OTHER_COLUMNS = "the routes give {} other columns; extend them first, or ignored columns are copied"
-SHOWN_CHARS = 1_000  #: of a statement
+SHOWN_CHARS = 1_000  #: how much of a statement is shown
 #: `Table.made` of a target that the job has created and a user has altered since
 ALTERED = "altered"
 
 
 class Progress(Struct, frozen=True):
-    """How far the last schema change of a source has got."""
+    """The progress of a source's last schema change."""
 
     id: str = ""
-    fingerprint: str = ""  #: of its tables before it; "": it is complete
+    fingerprint: str = ""  #: the fingerprint of its tables beforehand; "" once the change is complete
 
 
 class Plan(Struct):
@@ -50,7 +50,7 @@ class Plan(Struct):
     moved: list[Table] = []  #: with their new names
     removed: list[Table] = []
     keeping: list[Name] = []  #: targets that keep rows which the statement has removed in the source
-    left_alone: list[Table] = []  #: whose definitions differ from now on, because a filter or a user wants that
+    left_alone: list[Table] = []  #: tables whose definitions will differ, because a filter or a user wants that
     named: list[int] = []  #: the ids of all tables that the statement names
     #: for a merged table: the digest of the change, and the ids of the shards that have yet to make it
     awaited: tuple[str, set[int]] | None = None
@@ -146,7 +146,7 @@ class SchemaChanges:
         if lasting:
             remedy = "If the target needs the change, make it yourself. Then run `tiflow replicate skip <job>`."
             if isinstance(error, SqlError):
-                remedy = f"Remove the cause, and it runs again. Or: {remedy}"
+                remedy = f"Fix the cause, and the statement is retried. Alternatively: {remedy}"
             raise Blocked(
                 f"stopped at this statement:\n{shown}\n{reason} {remedy}", table=lasting[0], statement=shown
             )
@@ -198,7 +198,7 @@ class SchemaChanges:
             self._state.update([table], alterations=as_json(alterations))
 
     def _swap(self, table: Table, ghost: Name, id_: str, *, skip: bool) -> None:
-        """Alter a table as the temporary table was altered that takes its place."""
+        """Apply to `table` the alterations that were made to the temporary table that replaces it."""
         alterations = self._catalog.alterations(table)
         while own := [one for one in alterations if one.table == ghost]:
             statement, part = own[0].statement, f"{id_} {len(own)}"
@@ -220,7 +220,7 @@ class SchemaChanges:
     def _plan(
         self, statement: Statement, change: ddl.Change, names: list[Name], tables: list[Table], *, skip: bool
     ) -> Plan:
-        """`tables`: those of `names` that are followed. Raises NotFollowed and Blocked."""
+        """`tables` are the followed tables among `names`. Raises NotFollowed and Blocked."""
         if statement.is_temporary and change.event not in ("create table", "drop table", "drop database"):
             return Plan()
         effects = change.effects
@@ -270,7 +270,7 @@ class SchemaChanges:
         return Plan(f"ALTER DATABASE {quote_name(schema)} {options}")
 
     def _create(self, change: ddl.Change) -> Plan:
-        """Whatever this leaves out, the next review creates from the definition in the source."""
+        """Plan a CREATE TABLE. If the plan omits a table, the next review creates it from the source's definition."""
         catalog, name = self._catalog, change.tables[0]
         target = self._rules.destination(name).table
         known = catalog.table(name)
@@ -318,7 +318,8 @@ class SchemaChanges:
                 and set(self._state.rows(query, schema)) <= set(targets)
                 and {schema} >= {t[0] for t in targets}
             ):
-                plan.sql = f"DROP DATABASE IF EXISTS {quote_name(schema)}"  # it has nothing that is not from there
+                # everything in it came from this source schema
+                plan.sql = f"DROP DATABASE IF EXISTS {quote_name(schema)}"
         return plan
 
     def _rename(self, change: ddl.Change) -> Plan:
@@ -451,13 +452,18 @@ class SchemaChanges:
             state.run_encoded(encoded)
 
     def _refuse_other_zone(self, statement: Statement, tables: list[Table]) -> None:
-        """A zone is logged if it affects the result. A check cannot repair rows that only the target has."""
+        """Raise NotFollowed if the statement depends on a time zone that the target cannot reproduce.
+
+        A zone is logged only if it affects the result. A check cannot repair rows that exist only in the target.
+        """
         zone = statement.session.get("time_zone")
         if zone is None or all(map(self._catalog.is_repairable, tables)):
             return
         query = "SELECT @@system_time_zone"
         if zone == "'SYSTEM'" and self._catalog.source.value(query) != self._state.value(query):
-            raise ddl.NotFollowed("it depends on the time zone of the source's machine, and the target has another")
+            raise ddl.NotFollowed(
+                "it depends on the time zone of the source's machine, which differs from the target's"
+            )
         if self._state.value(f"SELECT CONVERT_TZ(NOW(), '+00:00', {zone})") is None:
             raise ddl.NotFollowed(f"it depends on the time zone {zone}, which the target does not know")
 

@@ -8,11 +8,11 @@ from tiflow_replicate.follow.changes import Shape
 from tiflow_replicate.rules import Rules
 from tiflow_replicate.state import State
 
-ROW_CHARS = 200  #: counted for each row, for the time that it takes
+ROW_CHARS = 200  #: a fixed cost added per row, to account for processing time
 
 
 class Transaction:
-    """The changes of a transaction that are not yet written. Those of an XA transaction have no shapes yet."""
+    """A transaction's unwritten changes. The changes of an XA transaction have no shapes yet."""
 
     def __init__(self, id_: str) -> None:
         self.id = id_
@@ -45,7 +45,7 @@ class Transaction:
     def roll_back(self, savepoint: str | None) -> set[Name]:
         """Drop the changes after a savepoint, or all. Return the tables for which it is too late."""
         count = self._savepoints.get(savepoint or "")
-        if not all(map(str.isascii, self._savepoints)):  # the server may take e and é for the same name
+        if not all(map(str.isascii, self._savepoints)):  # the server may treat e and é as the same name
             count = None
         too_late = set() if count is not None else set(self.taken)
         if savepoint is not None and count is None:  # it was set before `take`, or its place is unknown
@@ -68,7 +68,8 @@ class Prepared(Struct):
         self.changes = []
 
     def hide_ignored_columns(self, rules: Rules) -> None:
-        """The state is in the target, which must not get these values."""
+        """Remove the values of ignored columns, because the state is stored in the target, which must not see
+        them."""
         for index, rows in enumerate(self.changes):
             conditions = repr(rules.expressions(rows.table)).lower()
             hidden = {name for name in rules.destination(rows.table).ignored if name not in conditions}

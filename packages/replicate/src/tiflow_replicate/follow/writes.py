@@ -1,4 +1,4 @@
-"""Decides which tables a statement may have changed that was logged as text instead of as rows."""
+"""Decides which tables may have been changed by a statement that was logged as text instead of as rows."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -50,7 +50,7 @@ def tables_at_risk(catalog: Catalog, tokens: Sequence[Token], schema: str) -> tu
 
 
 def _written_table(tokens: Sequence[Token], schema: str) -> Name | None:
-    """Return the table of a statement that writes only to one."""
+    """Return the table that a statement writes to, if there is only one."""
     reader = Reader(tokens)
     verb = reader.take("INSERT", "REPLACE", "UPDATE", "DELETE", "CREATE TEMPORARY TABLE")
     while reader.take(*_MODIFIERS):
