@@ -15,13 +15,13 @@ Job types that coordinate their workers themselves extend `JobMaster` and `Worke
 A job has one job master, which declares the job's workers. Both are called members, and each member is a process on
 an executor. Only the names in `__all__` are public. Inside the package, the parts work together as follows:
 
-- `member` and `partitioned` have the base classes, and `types` finds a job type by its name. `config` helps a job
+- `member` and `partitioned` define the base classes, and `types` finds a job type by its name. `config` helps a job
   type to check its settings, and `updates` decides whether a running job accepts new settings.
 - `runtime` runs one attempt of a member. It calls the member's hooks and implements its methods, with `mailbox` for
   messages, `endpoints` for metrics and HTTP requests, and `promise` for the detection of hangs.
 - A job master describes its workers with the records in `workers`. `declarations` turns these records into task
   groups, and `team` starts and stops workers until they match.
-- `port` is the runtime's only way to the outside. The executor implements it in a cluster, and `tiflow.testing`
+- `port` is the runtime's only link to the outside. The executor implements it in a cluster, and `tiflow.testing`
   implements it in tests, on the clock of `simulated_loop`.
 """
 

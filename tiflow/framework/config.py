@@ -25,8 +25,8 @@ def parse_config(config: Mapping[str, Any], schema: type[S], *, secret_keys: Col
     Args:
         config: The table `[config]` of the job file.
         schema: The class that describes the keys. Its fields may contain further such classes.
-        secret_keys: Keys, at any depth, whose values must not appear in errors. If there are any, errors also
-            leave out values that may be misplaced secrets: a value of an unknown key, or one in place of a table.
+        secret_keys: Keys, at any depth, whose values must not appear in errors. If you specify any, errors also omit
+            values that may be misplaced secrets: the value of an unknown key, or a value where a table is expected.
 
     Raises:
         ValueError: A key is unknown or missing, or a value has the wrong type.
@@ -57,7 +57,7 @@ def check_selectors(selectors: Iterable[str], key: str) -> None:
 
 
 def _check_value(value: Any, kind: Any, path: str, secret_keys: Collection[str]) -> None:
-    """Find the mistakes that msgspec describes poorly: unknown keys, missing keys, and words that are not allowed."""
+    """Find the mistakes that msgspec describes poorly: unknown keys, missing keys, and invalid choices."""
     origin, arguments = get_origin(kind), get_args(kind)
     if isinstance(kind, type) and issubclass(kind, Struct):
         _check_table(value, kind, path, secret_keys)

@@ -44,7 +44,7 @@ def _check(name: object, spec: WorkerSpec, kinds: Collection[str]) -> None:
         raise ValueError(f"config = {spec.config!r:.80}: must be a dict")
     check_type("kind", spec.kind, str)
     if spec.kind not in kinds:
-        known = ", ".join(sorted(kinds)) or "it has none; set `worker` in the class of the job master"
+        known = ", ".join(sorted(kinds)) or "none are defined; set `worker` in the class of the job master"
         raise ValueError(f"kind = {spec.kind!r}: must be one of the kinds of the job type: {known}")
 
 

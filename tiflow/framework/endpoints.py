@@ -41,19 +41,21 @@ class Metrics:
         if by < 0:
             raise ValueError(f"metric {name}: by = {by}: must be 0 or more, because counters only grow; use a gauge")
         known = self._samples.get(_key(name, labels))
-        self._put(name, by + (known.value if known is not None else 0), labels, "counter")
+        total = known.value if known is not None else 0
+        self._put(name, by + total, labels, "counter")
 
     def samples(self) -> tuple[Sample, ...]:
         return tuple(self._samples.values())
 
     def _put(self, name: str, value: float, labels: Mapping[str, str], kind: str) -> None:
-        if wrong := [label for label, text in labels.items() if not isinstance(text, str)]:
+        wrong = [label for label, text in labels.items() if not isinstance(text, str)]
+        if wrong:
             raise ValueError(f"metric {name}: label {wrong[0]} = {labels[wrong[0]]!r}: must be a string")
         if error := metric_error(name, labels, kind):
             raise ValueError(error)
         known = self._kinds.get(name, kind)
         if known != kind:
-            raise ValueError(f"metric {name}: is already a {known}; give the {kind} another name")
+            raise ValueError(f"metric {name}: is already a {known}; use another name for the {kind}")
         try:
             number = float(value)
         except (TypeError, ValueError):
@@ -82,7 +84,9 @@ class Routes:
         if method not in METHODS:
             raise ValueError(f"method {method!r}: must be one of {', '.join(METHODS)}")
         if not path.startswith("/") or path.startswith("/workers/"):
-            raise ValueError(f"path {path!r}: must start with /, but not with /workers/, the routes of workers")
+            raise ValueError(
+                f"path {path!r}: must start with /, but not with /workers/, which is reserved for workers"
+            )
         if path.split("/")[1] in RESERVED_ROUTES:
             raise ValueError(f"path {path!r}: is reserved for tiflow; use another name")
         self._routes.setdefault(path, {})[method] = handler
@@ -97,7 +101,9 @@ class Routes:
         if methods is None:
             known = ", ".join(sorted(self._routes)) or "none"
             return _error(404, f"route {request.path} not found; routes: {known}")
-        handler = methods.get(request.method) or (methods.get("GET") if request.method == "HEAD" else None)
+        handler = methods.get(request.method)
+        if not handler and request.method == "HEAD":
+            handler = methods.get("GET")
         if handler is None:
             return _error(405, f"{request.path}: method must be {' or '.join(sorted(methods))}")
         try:

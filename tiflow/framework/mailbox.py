@@ -120,14 +120,14 @@ class _Sender(Struct):
 
 
 class Inbox:
-    """Passes received messages to `handle(sender, message)`, those of each sender one at a time."""
+    """Passes received messages to `handle(sender, message)`. Each sender's messages are handled one at a time."""
 
     def __init__(self, handle: Callable[[str, Any], Awaitable[None]]) -> None:
         self._handle = handle
         self._senders: dict[str, _Sender] = {}
 
     def forget(self, sender: str) -> None:
-        """Forget a sender whose name may be used again for another one."""
+        """Forget a sender, because its name may be reused by a new member."""
         self._senders.pop(sender, None)
 
     async def receive(self, envelope: Envelope) -> None:

@@ -50,10 +50,10 @@ class Member:
 
     job_id: str  #: id of the job
     name: str  #: name of the worker, for example "part-3"; "": the job master
-    attempt: int  #: number of this attempt; higher than that of any earlier member of the job with this name
+    attempt: int  #: number of this attempt; higher than every earlier attempt under this name in the job
     config: dict[str, Any]  #: configuration from the job file (job master) or from `set_workers` (worker)
     log: Any  #: structlog logger, bound with job, task and attempt; it writes to the stderr of the task
-    #: seconds for which the event loop may be blocked; then the member is killed and replaced. 0 means unlimited
+    #: seconds for which the event loop may be blocked before the member is killed and replaced. 0 means unlimited
     heartbeat_timeout_s: ClassVar[float] = 20.0
     _runtime: MemberServices
 
@@ -67,7 +67,7 @@ class Member:
         """Do the work of the member. Every subclass overrides this method.
 
         Returns:
-            The result. The member has succeeded. The result of a worker has at most 256 bytes.
+            The result. Returning means that the member has succeeded. A worker's result is limited to 256 bytes.
 
         Raises:
             Final: A retry cannot help; the member has failed.
@@ -110,11 +110,11 @@ class Member:
         self._runtime.report(status)
 
     def expect_progress(self, within_s: float | None) -> None:
-        """Promise to call this method again within `within_s` seconds. None ends the promise.
+        """Promise to call this method again within `within_s` seconds. Pass None to withdraw the promise.
 
-        A member that breaks its promise is shown as stuck, killed and replaced. This detects hangs that do not block
-        the event loop, such as a thread that waits for a dead connection. The time starts again after the member had
-        to wait for unavailable checkpoints or masters, because a replacement would wait, too.
+        A member that breaks its promise is marked as stuck, and is killed and replaced. This detects hangs that do
+        not block the event loop, such as a thread that waits on a dead connection. The timer restarts if the member
+        had to wait for unavailable checkpoints or masters, because a replacement would have to wait, too.
 
         Like `report`, `gauge` and `count`, this method may be called in any thread.
 
@@ -173,9 +173,9 @@ class Member:
         Args:
             method: GET, HEAD, POST, PUT, PATCH or DELETE. A GET handler also answers HEAD.
             path: The exact path, for example "/progress".
-            handler: Coroutine function that takes a `Request`. It returns a `Response`, or a value from which one is
-                made: a dict or list (sent as JSON), bytes, str, or None (status 204). A ValueError is answered with
-                status 400, an unexpected exception with 500.
+            handler: Coroutine function that takes a `Request`. It returns a `Response`, or a value that is converted
+                to one: a dict or list (sent as JSON), bytes, str, or None (status 204). A ValueError results in
+                status 400, and an unexpected exception in status 500.
 
         Raises:
             ValueError: The method or the path is invalid, or the path is reserved for tiflow.
@@ -211,9 +211,9 @@ class Worker(Member):
     async def send(self, message: Any) -> None:
         """Send a message to the job master.
 
-        The message is queued when this method returns, and sent until an attempt of the job master acknowledges it.
-        The worker ends only after that. If this attempt dies, its queue is lost: await `flush` before you save a
-        checkpoint that says that the message was sent.
+        The message is queued when this method returns, and is resent until an attempt of the job master acknowledges
+        it. The worker does not end before that. If this attempt dies, its queue is lost, so await `flush` before you
+        save a checkpoint that records the message as sent.
 
         This method waits while 1,000 messages or 8 MiB are queued.
 
@@ -224,7 +224,7 @@ class Worker(Member):
 
 
 class JobMaster(Member):
-    """The base class of job masters. A job master declares the workers of a job, and the job ends with it.
+    """The base class of job masters. A job master declares the job's workers, and the job ends when it does.
 
     The result of the job master is the result of the job. Workers that still run when it ends are stopped.
 
@@ -235,16 +235,16 @@ class JobMaster(Member):
 
     worker: ClassVar[type[Worker] | None] = None  #: class of the workers
     kinds: ClassVar[Mapping[str, type[Worker]]] = {}  #: classes by kind, for jobs with several kinds of workers
-    #: keys of the config that `tiflow job update` and `tiflow job run -d --from` may change; None means all. Leave
-    #: out those on which the meaning of checkpoints depends
+    #: Config keys that `tiflow job update` and `tiflow job run -d --from` may change; None means all keys. Leave out
+    #: any key that affects the meaning of checkpoints.
     updatable: ClassVar[Sequence[str] | None] = None
 
     @classmethod
     def check(cls, config: dict[str, Any]) -> None:
         """Raise ValueError if the job cannot run with this configuration.
 
-        The message should name the key, the value and the remedy. This method is called before a job is submitted, if
-        the job type is installed there, before an update, and at the start of each attempt of the job master.
+        The message should name the key, the value and the remedy. This method is called before a job is submitted (if
+        the job type is installed on the client), before an update, and at the start of each job master attempt.
         """
 
     @classmethod
@@ -255,12 +255,18 @@ class JobMaster(Member):
     @classmethod
     def _updatable_keys(cls) -> list[str] | None:
         keys = cls.updatable
-        return None if keys is None else [keys] if isinstance(keys, str) else list(keys)
+        if keys is None:
+            return None
+        if isinstance(keys, str):
+            return [keys]
+        return list(keys)
 
     @classmethod
     def kinds_by_name(cls) -> dict[str, type[Worker]]:
         """Return the classes of all workers by kind. The kind of `worker` is "worker"."""
-        return ({DEFAULT_KIND: cls.worker} if cls.worker is not None else {}) | dict(cls.kinds)
+        if cls.worker is None:
+            return dict(cls.kinds)
+        return {DEFAULT_KIND: cls.worker} | dict(cls.kinds)
 
     @property
     def workers(self) -> Mapping[str, WorkerView]:
@@ -270,17 +276,17 @@ class JobMaster(Member):
     async def set_workers(self, workers: Mapping[str, Mapping[str, Any] | WorkerSpec]) -> None:
         """Declare all workers that the job should have. tiflow starts, stops and replaces workers to match.
 
-        A worker whose declaration is unchanged is left alone, whether it runs or has ended. So each attempt of the
-        job master can declare its workers again. Workers that are no longer declared, or differently, have ended
-        before any new one starts. When this method returns, `workers` has exactly these names.
+        A worker whose declaration is unchanged is left alone, whether it is running or has ended. So each attempt of
+        the job master can declare its workers again. Workers that were removed or changed are stopped before any new
+        worker starts. When this method returns, `self.workers` contains exactly these names.
 
         Example::
 
             await self.set_workers({f"part-{n}": {"part": n} for n in range(self.config["workers"])})
 
         Args:
-            workers: By name, the config of each worker or a `WorkerSpec`; at most 999. Names consist of letters,
-                digits, ".", "_" and "-".
+            workers: Maps each worker's name to its config or a `WorkerSpec`; at most 999 workers. Names consist of
+                letters, digits, ".", "_" and "-".
 
         Raises:
             ValueError: A declaration is invalid. The message names it. No worker was changed.
@@ -289,7 +295,7 @@ class JobMaster(Member):
         await self._runtime.set_workers(self.kinds_by_name(), workers)
 
     async def workers_ended(self) -> None:
-        """Wait until all workers have ended and the hooks for their ends have returned. Await this only in `run`."""
+        """Wait until all workers have ended and the resulting hooks have returned. Await this only in `run`."""
         await self._runtime.workers_ended()
 
     async def send(self, to: str, message: Any) -> None:
@@ -303,16 +309,16 @@ class JobMaster(Member):
         await self._runtime.send(to, message)
 
     async def on_started(self, worker: WorkerView) -> None:
-        """React to the start of an attempt of a worker."""
+        """Called when an attempt of a worker has started."""
 
     async def on_finished(self, worker: WorkerView) -> None:
-        """React to the success of a worker. `worker.result` is what it returned."""
+        """Called when a worker has succeeded. `worker.result` is its return value."""
 
     async def on_failed(self, worker: WorkerView) -> None:
-        """React to a failed attempt; `worker.error` says why. If `worker.state` is "failed", it was the last one."""
+        """Called when an attempt has failed with `worker.error`. If `worker.state` is "failed", no retry follows."""
 
     async def on_lost(self, worker: WorkerView) -> None:
-        """React to the loss of an attempt with its executor. Another attempt follows."""
+        """Called when an attempt was lost together with its executor. Another attempt follows."""
 
     async def on_status(self, worker: WorkerView) -> None:
-        """React to a new `worker.status`. If reports arrive faster than this hook returns, only the newest counts."""
+        """Called when `worker.status` changes. If this hook cannot keep up, it sees only the newest status."""

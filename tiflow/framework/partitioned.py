@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from tiflow.framework.target import Target
 
-PARTITIONS_MAX = 5_000  #: each needs one of the 10,000 checkpoints of a job
+PARTITIONS_MAX = 5_000  #: each partition needs one of the job's 10,000 checkpoints
 WORKERS_DEFAULT = 2
 SAVE_S = 10  #: time for saving the last cursor of a worker that is stopped
 VALUE_BYTES_MAX = CHECKPOINT_BYTES_MAX - 1_024
@@ -41,7 +41,7 @@ class Done(Struct, frozen=True):
 
 
 def ranges(start: int, stop: int, count: int) -> list[list[int]]:
-    """Divide the integers from `start` up to `stop`, which is excluded, into `count` ranges `[start, stop]`.
+    """Divide the integers from `start` (inclusive) to `stop` (exclusive) into `count` ranges `[start, stop]`.
 
     Their sizes differ by at most 1. Some are empty if there are fewer integers than ranges.
 
@@ -56,16 +56,16 @@ def ranges(start: int, stop: int, count: int) -> list[list[int]]:
 class Partitioned(JobMaster):
     """The base class of job types whose work consists of independent partitions. Override `partitions` and `step`.
 
-    tiflow distributes the partitions over as many processes as the key `workers` of the config says (default: 2),
-    saves the cursor after each step, and continues from there after any failure or change of `workers`.
+    The config key `workers` sets the number of processes (default: 2). tiflow distributes the partitions over them,
+    saves the cursor after each step, and continues from that cursor after any failure or change of `workers`.
 
     Each process has its own instance of the class, and runs one step at a time, always in the same thread. So steps
     may block, and may keep connections in attributes of the instance.
     """
 
     updatable: ClassVar[Sequence[str] | None] = ()  #: keys of the config that may change, besides `workers`
-    poll_s: float = 1.0  #: seconds between a step that has not changed the cursor and the next one of that partition
-    step_timeout_s: float | None = 600.0  #: seconds after which a step is stuck, and its worker is replaced
+    poll_s: float = 1.0  #: seconds to wait before a partition's next step, if the last step did not change the cursor
+    step_timeout_s: float | None = 600.0  #: seconds after which a step counts as stuck and its worker is replaced
     worker_spec: WorkerSpec = WorkerSpec()  #: selectors, resources and placement of the workers
 
     _target: "Target | None" = None
@@ -73,18 +73,18 @@ class Partitioned(JobMaster):
     def partitions(self) -> Iterable[Any]:
         """Return the partitions, for example `ranges` of keys or names of files; at most 5,000.
 
-        They are saved when the job starts, and never change. Return more of them than the job will have workers.
+        The partitions are saved when the job starts, and never change. Return more partitions than there are workers.
         """
         raise Final(f"{type(self).__name__} must define partitions(self)")
 
     def step(self, partition: Any, cursor: Any) -> Any:
         """Do the next piece of the work of a partition.
 
-        A step that was interrupted runs again with the same cursor. Its writes to `target` count exactly once.
+        An interrupted step runs again with the same cursor. Its writes to `target` take effect exactly once.
 
         Args:
-            partition: One of `partitions`. Tuples have become lists, here and in the cursor.
-            cursor: What the previous step of the partition has returned; None in its first step.
+            partition: One of `partitions`. Tuples are converted to lists, both here and in the cursor.
+            cursor: The value that the partition's previous step returned, or None in the first step.
 
         Returns:
             The next cursor; the same cursor if there is nothing to do at the moment; or `Done`. Never None.
@@ -92,7 +92,7 @@ class Partitioned(JobMaster):
         raise Final(f"{type(self).__name__} must define step(self, partition, cursor)")
 
     def result(self, results: list[Any]) -> Any:
-        """Return the result of the job, given those of all partitions in their order. Default: that list."""
+        """Return the job's result, given the results of all partitions in order. By default, return that list."""
         return results
 
     def target_url(self) -> str | None:
@@ -129,21 +129,25 @@ class Partitioned(JobMaster):
         return {DEFAULT_KIND: type(f"{cls.__name__}Worker", (_PartitionWorker,), attributes)}
 
     async def run(self) -> Any:
-        if (plan := await self.load(PLAN_KEY)) is None:
-            # the id names the cursors in the target; a job that continues this one inherits it
+        plan = await self.load(PLAN_KEY)
+        if plan is None:
+            # the id identifies the cursors in the target; a job that continues this job inherits the id
             plan = {"id": os.urandom(16).hex(), "partitions": await asyncio.to_thread(self._list_partitions)}
             await self.save(PLAN_KEY, plan)
         total = len(plan["partitions"])
         count = min(self.config.get("workers", WORKERS_DEFAULT), total)
-        if str(self.target_url()).startswith("sqlite"):  # it has one lock for all writers, which is not fair
+        if str(self.target_url()).startswith("sqlite"):  # SQLite has a single, unfair lock for all writers
             count = min(count, 1)
         await self._supervise(count, total)
         results = [_decode(await self.load(_key(index))).value for index in range(total)]
         return await asyncio.to_thread(self.result, results)
 
     async def _supervise(self, wanted: int, partitions: int) -> None:
-        """Run workers until they have succeeded. If some get no slot, the others take over their partitions, and
-        spare workers wait in their place: one that starts shows that there is a slot again."""
+        """Run workers until they have succeeded.
+
+        If some workers cannot get a slot, the others take over their partitions, and spare workers wait in their
+        place. A spare that starts shows that a slot is available again.
+        """
         count = wanted
         if self._named("spare"):  # an earlier attempt was short of slots
             count = min(wanted, len(self._named("worker")))
@@ -151,8 +155,12 @@ class Partitioned(JobMaster):
             if count != len(self._named("worker")):  # spares must not take the slots of the replaced workers
                 await self._declare(count, 0)
             await self._declare(count, wanted - count)
-            self.report({"partitions": partitions, "workers": count} | ({"wanted": wanted} if count < wanted else {}))
-            if not (more := await self._watch()):
+            status = {"partitions": partitions, "workers": count}
+            if count < wanted:
+                status["wanted"] = wanted
+            self.report(status)
+            more = await self._watch()
+            if not more:
                 return
             count += more
 
@@ -169,27 +177,30 @@ class Partitioned(JobMaster):
             raise Final(f"worker_spec: {error}") from None
 
     async def _watch(self) -> int:
-        """Wait until the number of workers should change, and return by how many; 0: all have succeeded."""
+        """Wait until the number of workers should change, and return the difference; 0: all have succeeded."""
         workers, now = self._named("worker"), asyncio.get_running_loop().time
         retry = retry_policy(options_of(self.worker_spec)).with_defaults(self._runtime.about.retry)
-        since_s: dict[tuple[str, int], float] = {}  # by name and attempt of the workers that wait
+        since_s: dict[tuple[str, int], float] = {}  # when each worker began to wait, by name and attempt
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WATCH_S):
                     await self._runtime.team.until(lambda: all(one.state == "succeeded" for one in workers))
                     return 0
-            if failed := [one for one in workers if one.state == "failed"]:
+            failed = [one for one in workers if one.state == "failed"]
+            if failed:
                 raise Final(f"{failed[0].name} failed: {failed[0].error}")
             waiting = {(one.name, one.attempt): one for one in workers if one.state == "waiting"}
             since_s = {key: since_s.get(key, now()) for key in waiting}
-            starved = sum(
-                now() - since_s[key] > SLOT_WAIT_S + (retry.backoff_after_s(one.failures) if one.failures else 0)
-                for key, one in waiting.items()
-            )
+            starved = 0
+            for key, one in waiting.items():
+                backoff_s = retry.backoff_after_s(one.failures) if one.failures else 0
+                if now() - since_s[key] > SLOT_WAIT_S + backoff_s:
+                    starved += 1
             if 0 < starved < len(workers):
                 return -starved
             started = sum(one.state == "running" for one in self._named("spare"))
-            if started and not any(one.ended for one in workers):  # the slot of a worker that is done is not new
+            # a slot that a finished worker freed is not a new slot
+            if started and not any(one.ended for one in workers):
                 return started
 
     def _named(self, prefix: str) -> list[WorkerView]:
@@ -207,10 +218,10 @@ class Partitioned(JobMaster):
 
 
 class _Position(Struct, array_like=True):
-    """What is saved of a partition."""
+    """The saved state of a partition."""
 
     done: bool = False
-    value: Any = None  #: the cursor or, if it is done, the result
+    value: Any = None  #: the cursor, or the result if the partition is done
 
 
 _START = msgpack.encode(_Position())
@@ -218,7 +229,7 @@ _decode = msgpack.Decoder(_Position).decode
 
 
 class _PartitionWorker(Worker):
-    """Runs the steps of every `count`th partition, in turns."""
+    """Runs the steps of every `count`th partition, round-robin."""
 
     job_type: ClassVar[type[Partitioned]]
 
@@ -267,8 +278,10 @@ class _PartitionWorker(Worker):
             self._thread.shutdown(wait=False)
 
     def _back_off(self, index: int, error: Exception, *, others_work: bool) -> float:
-        """Return the pause of a partition whose step has failed, so that the others continue. Raise the error instead
-        if none of them works, or if the retry policy may end the job."""
+        """Return how long to pause a partition whose step has failed, so that the other partitions can continue.
+
+        Raise the error instead if no other partition is working, or if the retry policy may end the job.
+        """
         retry = self._runtime.about.retry
         if not others_work or retry.attempts or isinstance(error, Final) or retry.retry_on:
             raise error
@@ -282,17 +295,20 @@ class _PartitionWorker(Worker):
         status: dict[str, Any] = {"done": f"{len(self._positions) - left}/{len(self._positions)}"}
         if self._failures:
             status |= {"failing": len(self._failures), "error": max(self._failures.values())[1]}
-        elif not (position := _decode(self._positions[index])).done:
-            status |= {"partition": index, "cursor": repr(position.value)[:CURSOR_CHARS]}
+        else:
+            position = _decode(self._positions[index])
+            if not position.done:
+                status |= {"partition": index, "cursor": repr(position.value)[:CURSOR_CHARS]}
         self.report(status)
 
     async def on_stop(self, reason: StopReason) -> None:
-        """Complete the current step and begin no other, so that a planned stop repeats no work."""
+        """Finish the current step and do not start another, so that a planned stop repeats no work."""
         await self._stepping.acquire()
 
     async def _advance(self, index: int) -> bool:
-        """Run one step, and save the position. Return whether it has changed."""
-        before, target, step = self._positions[index], self._job._target, partial(self._step, index)
+        """Run one step, and save the position. Return whether the position has changed."""
+        before, target = self._positions[index], self._job._target
+        step = partial(self._step, index)
         work = partial(step, before) if target is None else partial(target.advance, index, _START, step)
         self.expect_progress(self._job.step_timeout_s)
         try:
@@ -305,7 +321,8 @@ class _PartitionWorker(Worker):
         return after != before
 
     def _step(self, index: int, saved: bytes) -> bytes:
-        if (position := _decode(saved)).done:  # the target knows it, but an attempt died before it told the job
+        position = _decode(saved)
+        if position.done:  # the target says so, but an attempt died before it saved the job's checkpoint
             return saved
         try:
             # a copy: a step that changes its partition must not behave differently after a restart
@@ -329,12 +346,13 @@ def _key(index: int) -> str:
 def _check_returned(value: Any, method: str) -> None:
     """Raise Final unless the value can be saved."""
     _check_plain(value, method)
-    if (size := len(msgpack.encode(value))) > VALUE_BYTES_MAX:
+    size = len(msgpack.encode(value))
+    if size > VALUE_BYTES_MAX:
         raise Final(f"{method} must return at most {VALUE_BYTES_MAX} bytes, got {size}; write large data elsewhere")
 
 
 def _check_plain(value: Any, method: str) -> None:
-    """Raise Final unless the value is the same after it was saved. A date or a Decimal would return as a string."""
+    """Raise Final unless the value survives saving unchanged. A date or a Decimal would come back as a string."""
     if isinstance(value, dict):
         value = [*value, *value.values()]
     if isinstance(value, list | tuple):

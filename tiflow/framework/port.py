@@ -1,10 +1,9 @@
 """The interface between a member (a job master or a worker) and its environment.
 
-In a cluster, the environment is the agent of the executor, at the other end of a socket
-(`tiflow.exec.worker.member`). In a
-test it is `tiflow.testing`. Values cross this interface as msgpack bytes.
+In a cluster, the environment is the executor's agent, at the other end of a socket (`tiflow.exec.worker.member`). In
+a test, the environment is `tiflow.testing`. Values cross this interface as msgpack bytes.
 
-Each worker is a task group of its own, with the name of the worker. The name of the job master is `""`.
+Each worker is a separate task group, named after the worker. The name of the job master is `""`.
 """
 
 import re
@@ -27,8 +26,8 @@ LABEL_CHARS_MAX: Final = 200
 GRACE_S_MAX: Final = 3_600
 WORKERS_MAX: Final = POOL_GROUPS_MAX - 1  #: per job; the job master is a group, too
 MASTER: Final = ""  #: name of the job master
-#: method of the request in which the leader asks a job master whether it accepts a new config. The body is the
-#: config; the answer has status 200, or 400 and the reason
+#: The method of the request in which the leader asks a job master whether it accepts a new config. The body is the
+#: config. The response has status 200, or status 400 with the reason.
 CHECK_UPDATE: Final = "CHECK-UPDATE"
 
 #: names below /api/v1/jobs/ID/ that are reserved for tiflow; the routes of members cannot start with them
@@ -66,9 +65,9 @@ UPDATED: Final = "updated"  #: a user changed the job, so its job master starts 
 MOVED: Final = "moved"  #: the worker continues on an executor with fewer workers
 TIMEOUT: Final = "timeout"  #: the attempt exceeded its time limit
 
-# how an attempt ended that is followed by another one (`WorkerRow.last_end`)
+# how the previous attempt ended, if another attempt follows it (`WorkerRow.last_end`)
 FAILED: Final = "failed"
-LOST: Final = "lost"  #: together with its executor
+LOST: Final = "lost"  #: the attempt was lost together with its executor
 HANDED_BACK: Final = "handed back"  #: the job was paused, or the executor was drained or could not start the process
 
 
@@ -82,16 +81,16 @@ class About(Struct, frozen=True):
     name: str
     attempt: int
     config: bytes  #: msgpack
-    path: tuple[str, ...] = ()  #: directories in front of sys.path; workers inherit them
-    files: tuple[str, ...] = ()  #: hashes of the job's sent files; workers are replaced if they change
+    path: tuple[str, ...] = ()  #: directories prepended to sys.path; workers inherit them
+    files: tuple[str, ...] = ()  #: hashes of the job's uploaded files; workers are replaced if they change
     retry: RetryPolicy = RetryPolicy()  #: workers inherit it, too
 
 
 class WorkerRow(Struct, frozen=True):
     """The state of a worker.
 
-    `status`, and `error` and `last_end` of an attempt that is followed by another one, are not replicated. They may
-    be missing for a moment after a change of leader.
+    `status` is not replicated, and neither are `error` and `last_end` for an attempt that is retried. These fields
+    may be missing for a moment after the leader changes.
     """
 
     name: str
@@ -146,16 +145,22 @@ class Sample(Struct, frozen=True):
 
 
 def metric_error(name: str, labels: Mapping[str, str], kind: str) -> str:
-    """Return why a metric is refused; "": it is valid. Member, agent and leader all check it, because each gets it
-    from a process that may run any code, and an invalid one would make all of /metrics/jobs unreadable."""
+    """Return why a metric is invalid, or "" if it is valid.
+
+    The member, the agent and the leader all check each metric, because each receives it from a process that may run
+    arbitrary code. One invalid metric would make all of /metrics/jobs unreadable.
+    """
     if len(labels) > LABELS_MAX or any(len(text) > LABEL_CHARS_MAX for text in labels.values()):
         return f"metric {name[:128]}: must have at most {LABELS_MAX} labels of {LABEL_CHARS_MAX} characters"
     for one in (name, *labels):
         if not _is_name(one):
-            return f"metric {one[:128]!r}: names consist of letters, digits and _; no digit first"
-    if taken := [label for label in ("job", "worker", "__name__") if label in labels]:
+            return f"metric {one[:128]!r}: names consist of letters, digits and _, and cannot start with a digit"
+    taken = [label for label in ("job", "worker", "__name__") if label in labels]
+    if taken:
         return f"metric {name}: label {taken[0]} is set by tiflow; use another name"
-    return "" if kind in ("", "gauge", "counter") else f"metric {name}: must be a gauge or a counter"
+    if kind not in ("", "gauge", "counter"):
+        return f"metric {name}: must be a gauge or a counter"
+    return ""
 
 
 _is_name = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}").fullmatch
@@ -164,7 +169,7 @@ _is_name = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}").fullmatch
 class Report(Struct, frozen=True):
     """The status and the metrics of a member. They replace the previous ones."""
 
-    status: bytes  #: msgpack; empty: there is no new one
+    status: bytes  #: msgpack; empty: the status has not changed
     samples: tuple[Sample, ...] = ()
 
 
@@ -174,8 +179,8 @@ class Handler(Protocol):
     def on_rows(self, rows: Sequence[WorkerRow], removed: Sequence[str]) -> None:
         """Update the job master's view of its workers.
 
-        `rows` are new or have changed; `removed` are names. Both may be older than the answers to requests that the
-        job master sent in the meantime.
+        `rows` are the new or changed workers, and `removed` are the names of removed workers. Both may be older than
+        the replies to requests that the job master has sent in the meantime.
         """
 
     async def on_envelope(self, envelope: Envelope) -> None:
@@ -222,4 +227,4 @@ class Port(Protocol):
     def report(self, report: Report) -> None: ...
 
     def stuck(self, reason: str) -> None:
-        """Have this attempt killed and replaced, because it has not made the progress that it promised."""
+        """Ask for this attempt to be killed and replaced, because it has not made the progress that it promised."""

@@ -1,4 +1,4 @@
-"""The promise of a member to make progress within a time. See `Member.expect_progress`."""
+"""A member's promise to make progress within a time limit. See `Member.expect_progress`."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ class Promise:
         self._waits: list[float] = []  #: times at which the current waits for checkpoints began
 
     def renew(self, within_s: float | None) -> None:
-        """Start the time again; None ends the promise. Thread-safe."""
+        """Restart the timer, or withdraw the promise if `within_s` is None. Thread-safe."""
         if within_s is not None and not (isinstance(within_s, int | float) and 0 < within_s <= WITHIN_S_MAX):
             raise ValueError(f"within_s = {within_s!r}: must be a positive number of seconds, or None")
         self._within_s = within_s
@@ -40,7 +40,8 @@ class Promise:
     def _restart(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if (within_s := self._within_s) is not None:
+        within_s = self._within_s
+        if within_s is not None:
             self._timer = self._loop.call_later(within_s, self._expire, within_s, self._loop.time() + within_s)
 
     def _expire(self, within_s: float, due_s: float) -> None:

@@ -1,7 +1,7 @@
 """Runs one attempt of a member: `Runtime.run_attempt`.
 
-The whole attempt runs in one event loop. `run` is a task; hooks and messages are handled one at a time in other
-tasks; each receiver of messages has a task that sends them. The attempt ends with the first of these events: `run`
+The whole attempt runs in one event loop. `run` is one task. Hooks and messages are handled one at a time in other
+tasks, and outgoing messages are sent by one task per receiver. The attempt ends with the first of these events: `run`
 returns, an exception is raised, the member is stopped, or a later attempt replaces this one.
 """
 
@@ -98,12 +98,13 @@ class Runtime:
         self._inbox = Inbox(self._handle_message)
         self._outboxes: dict[str, Outbox] = {}
         self._senders: dict[str, asyncio.Task[None]] = {}
-        self._receiver_events: dict[str, asyncio.Event] = {}  #: by receiver: set when it runs, to retry at once
+        #: by receiver: set when the receiver runs, to retry immediately
+        self._receiver_events: dict[str, asyncio.Event] = {}
         self._saves: dict[str, asyncio.Task[None]] = {}  #: by key: the newest write that is not yet durable
         self._status: deque[bytes] = deque(maxlen=1)  #: the newest status, until it is sent; threads append to it
         self._reporting: asyncio.TimerHandle | None = None
         self._reported_at = float("-inf")
-        self._is_config_free = False  #: whether the job has done nothing that depends on its config
+        self._is_config_free = False  #: whether the job has not yet done anything that depends on its config
         self._member: Member | None = None
         self.team = Team(rows, self._ask_masters)  # before `connect`, after which updates may arrive
         self._port = connect(self)
@@ -161,7 +162,8 @@ class Runtime:
     async def _outcome_of(self, running: "asyncio.Task[Any]") -> Outcome:
         if running.cancelled():
             return Outcome(error=_UNEXPECTED_CANCEL)
-        if (error := running.exception()) is not None:
+        error = running.exception()
+        if error is not None:
             return self._failed(error)
         try:
             result = _encode(running.result())
@@ -200,7 +202,10 @@ class Runtime:
 
     def _log_exception(self, task: "asyncio.Task[Any]", event: str) -> None:
         """Log the exception of a task, if there is one. The attempt is ending anyway."""
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
             self._log.error(event, error=describe(error), exception=traceback_of(error))
 
     def _failed(self, error: BaseException, *, final: bool = False) -> Outcome:
@@ -312,7 +317,8 @@ class Runtime:
     def _report_now(self) -> None:
         self._reporting = None
         self._reported_at = asyncio.get_running_loop().time()
-        self._port.report(Report(self._status.pop() if self._status else b"", self.metrics.samples()))
+        status = self._status.pop() if self._status else b""
+        self._port.report(Report(status, self.metrics.samples()))
 
     async def save(self, key: str, value: Any) -> None:
         try:
@@ -409,15 +415,15 @@ class Runtime:
 
     def on_rows(self, rows: Sequence[WorkerRow], removed: Sequence[str]) -> None:
         changes = self.team.update(rows, removed)
-        for name in removed:  # messages to a worker are not for its successor of the same name
+        for name in removed:  # messages to a removed worker must not reach a successor with the same name
             self._inbox.forget(name)
             if name in self._outboxes:
                 self._senders.pop(name).cancel()
                 self._spawn(self._outboxes.pop(name).end())
         for row in rows:
-            if row.state == "running" and (event := self._receiver_events.get(row.name)) is not None:
-                event.set()
-        if self._member is not None:  # otherwise it starts with the current state
+            if row.state == "running" and row.name in self._receiver_events:
+                self._receiver_events[row.name].set()
+        if self._member is not None:  # otherwise the member starts with the current state
             for change in changes:
                 self._queue_hook(change)
 

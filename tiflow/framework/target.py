@@ -1,4 +1,4 @@
-"""Cursors of partitions in the database to which their steps write, in the same transaction as the data.
+"""Stores the cursors of partitions in the database that their steps write to, in the same transaction as the data.
 
 A transaction locks the row of its partition before it reads the cursor. So the steps of a partition form one
 sequence, even if an old attempt still runs somewhere, or if the answer to a commit was lost.
@@ -20,8 +20,8 @@ CURSORS = sa.Table(
     sa.Column("position", sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb"), nullable=False),
 )
 IDLE_MARGIN_S = 2
-#: by dialect: lets the server end a connection that is idle for the given seconds. The transaction of a machine that
-#: is frozen or gone would otherwise keep its locks for hours
+#: The statement, by dialect, that makes the server close a connection after the given idle seconds. Without it, the
+#: transaction of a frozen or lost machine would keep its locks for hours.
 _LIMIT_IDLE = {
     "mysql": "SET SESSION wait_timeout = {}",
     "mariadb": "SET SESSION wait_timeout = {}",
@@ -36,7 +36,7 @@ class Target:
         try:
             self._engine = sa.create_engine(url, pool_pre_ping=True)
         except (sa.exc.ArgumentError, ValueError, ImportError) as error:
-            reason = f" ({error})" if isinstance(error, ImportError) else ""  # others may show the password
+            reason = f" ({error})" if isinstance(error, ImportError) else ""  # other errors may contain the password
             raise Final(
                 f"target_url must return a URL such as mysql+pymysql://USER:PASSWORD@HOST/DB{reason}"
             ) from None
@@ -48,14 +48,14 @@ class Target:
         sa.event.listen(self._engine, "commit", self._refuse_commit)
 
     def advance(self, index: int, first: bytes, step: Callable[[bytes], bytes]) -> bytes:
-        """Replace the position of a partition by `step(position)` in a transaction, and return the new position."""
+        """Replace the position of a partition with `step(position)` in a transaction, and return the new position."""
         if index not in self._has_row:
             self._add_row(index, first)
         own = (CURSORS.c.run_id == self._run_id, CURSORS.c.partition_index == index)
         with self._engine.connect() as connection, connection.begin() as transaction:
             if self._limit_idle:
                 connection.exec_driver_sql(self._limit_idle)
-            connection.execute(CURSORS.update().where(*own).values(position=CURSORS.c.position))  # locks
+            connection.execute(CURSORS.update().where(*own).values(position=CURSORS.c.position))  # locks the row
             before = connection.execute(sa.select(CURSORS.c.position).where(*own).with_for_update()).scalar_one()
             savepoint = connection.begin_nested()
             self.connection = connection
@@ -70,9 +70,8 @@ class Target:
                 raise Final(_ENDED)
             try:
                 savepoint.commit()
-            except (
-                sa.exc.OperationalError
-            ) as error:  # unless the connection is lost, the server ended the transaction
+            except sa.exc.OperationalError as error:
+                # unless the connection was lost, the server has ended the transaction
                 if error.connection_invalidated:
                     raise
                 raise Final(_ENDED) from error

@@ -1,4 +1,4 @@
-"""The workers of a job master: their state, the hooks to call when it changes, and the steps to the declared set."""
+"""Tracks a job master's workers, decides which hooks to call, and reconciles the workers with their declarations."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -11,7 +11,7 @@ from tiflow.framework.port import FAILED, LOST, Port, WorkerRow
 from tiflow.framework.workers import WorkerView
 from tiflow.spec.model import Framework, GroupSpec
 
-REQUESTS_MAX = 32  #: requests to the leader at the same time
+REQUESTS_MAX = 32  #: maximum number of concurrent requests to the leader
 
 #: repeats a call of the port until it is answered
 Retrying: TypeAlias = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
@@ -27,8 +27,9 @@ class Change(Struct, frozen=True):
 class Team:
     """The workers of a job, as the job master sees them.
 
-    The rows from the leader are the only source. After each request, `reconcile` waits until they show its effect. So
-    a row of a removed worker is never mistaken for one of its successor with the same name.
+    The rows from the leader are the only source of truth. After each request, `reconcile` waits until the rows show
+    the request's effect. So the row of a removed worker is never mistaken for the row of a successor with the same
+    name.
     """
 
     def __init__(self, rows: Iterable[WorkerRow], retrying: Retrying) -> None:
@@ -60,7 +61,7 @@ class Team:
             await self._changed.wait()
 
     async def all_ended(self) -> None:
-        """Wait until all workers have ended, other than for being replaced."""
+        """Wait until all workers have ended. Workers that end only to be replaced do not count."""
         while True:
             await self.until(lambda: self.ended)
             async with self._reconciling:
@@ -68,7 +69,7 @@ class Team:
                     return
 
     async def reconcile(self, port: Port, wanted: Mapping[str, GroupSpec]) -> None:
-        """Make the workers equal to `wanted`. If the job master dies meanwhile, its next attempt continues here."""
+        """Start and stop workers to match `wanted`. If the job master dies meanwhile, its next attempt continues."""
         async with self._reconciling:
             old = [name for name in self.views if name not in wanted or self._digests[name] != _digest(wanted[name])]
             await self._for_each(old, partial(port.stop_worker, remove=False), lambda name: self.views[name].ended)

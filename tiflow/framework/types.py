@@ -1,5 +1,8 @@
-"""Lookup of job types: built-in ones, those of installed packages (entry points `tiflow.job_types`), and those that
-the settings of an executor name."""
+"""Finds job types by name.
+
+A job type is built in, registered by an installed package (entry points `tiflow.job_types`), or listed in the
+settings of an executor.
+"""
 
 import importlib
 from collections.abc import Mapping
@@ -71,7 +74,7 @@ def _load(entry: str) -> Any:
 
 
 def find_member(name: str, kind: str, entry: str = "") -> type[Member]:
-    """Return the class of the job master, or of its workers of this `kind` unless that is empty.
+    """Return the worker class for `kind`, or the job master class if `kind` is empty.
 
     Raises:
         InvalidArgument: The type or the kind does not exist, or the type cannot be loaded.

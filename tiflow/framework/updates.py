@@ -1,4 +1,4 @@
-"""Decides whether a job master accepts a config that differs from the one with which its job began."""
+"""Decides whether a job master accepts a config that differs from the config that its job started with."""
 
 from typing import Any
 
@@ -25,24 +25,29 @@ def answer_update(master: type[JobMaster], old: bytes, new: bytes) -> Response:
 
 
 async def check_against_checkpoints(master: JobMaster, config: bytes) -> bool:
-    """Raise Final if the checkpoints were saved under a config that must not become this one (msgpack). That happens
-    after `--from`, and after an update while the job master was not running.
+    """Raise Final if the checkpoints were saved under a config that may not be changed to `config` (msgpack).
 
-    Return whether the config has yet to be saved, with the first checkpoint or worker. Until then it may change.
+    This can happen after `--from`, and after an update while the job master was not running.
+
+    Return whether the config still has to be saved. It is saved with the first checkpoint or worker, and may change
+    freely until then.
     """
     if master.updatable is None:
         return False
-    if (old := await master.load(CONFIG_KEY)) not in (None, config):
+    old = await master.load(CONFIG_KEY)
+    if old not in (None, config):
         _check_updatable(type(master), msgpack.decode(old), msgpack.decode(config))
         await master.save(CONFIG_KEY, config)
     return old is None
 
 
 def _check_updatable(master: type[JobMaster], old: dict[str, Any], new: dict[str, Any]) -> None:
-    if (allowed := master._updatable_keys()) is None:
+    allowed = master._updatable_keys()
+    if allowed is None:
         return
     # no values in the message: they may contain passwords
-    if fixed := [key for key in differing_keys(old, new) if key not in allowed]:
+    fixed = [key for key in differing_keys(old, new) if key not in allowed]
+    if fixed:
         raise Final(
             f"{', '.join(fixed)}: cannot change once the job has started (`updatable` in its job type: "
             f"{', '.join(allowed) or 'nothing'}); undo the change, or start from the beginning in a new job"

@@ -20,7 +20,7 @@ class WorkerSpec(Struct, frozen=True):
     memory: int | str | None = None
     gpu: float | None = None
     resources: Mapping[str, float | str] | None = None
-    #: how the workers of its kind are spread; ``{"max_per_executor": 1}`` puts each on another executor
+    #: how workers of this kind are spread; ``{"max_per_executor": 1}`` puts each on a different executor
     placement: Mapping[str, str | int] | None = None
     retries: int | None = None  #: -1 means unlimited. This and the next three fields default to the job's options
     retry_on: Failure | Sequence[Failure] | None = None
@@ -36,9 +36,10 @@ class WorkerView(Struct):
     kind: str = DEFAULT_KIND  #: key of its class in `JobMaster.kinds`
     state: str = "waiting"  #: waiting, placed, running, succeeded, failed or canceled
     attempt: int = 1  #: the current or next attempt, or 0 if the worker has ended
-    #: failed attempts; reset to 1 when an attempt fails that ran for a minute (`[job-backoff]`)
+    #: number of failed attempts; reset to 1 when an attempt fails after running for a minute (`[job-backoff]`)
     failures: int = 0
-    losses: int = 0  #: attempts lost with their executor; reset to 1 when an attempt is lost that ran for a minute
+    #: attempts lost with their executor; reset to 1 when an attempt is lost after running for a minute
+    losses: int = 0
     executor: str = ""  #: name of the executor of the current attempt
     error: str = ""  #: error of the newest failure
     status: dict[str, Any] = {}  #: newest status that the worker reported

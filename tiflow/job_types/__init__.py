@@ -6,7 +6,7 @@ executors, in the processes of the job master and the workers. Clients import a 
 `fake` is the only built-in type. It exists to test clusters: its workers count the changes of a small key-value
 store, so lost or doubled work shows as a wrong count. `tiflow.chaos` runs such jobs while a cluster is disturbed.
 
-- `fake.job` has the job master and the workers, and `fake.config` their settings.
+- `fake.job` defines the job master and the workers, and `fake.config` defines their settings.
 - `fake.source` is the key-value store. Workers read it through `fake.watch`, in the formats of `fake.protocol`.
 - `fake.judge` compares the counts of the workers with the counts of the store.
 

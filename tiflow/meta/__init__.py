@@ -3,10 +3,10 @@
 The same tables (`tables`) exist in two places:
 
 - Each master has the *archive*, a SQLite file with the ended jobs that have left the replicated state
-  (`archive_file`). Masters copy it from each other, and into backups, in pages of `job_records`. Large checkpoints
-  are separate files next to it (`value_files`).
-- The optional *metadata database*, usually MySQL, is a mirror. It has every job, running or ended, with its events
-  and its newest checkpoints, but without results and steps. It keeps the jobs that have expired on the masters.
+  (`archive_file`). Masters copy the archive from each other, and into backups, in pages of `job_records`. Large
+  checkpoints are stored as separate files next to it (`value_files`).
+- The optional *metadata database*, usually MySQL, is a mirror. It contains every job, running or ended, with its
+  events and its newest checkpoints, but without results and steps. It keeps jobs after they expire on the masters.
 
 `queries` reads jobs from either place. Only the leader writes to the mirror: the `projector` asks its source what has
 changed since the position that the database has recorded, and `writer` stores these changes (`records`) together with
@@ -15,6 +15,6 @@ the new position in one transaction. Scheduling never waits for the mirror.
 After a cluster has lost all its disks, `takeover` finds the unfinished jobs in the mirror and assigns the database to
 the new cluster. `schema` creates and migrates the tables of both places with the scripts in `migrations`.
 
-This package knows nothing of Raft or of requests; `tiflow.master.archive` connects it to them. Except for the
+This package knows nothing about Raft or requests; `tiflow.master.archive` connects it to them. Except for the
 projector, all functions block, so callers run them in threads.
 """

@@ -1,12 +1,12 @@
 """A master's own copy of the archive: a SQLite file with the tables of the metadata database. All methods block.
 
-One more table lists the job that each change has concerned. So another master gets only the jobs that have changed
-since its own position, with their current rows. These may include later changes, which does no harm: all are
-committed, and it writes them again in order. A job that runs for years has any number of changes that only add
-events; for these, only their own events are read.
+An additional table records which job each change affected. Another master can therefore copy just the jobs that have
+changed since its own position, with their current rows. Those rows may include later changes. That is harmless,
+because all changes are committed and the other master writes them again in order. A job that runs for years can have
+any number of changes that only add events. For such a change, only the added events are read.
 
-That list would grow forever, so the changes of removed jobs are dropped up to a *horizon*. A master whose position is
-before the horizon of its source would miss removals, and must start again with an empty file.
+The table of changes would grow forever, so the changes of removed jobs are dropped up to a *horizon*. A master whose
+position is before the horizon of its source would miss removals, and must start again with an empty file.
 """
 
 import sqlite3
@@ -39,7 +39,7 @@ FILE_NAME: Final = "archive.db"
 HORIZON_STEP = 1_000_000
 
 OWN_TABLES = sa.MetaData()
-#: A single row with the fields of `Extent`; none before the first write.
+#: A single row with the fields of `Extent`. The table is empty before the first write.
 EXTENT = sa.Table(
     "extent",
     OWN_TABLES,
@@ -55,9 +55,11 @@ PROJECT_SIZES = sa.Table(
     sa.Column("project", sa.String, primary_key=True),
     sa.Column("size_bytes", sa.BigInteger, nullable=False),
 )
-#: The project of a job, from its key; "" for the default project. Queries must spell it as the indexes do.
+#: The project of a job, from its key; "" for the default project. Queries must use exactly the same expression as the
+#: indexes.
 _PROJECT = sa.literal_column("substr(id, 1, instr(id, ':') - 1)", sa.String)
-#: The blobs of each archived job (`JobRecord.blobs`). Rows are sorted by blob, because the leader reads them so.
+#: The blobs of each archived job (`JobRecord.blobs`). Rows are sorted by blob, the order in which the leader reads
+#: them.
 JOB_BLOBS = sa.Table(
     "job_blobs",
     OWN_TABLES,
@@ -74,20 +76,20 @@ CHANGES = sa.Table(
     OWN_TABLES,
     sa.Column("number", sa.Integer, primary_key=True, autoincrement=False),
     sa.Column("uid", sa.BigInteger, nullable=False),
-    # the revisions of the events, if the change has nothing else
+    # the range of event revisions, if the change only adds events
     sa.Column("first", sa.BigInteger),
     sa.Column("last", sa.BigInteger),
 )
 
 
 class Page(Struct, frozen=True):
-    """The changes that bring an archive from position `after` to position `to`."""
+    """The changes that advance an archive from position `after` to position `to`."""
 
     after: int
     to: int
-    changes: tuple[tuple[int, JobRecord], ...] = ()  #: with their numbers, ascending
-    horizon: int = 0  #: of the archive from which the page was read
-    lost_at_ms: Millis = 0  #: likewise
+    changes: tuple[tuple[int, JobRecord], ...] = ()  #: (number, record) pairs in ascending order
+    horizon: int = 0  #: `Extent.horizon` of the archive from which the page was read
+    lost_at_ms: Millis = 0  #: `Extent.lost_at_ms` of that archive
 
 
 class Extent(Struct, frozen=True):
@@ -100,13 +102,13 @@ class Extent(Struct, frozen=True):
 
     def can_take(self, page: Page) -> bool:
         """Whether the source of the page still lists all removals that this archive needs."""
-        if 0 < self.position < self.horizon:  # it has begun to copy an archive with this horizon
+        if 0 < self.position < self.horizon:  # this archive has begun to copy an archive with this horizon
             return page.horizon == self.horizon
         return self.position == 0 or page.horizon <= self.position
 
 
 class Keep(Struct, frozen=True):
-    """How long jobs without a `keep` of their own stay, from their end."""
+    """How long jobs stay in the archive after they end, unless they set their own `keep`."""
 
     succeeded_ms: Millis
     failed_ms: Millis  #: also for canceled jobs, which can be retried, too
@@ -165,14 +167,16 @@ class ArchiveFile:
         return Page(after, until if is_last else changes[-1][0], changes, extent.horizon, extent.lost_at_ms)
 
     def records(self, uids: Sequence[int]) -> list[JobRecord]:
-        """Return the records of the first of these jobs, as many as make a page."""
+        """Return the records of these jobs, in order, until a page is full."""
         with self._engine.connect() as connection:
             connection.exec_driver_sql("BEGIN")
             return read_records(connection, uids)
 
     def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
-        """Return all results, and the other blobs of the jobs that ended after a time. Each blob is listed once for
-        each of its uses, with the end of the last job that has this use."""
+        """Return all result blobs, and the other blobs of the jobs that ended after `ended_after_ms`.
+
+        Each blob is listed once per use, with the end time of the last job that uses it in this way.
+        """
         columns = JOB_BLOBS.c.project, JOB_BLOBS.c.sha256, JOB_BLOBS.c.size_bytes, JOB_BLOBS.c.use
         query = sa.select(*columns, sa.func.max(JOB_BLOBS.c.ended_at_ms).label("ended_at_ms")).group_by(*columns)
         query = query.where((JOB_BLOBS.c.use == Use.RESULT) | (JOB_BLOBS.c.ended_at_ms > ended_after_ms))
@@ -182,11 +186,11 @@ class ArchiveFile:
     def expirable(
         self, now_ms: Millis, keep: Keep, size_bytes_max: int, kept: Container[int], limit: int
     ) -> dict[ArchivedJob, int]:
-        """Return up to `limit` jobs that should expire, with their `mod_revision`, but none with a uid in `kept`.
+        """Return up to `limit` jobs that should expire, with their `mod_revision`. Jobs in `kept` are skipped.
 
-        First come the jobs whose time is over. While the remaining jobs are larger than `size_bytes_max`, the
-        project that has the most bytes loses a job: a succeeded job if it has one. So no project can reduce the
-        history of another below an equal share. Within each class, the job that ended first expires first.
+        Jobs whose retention time has passed come first. Then, while the remaining jobs exceed `size_bytes_max`, the
+        largest project loses a job, preferably a succeeded one. So no project can reduce another project's history
+        below an equal share. Within each class, the job that ended first expires first.
         """
         has_succeeded = JOBS.c.state == str(JobState.SUCCEEDED)
         with self._engine.connect() as connection, ExitStack() as stack:
@@ -204,7 +208,8 @@ class ArchiveFile:
                     by_end = [JOBS.c.ended_at_ms]
                     queue = _in_order(connection, kept, by_end, is_own & has_succeeded, is_own & ~has_succeeded)
                     queues[project] = stack.enter_context(closing(queue))
-                if (row := next(queues[project], None)) is None:
+                row = next(queues[project], None)
+                if row is None:
                     break
                 rows.append(row)
                 sizes[project] -= row.archived_bytes
@@ -224,7 +229,8 @@ class ArchiveFile:
         """Rename the file, and begin an empty archive."""
         self.close()
         for suffix in ("-shm", "-wal", ""):
-            if (path := Path(f"{self.path}{suffix}")).exists():
+            path = Path(f"{self.path}{suffix}")
+            if path.exists():
                 path.rename(f"{self.path}.damaged{suffix}")
         self._has_tables = False
 
@@ -252,7 +258,7 @@ def _extent(connection: sa.Connection) -> Extent:
 
 
 def _sizes_of(connection: sa.Connection, uids: set[int]) -> Counter[str]:
-    """Return the bytes of these jobs by project."""
+    """Return the total size of these jobs in bytes, by project."""
     sizes = Counter[str]()
     for part in chunks(uids):
         for project, size in connection.execute(
@@ -271,7 +277,7 @@ def _add_to_projects(connection: sa.Connection, growth: Counter[str]) -> None:
 
 
 def _overdue(connection: sa.Connection, now_ms: Millis, keep: Keep, kept: Container[int], limit: int) -> list[Any]:
-    """Return up to `limit` jobs whose time is over. Each query reads one range of the index `jobs_by_expiry`."""
+    """Return up to `limit` jobs that are past their retention. Each query reads one range of `jobs_by_expiry`."""
     conditions: list[sa.ColumnElement[bool]] = [JOBS.c.kept_until_ms.between(1, now_ms)]
     for state in TERMINAL:
         keep_ms = keep.failed_ms
@@ -288,7 +294,7 @@ def _overdue(connection: sa.Connection, now_ms: Millis, keep: Keep, kept: Contai
 def _in_order(
     connection: sa.Connection, kept: Container[int], order: Sequence[Any], *conditions: Any
 ) -> Generator[Any, None, None]:
-    """Yield the jobs that meet the first condition in this order, then the jobs that meet the next condition."""
+    """Yield the jobs that meet the first condition, sorted, then those that meet the next condition, and so on."""
     names = ("id", "uid", "state", "type", "submitted_at_ms", "ended_at_ms", "mod_revision", "archived_bytes")
     query = sa.select(_PROJECT.label("project"), *(JOBS.c[name] for name in names)).order_by(*order)
     for condition in conditions:
@@ -325,7 +331,7 @@ def _change_row(number: int, record: JobRecord) -> dict[str, int | None]:
 
 
 def _read_changes(connection: sa.Connection, rows: Sequence[Any]) -> Iterator[tuple[int, JobRecord]]:
-    """Yield number and record of the first of these rows of CHANGES, as many as make a page."""
+    """Yield the number and the record for each of these rows of CHANGES, until a page is full."""
     records = read_records(connection, [row.uid for row in rows if row.first is None])
     jobs = iter(records)
     blobs: dict[int, list[tuple[Key, Use]]] = {record.uid: [] for record in records}

@@ -21,20 +21,23 @@ PAGE_BYTES: Final = 2 << 20  #: a page ends with the job that exceeds this size
 
 
 class JobRecord(Struct, frozen=True, omit_defaults=True):
-    """Rows to add for a job, or its deletion. With `job`, its body and checkpoints replace all earlier ones. Writing
-    it again changes nothing. It is a part of the format of backups."""
+    """The rows to add for a job, or the job's deletion.
+
+    If `job` is set, the body and the checkpoints replace all earlier ones. Writing a record twice changes nothing.
+    This class is part of the backup format.
+    """
 
     uid: int
-    job: JobRow | None = None  #: without its spec, which is in the body, too
+    job: JobRow | None = None  #: without the spec, because the body already contains it
     events: tuple[EventRow, ...] = ()
     body: bytes = b""  #: see JOB_ARCHIVES
     checkpoints: tuple[Saved, ...] = ()  #: with their values
     deleted: bool = False
-    blobs: tuple[tuple[Key, Use], ...] = ()  #: of `job`. Only the archive of the masters stores them
+    blobs: tuple[tuple[Key, Use], ...] = ()  #: the blobs that `job` uses. Only the masters' archive stores them
 
 
 def read_records(connection: sa.Connection, uids: Sequence[int]) -> list[JobRecord]:
-    """Return the records of the first of these jobs, as many as make a page. A job without rows is `deleted`."""
+    """Return the records of these jobs, in order, until a page is full. A job without rows is marked `deleted`."""
     sizes: Counter[int] = Counter()
     for column in (JOB_ARCHIVES.c.body, JOB_CHECKPOINTS.c.value):
         uid = column.table.c.uid

@@ -37,7 +37,7 @@ class Source(Protocol):
     """The jobs of the masters, as the projector reads them. Methods raise Unavailable."""
 
     def position(self) -> Position:
-        """Return the position of a database that has everything."""
+        """Return the position of a database that is fully up to date."""
 
     def histories(self) -> Sequence[History]:
         """Return `State.histories`."""
@@ -52,17 +52,17 @@ class Source(Protocol):
         """Return the next changes after a position, without the checkpoints of the `refused` jobs."""
 
     async def version(self, uid: int) -> JobVersion | None:
-        """Return all of a job; None if the masters do not have it."""
+        """Return the complete job, or None if the masters do not have it."""
 
     async def unknown(self, uids: Collection[int]) -> list[int]:
-        """Return those of the jobs that the masters do not have."""
+        """Return the uids of the jobs that the masters do not have."""
 
     def read_value(self, file: str) -> bytes:
         """Return a large checkpoint of the last batch or version. This method blocks, and runs in a thread."""
 
 
 class Projector:
-    """Writes changes to the database during one term. Methods belong to the event loop's thread.
+    """Writes changes to the database during one term. Call its methods only in the event loop's thread.
 
     Attributes:
         position: The position of the database when it was last read or written.
@@ -84,14 +84,14 @@ class Projector:
         self._wakeup = Wakeup()
         self._logged_event = ""  #: the log event that has reported `error`
         self._is_compared = False  #: whether `_compare` has run since the first contact or the last revert
-        self._ahead: Position | None = None  #: a position of the database that the masters had not reached
+        self._ahead: Position | None = None  #: a database position that was ahead of the masters when it was read
         self._check_at_s = 0.0
         self._retry_at_s = 0.0
         self._current_at_s = asyncio.get_running_loop().time()
 
     @property
     def lag_s(self) -> float:
-        """The time since the database last had all changes, or since the start of the term."""
+        """The time since the database was last up to date, or since the start of the term."""
         return asyncio.get_running_loop().time() - self._current_at_s
 
     def wake(self) -> None:
@@ -101,7 +101,8 @@ class Projector:
     async def run(self) -> None:
         """Update the database until canceled."""
         backoff_s = BACKOFF_S_MIN
-        while not all(history.id for history in self._source.histories()):  # after a restore, until its first command
+        # after a restore, the history has no id until the first command
+        while not all(history.id for history in self._source.histories()):
             await self._wakeup.wait(PAUSE_S)
         self._source.restart()
         while True:
@@ -145,7 +146,7 @@ class Projector:
             self._ahead = found
             raise ForeignWriter(
                 f"the database is at revision {found.revision}, which the masters (now at {masters.revision}) had "
-                "not reached: they were restored from an older state; give them a new database, or restore them "
+                "not reached: they were restored from an older state; use a new database, or restore the masters "
                 "from this one (--restore-from-metadata)"
             )
         if found.revision < self.position.revision or found.archived < self.position.archived:
@@ -164,7 +165,7 @@ class Projector:
         self.position = batch.to
 
     async def _try_to_write(self, batch: Batch) -> str:
-        """Return why the batch was rejected because of its contents; "": it was written."""
+        """Write a batch. Return "" on success, or the reason if the database rejected the batch's contents."""
         try:
             await self._write(batch)
         except (sa.exc.DBAPIError, OSError) as error:
@@ -174,7 +175,7 @@ class Projector:
         return ""
 
     async def _write_batch(self, batch: Batch) -> None:
-        """A job that the database rejects, usually for its size, must not block the other jobs."""
+        """Write a batch, without letting a job that the database rejects (usually for its size) block other jobs."""
         if not await self._try_to_write(batch):
             return
         for version in batch.written:
@@ -182,8 +183,10 @@ class Projector:
         await self._write(replace(batch, written=()))
 
     async def _write_alone(self, version: JobVersion) -> bool:
-        """Write a version without moving the position. If the database rejects it, write a placeholder, by which
-        later leaders find the job, and return False."""
+        """Write a version without moving the position.
+
+        If the database rejects the version, write a placeholder so that later leaders find the job, and return False.
+        """
         rejection = await self._try_to_write(Batch(self.position, (version,)))
         if not rejection:
             return True
@@ -205,8 +208,11 @@ class Projector:
         self._retry_at_s = asyncio.get_running_loop().time() + REFUSED_RETRY_S
 
     async def _compare(self) -> None:
-        """Find the jobs that earlier leaders could not write. Also delete the unfinished jobs that the masters do not
-        have, because a restore would run them again. The database has such jobs if it has missed their end."""
+        """Find the jobs that earlier leaders could not write, and delete unfinished jobs that the masters do not
+        have.
+
+        The database contains such unfinished jobs if it missed their end. A restore would run them again.
+        """
         for uid in await asyncio.to_thread(self._store.placeholders):
             self.refused.setdefault(uid, "an earlier leader could not write it")
         unknown = await self._source.unknown(await asyncio.to_thread(self._store.unfinished))

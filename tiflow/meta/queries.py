@@ -38,13 +38,16 @@ ARCHIVE_BYTES_MAX = 16 << 30  #: maximum size of an unpacked archive; a larger o
 T = TypeVar("T")
 
 _COLUMNS = [JOBS.c[name] for name in JobRow.__struct_fields__]
-#: with IN, SQLite would use the index of states, and then sort all ended jobs
+#: With IN, SQLite would use the index on `state`, and then sort all ended jobs.
 HAS_ENDED = JOBS.c.state.not_in(UNFINISHED)
 
 
 class History:
-    """The jobs in a database. Methods raise Unavailable if the database does not answer or belongs to another
-    cluster. `cluster_id` is None for the archive of a master, which has no owner."""
+    """Reads the jobs in a database.
+
+    Methods raise Unavailable if the database does not answer or belongs to another cluster. `cluster_id` is None for
+    the archive of a master, which has no owner.
+    """
 
     def __init__(self, engine: sa.Engine, cluster_id: str | None = None) -> None:
         self._engine = engine
@@ -59,8 +62,11 @@ class History:
         after_uid: int = 0,
         like: JobFilter | None = None,
     ) -> list[JobRow]:
-        """Return ended jobs between the two uids, the newest first and without their specs. `before_uid` is the uid
-        of the last job on the previous page. `like` removes most jobs that do not match it; check the others."""
+        """Return the ended jobs between the two uids, newest first and without their specs.
+
+        `before_uid` is the uid of the last job on the previous page. `like` filters out most jobs that do not match,
+        but the caller must still check the returned jobs.
+        """
         columns = [sa.literal(b"").label("spec") if column is JOBS.c.spec else column for column in _COLUMNS]
         query = sa.select(*columns).where(HAS_ENDED, JOBS.c.info.is_not(None))
         query = query.order_by(JOBS.c.uid.desc()).limit(min(limit, LIMIT_MAX))
@@ -84,9 +90,11 @@ class History:
         return int(self._read(lambda connection: connection.execute(query).scalar()) or 0)
 
     def archived(self, id: str, uid: int = 0, known: State | None = None, skip: Sequence[int] = ()) -> State | None:
-        """Return a state that contains only this job, which has ended: the newest with this id, or the one with
-        `uid`; then the id may be "". An earlier answer, `known`, is returned if it is still the right one. Jobs
-        with a uid in `skip` are ignored."""
+        """Return a state that contains only one ended job: the job with `uid`, or else the newest job with this id.
+
+        If `uid` is set, the id may be "". `known` is an earlier result, which is returned if it is still current.
+        Jobs with a uid in `skip` are ignored.
+        """
         query = sa.select(JOBS.c.uid, JOBS.c.mod_revision).where(HAS_ENDED).order_by(JOBS.c.uid.desc()).limit(1)
         if skip:
             query = query.where(JOBS.c.uid.not_in(skip))
@@ -96,7 +104,8 @@ class History:
             query = query.where(JOBS.c.id == id)
 
         def work(connection: sa.Connection) -> State | None:
-            if (row := connection.execute(query).first()) is None:
+            row = connection.execute(query).first()
+            if row is None:
                 return None
             if known is not None and row.uid in known.job_ids and row.mod_revision == known.revision:
                 return known
@@ -121,7 +130,7 @@ class History:
     def runs(self, schedule: str, before_id: str) -> list[tuple[str, int, int]]:
         """Return id, uid and `mod_revision` of the ended jobs whose ids look like runs of a schedule, the latest
         time first. Check the ids with `cron.schedule_of`."""
-        # the "T" after the date tells them from the runs of a schedule such as NAME-2
+        # the "T" after the date distinguishes these runs from the runs of a schedule such as NAME-2
         is_run = sa.func.substr(JOBS.c.id, len(f"{schedule}-YYYYMMDDT"), 1) == "T"
         query = sa.select(JOBS.c.id, JOBS.c.uid, JOBS.c.mod_revision).where(HAS_ENDED, is_run)
         query = query.where(JOBS.c.id > f"{schedule}-1", JOBS.c.id < before_id)
@@ -169,11 +178,11 @@ class History:
         return self._read(lambda connection: [EventRow(*row) for row in connection.execute(query)])
 
     def archived_revisions(self, uids: Sequence[int]) -> dict[int, int]:
-        """Return the `mod_revision` of those jobs that were written from the archive of the masters, by uid."""
+        """Return the `mod_revision` by uid, for the given jobs that were written from the masters' archive."""
         return self._revisions(uids, JOBS.c.archived_bytes > 0)
 
     def ended_revisions(self, uids: Sequence[int]) -> dict[int, int]:
-        """Return the `mod_revision` of those jobs that have ended, by uid."""
+        """Return the `mod_revision` by uid, for the given jobs that have ended."""
         return self._revisions(uids, HAS_ENDED)
 
     def _revisions(self, uids: Sequence[int], condition: sa.ColumnElement[bool]) -> dict[int, int]:
@@ -207,7 +216,7 @@ class History:
         return [Checkpoint(key, b"", size, attempt, at_ms) for key, size, attempt, at_ms in rows]
 
     def checkpoint_page(self, uid: int, after_key: str) -> list[Saved]:
-        """Return the next checkpoints of a job, ordered by key; []: there are no more."""
+        """Return the next checkpoints of a job, ordered by key. An empty list means that there are no more."""
         table = JOB_CHECKPOINTS.c
         later = table.uid == uid, table.key > after_key
         sizes = sa.select(table.key, sa.func.length(table.value)).where(*later).order_by(table.key).limit(PAGE_JOBS)

@@ -26,7 +26,7 @@ class JobRow(Struct, frozen=True, kw_only=True):
     submitted_at_ms: Millis
     started_at_ms: Millis = 0  #: 0: not started
     ended_at_ms: Millis = 0  #: 0: not ended
-    kept_until_ms: Millis = 0  #: when the job expires by its own `keep`; 0: it has no `keep`, or has not ended
+    kept_until_ms: Millis = 0  #: when the job expires according to its `keep`; 0: it has no `keep`, or has not ended
     mod_revision: int  #: 0: the database has rejected the job, so the row is only a placeholder
     #: Approximate size of the job in the archive of the masters; 0: it is not archived. An archived job is always
     #: written with all its events and checkpoints, so this also shows that the database has the whole job.
@@ -47,28 +47,28 @@ class EventRow(Struct, frozen=True):
 
 
 class JobVersion(Struct, frozen=True):
-    """What has changed about a job, for the metadata database. Writing it again changes nothing."""
+    """The changes to a job, for the metadata database. Writing a version twice changes nothing."""
 
     uid: int
     job: JobRow | None = None  #: None: only events or checkpoints have changed
     events: tuple[EventRow, ...] = ()
     archive: bytes | None = None  #: see JOB_ARCHIVES; None: the job has not ended
     checkpoints: dict[str, Saved | None] = {}  #: by key; None deletes the checkpoint
-    has_all_checkpoints: bool = False  #: whether the job has no other checkpoints than these
+    has_all_checkpoints: bool = False  #: whether `checkpoints` lists all checkpoints of the job
 
 
 class Position(Struct, frozen=True):
     """How far the metadata database has followed the masters."""
 
-    revision: int = 0  #: of the replicated state
+    revision: int = 0  #: revision of the replicated state
     archived: int = 0  #: the number of the last change to the archive
 
 
 class Batch(Struct, frozen=True):
-    """The changes that bring the metadata database from one position to another."""
+    """The changes that advance the metadata database from one position to another."""
 
     to: Position
-    written: tuple[JobVersion, ...] = ()  #: a job may have several, the newest last
+    written: tuple[JobVersion, ...] = ()  #: a job may have several versions, the newest last
     deleted: tuple[int, ...] = ()  #: uids of deleted jobs
-    is_cut: bool = False  #: whether more changes did not fit
+    is_cut: bool = False  #: whether there are more changes that did not fit into this batch
     next_fence: int = 0  #: `State.next_placement`; 0: the database keeps its value

@@ -17,7 +17,7 @@ from tiflow.meta.tables import METADATA, open_engine, reason
 
 LOCK_NAME: Final = "tiflow-metadata-schema"
 LOCK_WAIT_S: Final = 30  #: maximum wait for another migration, in seconds
-STEP_S_MAX: Final = 3_600  #: time limit of one statement, in seconds; large tables take long
+STEP_S_MAX: Final = 3_600  #: time limit of one statement, in seconds; migrating large tables is slow
 BASE: Final = "base"  #: an empty database
 
 
@@ -32,7 +32,7 @@ def known() -> tuple[str, ...]:
 
 
 def current(engine: sa.Engine) -> str:
-    """Return the schema version of the database; BASE if it has no tables of tiflow."""
+    """Return the schema version of the database, or BASE if it has no tiflow tables."""
     with engine.connect() as connection:
         return _current(connection)
 
@@ -114,13 +114,13 @@ def _check_known(version: str) -> None:
 
 
 def _check_no_foreign_tables(connection: sa.Connection) -> None:
-    """Refuse a database without a schema version whose tables were not created by an interrupted migration."""
+    """Refuse an unversioned database in which a table has one of our names, but different columns."""
     inspector = sa.inspect(connection)
     for name in sorted(METADATA.tables.keys() & inspector.get_table_names()):
         columns = {column["name"] for column in inspector.get_columns(name)}
         if columns != set(METADATA.tables[name].columns.keys()):
             raise UnknownSchema(
-                f"the database has a table {name} of another program; set [metadata] url to a new, empty database"
+                f"the database has a table {name} from another program; set [metadata] url to a new, empty database"
             )
 
 

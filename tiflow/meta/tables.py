@@ -1,6 +1,6 @@
 """The tables of the archive and of the metadata database, and the connection to the database.
 
-All values come from the replicated state: there are no defaults, auto-increments or timestamps of the database. So
+All values come from the replicated state: the database supplies no defaults, auto-increments or timestamps. So
 projecting a revision twice writes the same rows.
 """
 
@@ -49,7 +49,7 @@ PROJECTION = sa.Table(
     sa.Column("cluster_id", _name(128), nullable=False),
     sa.Column("origin", _name(128), nullable=False),  # see `State.origin`
     sa.Column("history", _name(128), nullable=False),  # see `History`; "": the next writer sets it
-    sa.Column("term", sa.BigInteger, nullable=False),  # of the only leader that may write
+    sa.Column("term", sa.BigInteger, nullable=False),  # term of the only leader that may write
     sa.Column("revision", sa.BigInteger, nullable=False),
     sa.Column("archived", sa.BigInteger, nullable=False),
     sa.Column("next_fence", sa.BigInteger, nullable=False),  # `State.next_placement`
@@ -104,7 +104,7 @@ JOB_CHECKPOINTS = sa.Table(
     sa.Column("value", _BYTES, nullable=False),
     sa.Column("attempt", sa.Integer, nullable=False),  # attempt of the job master that wrote the value
     sa.Column("updated_at_ms", sa.BigInteger, nullable=False),
-    sa.Column("file", _name(128), nullable=False),  # name of the value's file on the masters; "": it is small
+    sa.Column("file", _name(128), nullable=False),  # name of the value's file on the masters; "": the value is small
 )
 
 #: The archived state of each job that has ended: a snapshot that contains only this job, compressed with zlib. It is
@@ -117,7 +117,7 @@ JOB_ARCHIVES = sa.Table(
     sa.Column("body", _BYTES, nullable=False),
 )
 
-#: All tables with rows of a job, by its uid.
+#: All tables whose rows belong to a job and are keyed by its uid.
 TABLES_OF_A_JOB = (JOBS, JOB_EVENTS, JOB_CHECKPOINTS, JOB_ARCHIVES)
 TERMINAL = tuple(sorted(str(state) for state in JOB_TERMINAL))
 UNFINISHED = tuple(sorted(str(state) for state in JobState if state not in JOB_TERMINAL))
@@ -134,7 +134,7 @@ def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S
                 "mysql+pymysql://USER:PASSWORD@HOST/DATABASE"
             )
         if "@" in (parsed.host or ""):
-            raise InvalidArgument("[metadata] url: has more than one @; write it as %40 in a password")
+            raise InvalidArgument("[metadata] url: contains more than one @; write it as %40 in a password")
         if not parsed.database or parsed.database == ":memory:":
             missing = "file" if backend == "sqlite" else "database"
             raise InvalidArgument(f"[metadata] url: {shown(parsed)} does not name a {missing}")
@@ -167,9 +167,11 @@ def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S
 def _check_options(engine: sa.Engine) -> None:
     """Refuse options for which PyMySQL would raise a TypeError or AttributeError at each connection."""
     driver, options = engine.dialect.loaded_dbapi, engine.dialect.create_connect_args(engine.url)[1]
-    if unknown := options.keys() - inspect.signature(driver.Connection).parameters.keys():
+    unknown = options.keys() - inspect.signature(driver.Connection).parameters.keys()
+    if unknown:
         raise InvalidArgument(f"[metadata] url: PyMySQL has no option {min(unknown)!r}; correct or remove it")
-    if (charset := options.get("charset")) and driver.charset.charset_by_name(str(charset)) is None:
+    charset = options.get("charset")
+    if charset and driver.charset.charset_by_name(str(charset)) is None:
         raise InvalidArgument(f"[metadata] url: charset={charset} is unknown; use utf8mb4")
 
 

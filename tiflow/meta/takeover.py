@@ -14,9 +14,9 @@ from tiflow.meta.tables import JOBS, PROJECTION, TABLES_OF_A_JOB, TERMINAL
 from tiflow.meta.writer import read_projection
 from tiflow.sched.state.model import JobState
 
-#: Distance between the last known revision of the lost cluster and the first of the new one. The lost cluster may
-#: have used uids that the database does not know; they must not be reused, since executors may keep results under
-#: them.
+#: Gap between the last known revision of the lost cluster and the first revision of the new cluster. The lost cluster
+#: may have used uids that the database does not know. These uids must not be reused, because executors may still keep
+#: results under them.
 REVISIONS_BEYOND: Final = 1_000_000_000
 
 
@@ -36,9 +36,11 @@ class LostCluster(Struct, frozen=True):
 
 
 def find(engine: sa.Engine, own_id: str, *, required: bool = True) -> LostCluster | None:
-    """Return the lost cluster that owns the database; None if the database already belongs to this cluster. Raises
-    FailedPrecondition (the database does not belong to a cluster yet, and one is `required`), UnknownSchema,
-    SQLAlchemyError, Unavailable."""
+    """Return the lost cluster that owns the database, or None if the database already belongs to this cluster.
+
+    Raises FailedPrecondition if the database does not belong to any cluster yet and `required` is set. Also raises
+    UnknownSchema, SQLAlchemyError and Unavailable.
+    """
     schema.ensure(engine)
     found = read_projection(engine)
     if found is None:
@@ -73,8 +75,8 @@ def adopt(engine: sa.Engine, lost: LostCluster, own_id: str, uids: Mapping[int, 
     """Assign the database to this cluster, at revision `lost.floor`. Return False if another cluster was faster.
 
     Args:
-        uids: The new uid of each restored job, by its old one. Its rows move to the new uid. Jobs that are missing
-            here are marked as failed.
+        uids: Maps the old uid of each restored job to its new uid. The job's rows move to the new uid. Jobs that are
+            missing here are marked as failed.
     """
     with engine.begin() as connection:
         # after this, masters of the lost cluster can no longer write

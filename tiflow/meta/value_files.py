@@ -15,7 +15,7 @@ is_name = re.compile(r"[0-9a-f]{12}-[0-9a-f]{12}-[0-9a-f]{64}").fullmatch
 
 
 def prefix_of(term: int, number: int) -> str:
-    """Return the beginning of the name of a leader's file. Later files have greater names."""
+    """Return the prefix for the name of a file that a leader writes. Later files sort after earlier ones."""
     return f"{term:012x}-{number:012x}-"
 
 
@@ -24,19 +24,19 @@ def name_of(prefix: str, value: bytes) -> str:
 
 
 def matches(name: str, value: bytes) -> bool:
-    """Whether this is a valid name, and the value has the hash in it."""
+    """Whether `name` is valid and contains the hash of `value`."""
     return bool(is_name(name)) and name == name_of(name[:-64], value)
 
 
 class ValueFiles:
-    """The files below `directory`. They leave `reserve_bytes` of the disk free."""
+    """The value files in `directory`. Writes leave at least `reserve_bytes` of the disk free."""
 
     def __init__(self, directory: Path, reserve_bytes: int = 0) -> None:
         self._directory = directory / DIRECTORY
         self._reserve_bytes = reserve_bytes
 
     def open(self) -> set[str]:
-        """Create the directory, remove incomplete files, and return the names of the others."""
+        """Create the directory, remove incomplete files, and return the names of the remaining files."""
         self._directory.mkdir(0o700, exist_ok=True)
         sync_directory(self._directory.parent)
         for path in self._directory.glob("*.tmp"):
@@ -44,7 +44,7 @@ class ValueFiles:
         return set(filter(is_name, os.listdir(self._directory)))
 
     def write(self, name: str, value: bytes) -> None:
-        """Write a file atomically and durably. Several threads may write the same one."""
+        """Write a file atomically and durably. Several threads may write the same file."""
         if shutil.disk_usage(self._directory).free < self._reserve_bytes + len(value):
             raise OSError(errno.ENOSPC, f"{self._directory}: less than {self._reserve_bytes:,} bytes would be free")
         with atomic_writer(self._directory / name) as file:

@@ -33,10 +33,10 @@ class ForeignWriter(Exception):
 
 
 class Store:
-    """The metadata database, as the leader of one term writes it.
+    """Writes to the metadata database on behalf of the leader of one term.
 
-    The row in `projection` is the guard. A transaction first moves this row from the position that the writer
-    expects, and only if the row has the writer's cluster and term. So a late transaction of a deposed leader fails,
+    The row in `projection` is the guard. Each transaction first updates this row, on the condition that the row
+    contains the expected position and the writer's cluster and term. So a late transaction of a deposed leader fails,
     and so does a transaction on a database that was reverted to a backup.
     """
 
@@ -53,7 +53,7 @@ class Store:
         missing tables. Raises ForeignWriter, schema.UnknownSchema, SQLAlchemyError.
 
         Args:
-            histories: `State.histories`, of which the last one has its id.
+            histories: `State.histories`. The last history must already have an id.
             origin: `State.origin`.
         """
         histories = histories or (History(self._cluster_id),)
@@ -67,20 +67,20 @@ class Store:
             raise
         if row.cluster_id != self._cluster_id:
             raise ForeignWriter(
-                f"the database belongs to cluster {row.cluster_id}, but this is {self._cluster_id}; give each "
-                "cluster its own database ([metadata] url); or, if the other cluster is lost, start all masters "
+                f"the database belongs to cluster {row.cluster_id}, but this is {self._cluster_id}; use a separate "
+                "database for each cluster ([metadata] url); or, if the other cluster is lost, start all masters "
                 "with empty data directories and --restore-from-metadata"
             )
         if not _is_in_past(row, histories):
             raise ForeignWriter(
                 f"the database has changes up to revision {row.revision}, but the masters lack some of them: they "
-                "were restored from an older state; give them a new database, or restore them from this one "
+                "were restored from an older state; use a new database, or restore the masters from this one "
                 "(--restore-from-metadata)"
             )
         if row.term != self._term:
             raise ForeignWriter(
                 f"the leader of term {row.term} has written to the database, but this is term {self._term}; if the "
-                "masters were restored from an older state, give them a new database"
+                "masters were restored from an older state, use a new database"
             )
         return Position(row.revision, row.archived)
 
@@ -163,8 +163,11 @@ class Store:
 
 
 def _is_in_past(row: Any, histories: Sequence[History]) -> bool:
-    """Whether the masters have seen everything that the database has. A restored cluster keeps the original's id,
-    and reuses its revisions and uids, so only the history in the row tells the two apart."""
+    """Whether the masters have seen everything that the database contains.
+
+    A restored cluster keeps the original's id and reuses its revisions and uids, so only the history in the row tells
+    the two clusters apart.
+    """
     if row.history in ("", histories[-1].id):
         return True
     return any(row.history == old.id and row.revision <= new.after for old, new in pairwise(histories))
@@ -174,7 +177,7 @@ def _write_jobs(connection: sa.Connection, versions: Sequence[JobVersion]) -> No
     rows = {version.uid: asdict(version.job) for version in versions if version.job is not None}
     write_rows(connection, JOBS, list(rows.values()))
     write_rows(connection, JOB_EVENTS, [asdict(event) for version in versions for event in version.events])
-    # a job that has not ended may have had an archive, before it ran again
+    # an unfinished job may still have an archive from before it was rerun
     write_archives(connection, {one.uid: one.archive or b"" for one in versions if one.job is not None})
 
 
@@ -211,7 +214,7 @@ def write_archives(connection: sa.Connection, bodies: dict[int, bytes]) -> None:
 
 
 def read_archives(connection: sa.Connection, uids: Collection[int]) -> dict[int, bytes]:
-    """Return the archives of those jobs that have one, by uid."""
+    """Return the archives of these jobs by uid. Jobs without an archive are omitted."""
     query = sa.select(JOB_ARCHIVES).where(JOB_ARCHIVES.c.uid.in_(uids)).order_by(*JOB_ARCHIVES.primary_key)
     parts: dict[int, list[bytes]] = {}
     for row in connection.execute(query):

@@ -9,7 +9,7 @@ The sub-packages, from top to bottom:
 - `network` connects the masters and carries messages between them.
 - `consensus` decides on elections, replication and the commit index. It extends pysyncobj.
 - `wire` defines the messages, and `storage` keeps the log, the snapshots and the identity of a member on disk.
-  The identity includes the roster, by which a dead machine is replaced with another.
+    The identity includes the roster, which allows a dead machine to be replaced with a new one.
 
 A proposal takes this path: `RaftNode` hands it to the core, which appends it to the journal and sends it to the
 followers. Each follower acknowledges the entry after the entry is on its disk. Once a majority has the entry, the

@@ -14,27 +14,31 @@ class StateMachine(Protocol):
     """The replicated state machine. All methods are called in the thread of the event loop."""
 
     def apply(self, entry: bytes) -> Any:
-        """Apply one committed entry and return the reply for its proposer. An exception stops the process, so a
-        readable entry must not raise one."""
+        """Apply one committed entry and return the reply for its proposer.
+
+        An exception stops the process, so this method must not raise for any entry that it can decode.
+        """
 
     def snapshot(self) -> Iterator[bytes]:
         """Capture the current state cheaply and return its encoding in slices, each produced in about 2 ms."""
 
     def restore(self, data: bytes) -> None:
-        """Replace the state with one that `snapshot` encoded."""
+        """Replace the state with `data`, which `snapshot` produced."""
 
 
 class ExternalState:
-    """A part of the state that the state machine writes to the disk itself, in the background, and leaves out of its
-    snapshots. Its changes are numbered. A snapshot replaces entries of the log only when the changes that they have
-    caused are on this member's disk. This base class is for state machines without such a part."""
+    """A part of the state that the state machine writes to disk itself, in the background, and omits from snapshots.
+
+    Changes to this part are numbered. A snapshot may replace log entries only after the changes that those entries
+    caused are on this member's disk. This base class serves state machines that have no external state.
+    """
 
     def needed(self, snapshot: bytes | None) -> int:
-        """Return the number of the last change up to a snapshot; None: up to the current state."""
+        """Return the number of the last change that `snapshot` depends on. None means the current state."""
         return 0
 
     def require(self, number: int) -> bool:
-        """Whether all changes up to this one are on disk. If some never reached this member, begin to fetch them."""
+        """Whether all changes up to `number` are on disk. Starts to fetch any that never reached this member."""
         return True
 
 
@@ -46,24 +50,24 @@ class Member(Struct, frozen=True):
 
     @property
     def entry(self) -> str:
-        """The master as the setting `peers` and the roster (storage/roster.py) name it."""
+        """The master as it is written in the setting `peers` and in the roster (storage/roster.py)."""
         return self.address if self.name == self.address else f"{self.name}={self.address}"
 
 
 class Security(Protocol):
-    """How members prove to each other that they are members. Without TLS, the first three methods return None."""
+    """How members authenticate each other. Without TLS, the first three methods return None."""
 
     def channel_credentials(self) -> grpc.ChannelCredentials | None:
         """Return credentials for one connection attempt."""
 
     def context(self, *, server_side: bool) -> ssl.SSLContext | None:
-        """Return a context for one connection without gRPC. Both sides must present a certificate. Raises OSError."""
+        """Return a TLS context for one direct connection, in which both sides need a certificate. Raises OSError."""
 
     def master_host(self) -> str | None:
         """Return the name that the certificate of a member must have."""
 
     def channel_options(self, address: str) -> list[tuple[str, str]]:
-        """Return further options of a channel to a member."""
+        """Return additional options for a channel to a member."""
 
     def is_for(self, context: Any, host: str) -> bool:
         """Whether the client certificate of a gRPC call names `host`; `context` is the servicer context."""
@@ -92,7 +96,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     role: str  #: leader, follower, candidate or forming
     term: int
     leader: str | None  #: name of the leader; None: unknown
-    leader_contact_ms: int | None = None  #: time since a message of a leader; 0 on the leader; None: never
+    #: time since the last message from a leader; 0 on the leader; None: no message yet
+    leader_contact_ms: int | None = None
     commit_index: int
     applied_index: int
     last_index: int

@@ -1,10 +1,13 @@
-"""Backups of a cluster in a file, and the restore of a cluster from them, also at other addresses.
+"""Writes backups of a cluster to files, and restores a cluster from them, optionally at new addresses.
 
-Among the logs of a majority of members, the one with the greatest (term of its last entry, index) contains every
-committed entry; an election would choose the same one (Ongaro, "Consensus: bridging theory and practice" (2014),
-section 3.6). An online backup contains what the leader had committed at that time. Its cluster keeps running, so a
-restored cluster gets an id of its own. Restored members start with the state as a snapshot and an empty log, in a new
-term in which no member has voted.
+Among the logs of a majority of members, the log with the greatest (term, index) of its last entry contains every
+committed entry. An election would choose the same log (Ongaro, "Consensus: bridging theory and practice" (2014),
+section 3.6).
+
+An online backup contains what the leader had committed when the backup was taken. The original cluster keeps running,
+so a cluster restored from an online backup is given a new id.
+
+Restored members start with the state as a snapshot and an empty log, in a new term in which no member has voted.
 """
 
 import zlib
@@ -25,7 +28,7 @@ from tiflow.raft.storage.snapshot import read_snapshot, write_snapshot
 from tiflow.raft.wire.codec import REGULAR
 
 MAGIC: Final = b"TIFBAK02"
-DEVELOPMENT_MAGIC: Final = b"TIFBAK01"  #: of versions before 0.1.0.dev0, whose state would be misread
+DEVELOPMENT_MAGIC: Final = b"TIFBAK01"  #: used by versions before 0.1.0.dev0, whose state would be misread
 HEAD: Final = b"TIFHEAD1"  #: prefix of the first part of a streamed backup
 _CRC_BYTES: Final = 4
 
@@ -36,7 +39,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     cluster_id: str
     member: str
     members: tuple[str, ...]
-    may_vote: bool  #: whether the member counts for a majority: it had not lost its disk, or had caught up
+    may_vote: bool  #: whether the member counts toward a majority: it had not lost its disk, or had caught up
     term: int  #: current term of the member
     last_term: int
     last_index: int
@@ -110,8 +113,10 @@ def head(backup: Backup) -> bytes:
 
 
 def joined(parts: Iterable[bytes]) -> Backup:
-    """Assemble a streamed backup. If the stream was interrupted and restarted, it contains a second head, and the
-    parts before that are dropped."""
+    """Assemble a streamed backup.
+
+    A stream that was interrupted and restarted contains a second head. The parts before that head are dropped.
+    """
     backup: Backup | None = None
     slices: list[bytes] = []
     for part in parts:
@@ -131,10 +136,11 @@ def save(backup: Backup, path: Path) -> None:
 
 
 def encode_in_parts(backup: Backup, slices: Sequence[bytes]) -> Iterator[bytes]:
-    """Like `encode` for a backup whose state is in slices, without the pause that copying all of them would cause."""
+    """Like `encode`, for a state that is split into slices. Avoids the pause that joining them would cause."""
     fields = msgspec.structs.asdict(backup)
     del fields["state"]
-    fields["state"] = msgspec.Raw(b"\xc6" + sum(map(len, slices)).to_bytes(4, "big"))  # the header of bytes, last
+    # the state is the last field, so its data can follow this msgpack header
+    fields["state"] = msgspec.Raw(b"\xc6" + sum(map(len, slices)).to_bytes(4, "big"))
     crc = 0
     for data in (MAGIC + msgspec.msgpack.encode(fields), *slices):
         crc = zlib.crc32(data, crc)
@@ -148,11 +154,11 @@ def encode(backup: Backup) -> bytes:
 
 
 def load(path: Path) -> Backup:
-    """Read a backup from a file. Raises InvalidArgument if it is not a backup or damaged."""
+    """Read a backup from a file. Raises InvalidArgument if the file is not a backup or is damaged."""
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise InvalidArgument(f"{path}: cannot be read ({error.strerror})") from None
+        raise InvalidArgument(f"cannot read {path}: {error.strerror}") from None
     return decode(data, path)
 
 
@@ -163,9 +169,9 @@ def decode(data: bytes, path: Path) -> Backup:
             f"{path}: was written by a development version of tiflow and cannot be read; start a new cluster"
         )
     if data[: len(MAGIC)] != MAGIC:
-        raise InvalidArgument(f"{path}: not a backup that `tiflow cluster backup --offline` of this version wrote")
+        raise InvalidArgument(f"{path}: not a backup file, or written by an incompatible version of tiflow")
     if zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
-        raise InvalidArgument(f"{path}: does not match its checksum; copy it again, or back up again")
+        raise InvalidArgument(f"{path}: does not match its checksum; copy the file again, or take a new backup")
     try:
         return msgspec.msgpack.decode(data[len(MAGIC) : -_CRC_BYTES], type=Backup)
     except msgspec.MsgspecError as error:
@@ -175,11 +181,12 @@ def decode(data: bytes, path: Path) -> Backup:
 def newest(backups: Sequence[Backup], *, allow_loss: bool = False) -> Backup:
     """Return the backup that contains every acknowledged entry.
 
-    Raises InvalidArgument if the backups are from different clusters, and FailedPrecondition if they are from less
-    than a majority of the members, unless `allow_loss` is set.
+    Raises InvalidArgument if the backups are from different clusters. Raises FailedPrecondition if they do not cover
+    a majority of the members, unless `allow_loss` is set.
     """
     first = backups[0]
-    kept = set(first.members)  # a master may have been replaced between two backups, and then counts in neither
+    # if a master was replaced between two backups, neither the old nor the new machine counts
+    kept = set(first.members)
     for backup in backups:
         kept &= set(backup.members)
         is_same_size = len(backup.members) == len(first.members)
@@ -194,7 +201,7 @@ def newest(backups: Sequence[Backup], *, allow_loss: bool = False) -> Backup:
         others = ", ".join(member for member in first.members if member not in voters)
         raise FailedPrecondition(
             f"backups of {len(voters)} of {len(first.members)} masters: entries that only the others ({others}) "
-            "acknowledged would be lost; back up a majority and name all files, or use --allow-loss if the "
+            "acknowledged would be lost; back up a majority and specify all the files, or use --allow-loss if the "
             "others are lost permanently"
         )
     return max(backups, key=lambda backup: backup.last_entry)

@@ -7,20 +7,22 @@ from tiflow.raft.api import Member
 
 
 class RaftConfig(Struct, frozen=True, kw_only=True):
-    """Settings of a member. `members` lists all masters, including this one; with one member, nothing is
-    replicated."""
+    """Settings of a member.
+
+    `members` lists all masters, including this one. With a single member, nothing is replicated.
+    """
 
     name: str
     members: tuple[Member, ...]
     data_dir: str
-    listen_address: str = ""  #: of the gRPC server, for error messages; "": the address in `members`
+    listen_address: str = ""  #: address of the gRPC server, for error messages; "": the address in `members`
     direct_address: str = ""  #: host:port for connections without gRPC; port 0: any free port; "": gRPC only
     heartbeat_ms: int = 100
     election_timeout_ms: tuple[int, int] = (500, 1000)
     leader_fallback_ms: int = 1000
     snapshot_entries: int = 50_000
     snapshot_bytes: int = 16 << 20
-    format: int = 1  #: highest format of commands that this release can read; announced to peers
+    format: int = 1  #: highest command format that this release can read; announced to peers
     disk_reserve_bytes: int = 0  #: with less free space the master rejects proposals and gives up leadership
     fsync: bool = True  #: whether writes are synced to disk; false only in tests
 

@@ -1,8 +1,8 @@
 """The driver of a member: it opens the data directory, ticks the Raft core, runs the disk threads, and shuts down.
 
 The thread of the event loop owns all state. Messages, proposals and finished writes request a tick, and the loop runs
-at most one per iteration. Without them, the next tick runs at the next deadline, after TICK_S at most. A follower
-acknowledges entries without a tick, and applies them in batches, which takes less CPU time.
+at most one tick per iteration. If nothing requests a tick, the next one runs at the next deadline, after TICK_S at
+most. A follower acknowledges entries without a tick, and applies them in batches, which takes less CPU time.
 """
 
 import asyncio
@@ -47,21 +47,21 @@ from tiflow.raft.storage.writer import JournalWriter
 log = structlog.get_logger()
 T = TypeVar("T")
 
-TICK_S: Final = 0.15  # longer than a heartbeat, so that idle members wake only for those
-FOLLOWER_TICK_S: Final = 0.02  # minimum interval of the ticks that messages cause in a follower
+TICK_S: Final = 0.15  # longer than a heartbeat interval, so that idle members wake only for heartbeats
+FOLLOWER_TICK_S: Final = 0.02  # minimum interval between the ticks that messages trigger in a follower
 ADDRESS_CHECK_S: Final = 5.0  # interval of `watch_address`
 ADDRESS_TIMEOUT_S: Final = 1.0  # short, because it delays the start if the address drops packets
 
 
 def _entries(config: RaftConfig) -> dict[str, str]:
-    """Return the entry of each member by name. Nobody calls a single member, so its address may change."""
+    """Return each member's roster entry by name. A single member has no peers, so its address may change."""
     if len(config.members) == 1:
         return {config.name: config.name}
     return {member.name: member.entry for member in config.members}
 
 
 class Driver:
-    """A running member without a public interface, which RaftNode adds.
+    """A running member. The subclass RaftNode adds the public interface.
 
     After a disk error, a damaged log or an exception of the state machine, the member stops and sets the exception in
     `fatal`. The process must then exit, and may be restarted.
@@ -88,8 +88,8 @@ class Driver:
         self._entries = _entries(config)
         self._peer_entries = tuple(sorted(self._entries.values()))
         self._entry = self._entries[config.name]
-        self._proposal: roster.Roster = {}  # of this member, until it has joined
-        self._formats = {config.name: config.format}  # from the last Hello of each member
+        self._proposal: roster.Roster = {}  # the roster that this member proposes, until it has joined
+        self._formats = {config.name: config.format}  # each member's command format, from its last Hello
         self._servicer = RaftServicer()
         self._process = copies.this_process(config.listen_address or self._members[config.name].address)
         self._ticked_at = float("-inf")
@@ -117,7 +117,7 @@ class Driver:
 
     @property
     def member_addresses(self) -> tuple[str, ...]:
-        """The addresses of the machines that are members now. During a replacement, the settings have another."""
+        """The addresses of the current members. During a replacement, they differ from the settings."""
         if self._identity is None or len(self._members) == 1:
             return tuple(member.address for member in self._members.values())
         return tuple(entry.rpartition("=")[2] for entry in self._identity.members)
@@ -131,7 +131,7 @@ class Driver:
         raise NotImplementedError
 
     def _after_core_tick(self) -> None:
-        """Called after the tick of the core. An exception is fatal, like one of the core."""
+        """Called after the core's tick. An exception is fatal, just like an exception in the core."""
         raise NotImplementedError
 
     def _after_tick(self) -> None:
@@ -163,21 +163,21 @@ class Driver:
             raise FailedPrecondition(copies.runs_twice(member, found.process, self._process))
 
     async def watch_address(self) -> None:
-        """Raise FailedPrecondition when another process has taken this member's place, at whichever address."""
+        """Raise FailedPrecondition as soon as another process has taken this member's place, at any address."""
         while True:
             await self._ask_absent_peers()
             await asyncio.sleep(ADDRESS_CHECK_S)
             await self.check_address()
 
     async def _ask_absent_peers(self) -> None:
-        """A peer that does not list this machine never calls it, so only a question finds out why it is absent."""
+        """Ask unconnected peers why they are absent. A peer that does not list this machine never calls it."""
         for name, member in self._members.items():
             if name == self._config.name or self._transport.connected(name):
                 continue
             found = await copies.identify(member, self._security, ADDRESS_TIMEOUT_S)
             if found is None:
                 continue
-            # a restore can keep the id of the cluster, but begins the generations again
+            # a restore can keep the cluster id, but it restarts the numbering of generations
             if self._identity and (found.cluster_id, found.origin) == (self.cluster_id, self._identity.origin):
                 own = self._identity.roster
                 is_newer = roster.generation(found.roster) > roster.generation(own)
@@ -219,14 +219,14 @@ class Driver:
         if self._identity is not None and not self._file.existed:
             self._file.close()
             raise FailedPrecondition(
-                f"{self._directory} belongs to cluster {self._identity.cluster_id}, but its journal is missing, and "
-                "with it the votes of this master; remove the directory, and the master joins again"
+                f"{self._directory} belongs to cluster {self._identity.cluster_id}, but its journal, which holds "
+                "the votes of this master, is missing; remove the directory so that the master can join again"
             )
         if self._identity is None and not self._is_fresh():
             self._file.close()
             raise FailedPrecondition(
                 f"{self._directory} contains a log, but not its {FILE_NAME}, so its cluster is unknown; restore that "
-                "file, or remove the directory, and the master joins again"
+                "file, or remove the directory so that the master can join again"
             )
         self._guard = DiskGuard(self._directory, config.disk_reserve_bytes)
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="raft-disk")
@@ -329,17 +329,20 @@ class Driver:
 
     def _greeting(self) -> Greeting:
         journal = self._journal
+        origin, own_roster = "", self._proposal
+        if self._identity is not None:
+            origin, own_roster = self._identity.origin, self._identity.roster
         return Greeting(
             cluster_id=self.cluster_id,
             name=self._config.name,
             members=self._peer_entries,
             fresh=journal.fresh,
             term=journal.term,
-            origin=self._identity.origin if self._identity is not None else "",
+            origin=origin,
             format=self._config.format,
             process=self._process,
             acknowledged=self._core.acknowledged,
-            roster=self._identity.roster if self._identity is not None else self._proposal,
+            roster=own_roster,
         )
 
     def _after_hello(self) -> None:
@@ -396,7 +399,7 @@ class Driver:
             return
 
     def _save_identity(self, identity: Identity) -> bool:
-        """Return False if the disk has failed, which stops the member."""
+        """Save the identity. Return False if the disk has failed, which stops the member."""
         try:
             save_identity(self._directory, identity, fsync=self._config.fsync)
         except OSError as error:
@@ -414,7 +417,7 @@ class Driver:
         self._request_tick()
 
     def _save_voting_right(self) -> None:
-        """Save that this member has caught up and may vote, so that it still may after a restart."""
+        """Record on disk that this member has caught up, so that it may still vote after a restart."""
         if self._core.may_vote and self._identity is not None and not self._identity.may_vote:
             self._adopt_identity(msgspec.structs.replace(self._identity, may_vote=True))
 
@@ -437,10 +440,12 @@ class Driver:
             self._tick_soon()
 
     def _tick_soon(self) -> None:
-        if self._core.following and (pause := self._ticked_at + FOLLOWER_TICK_S - now_s()) > 0:
-            self._arm_timer(pause)
-        else:
-            self._request_tick()
+        if self._core.following:
+            pause = self._ticked_at + FOLLOWER_TICK_S - now_s()
+            if pause > 0:
+                self._arm_timer(pause)
+                return
+        self._request_tick()
 
     def _on_durable(self, position: int) -> None:
         if self._running:
@@ -460,7 +465,7 @@ class Driver:
             return
         now = now_s()
         if self._ticked_at > 0:
-            self._transport.slowness.loop.add(now - self._ticked_at - TICK_S / 2)  # a part of it was planned
+            self._transport.slowness.loop.add(now - self._ticked_at - TICK_S / 2)  # part of the wait was intended
         self._ticked_at = now
         try:
             self._before_tick()
@@ -473,7 +478,10 @@ class Driver:
             return
         self._after_tick()
         self._save_voting_right()
-        self._arm_timer(TICK_S if self._identity is None else min(TICK_S, self._core.next_tick_at - now_s()))
+        pause = TICK_S
+        if self._identity is not None:
+            pause = min(TICK_S, self._core.next_tick_at - now_s())
+        self._arm_timer(pause)
         if self._core.busy and self._identity is not None:
             self._request_tick()
 

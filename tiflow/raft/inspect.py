@@ -1,5 +1,7 @@
-"""Read-only inspection of the data directory of a stopped master. Even a large log needs little memory: segments are
-memory-mapped, and only the index range of each term is kept."""
+"""Read-only inspection of the data directory of a stopped master.
+
+Even a large log needs little memory: segments are memory-mapped, and only the index range of each term is kept.
+"""
 
 import fcntl
 import mmap
@@ -90,7 +92,7 @@ class Summary(Struct, kw_only=True):
     damage: list[Damage] = []
 
     def add(self, record: LogRecord) -> str:
-        """Add a record to the summary. Return what is wrong with it, or ""."""
+        """Add a record to the summary. Return a description of what is wrong with the record, or ""."""
         self.records += 1
         if record.kind == "vote":
             self.term, self.vote = record.term or 0, record.vote
@@ -104,11 +106,9 @@ class Summary(Struct, kw_only=True):
             if record.kind == "snapshot":
                 self.terms = []
             self._cut(record.index)
-            wrong = (
-                f"entry {record.index} follows entry {self.terms[-1].last}"
-                if self.terms and record.index != self.terms[-1].last + 1
-                else ""
-            )
+            wrong = ""
+            if self.terms and record.index != self.terms[-1].last + 1:
+                wrong = f"entry {record.index} follows entry {self.terms[-1].last}"
             if self.terms and self.terms[-1].term == record.term:
                 self.terms[-1].last = record.index
             else:
@@ -155,7 +155,7 @@ class Inspection:
         self.summary.close()
 
     def proposed(self, record: LogRecord) -> bytes:
-        """Return the proposal in an entry, or b"" for the first entry of a leader, which has none."""
+        """Return the proposal in an entry, or b"" for a leader's first entry, which contains no proposal."""
         with (self._directory / record.segment).open("rb") as file:
             file.seek(record.offset)
             found = decode_record(file.read(HEADER_BYTES + record.size_bytes), 0)
@@ -230,13 +230,13 @@ class Inspection:
 
 @contextmanager
 def inspect(directory: Path) -> Iterator[Inspection]:
-    """Inspect the data-dir of a master, or the directory `raft` in it. The master cannot start within the context.
+    """Inspect a master's data-dir, or its subdirectory `raft`. The master cannot start while the context is open.
 
     Raises InvalidArgument if there is no log, FailedPrecondition if the master is running, and OSError.
     """
     directory = directory / "raft" if (directory / "raft").is_dir() else directory
     if not directory.is_dir() or not any(NAME.fullmatch(path.name) for path in directory.iterdir()):
-        raise InvalidArgument(f"{directory} contains no log of a master; specify its data-dir")
+        raise InvalidArgument(f"{directory} contains no log of a master; specify the data-dir of a master")
     with _locked(directory):
         yield Inspection(directory)
 
@@ -286,7 +286,11 @@ def read_snapshot_head(path: Path) -> SnapshotFound:
 
 
 def _describe_record(path: Path, offset: int, record: Record) -> LogRecord:
-    index = None if record.kind == STATE else INDEX.unpack_from(record.payload)[0]
+    index, vote = None, ""
+    if record.kind == STATE:
+        vote = record.payload.decode(errors="replace")
+    else:
+        index = INDEX.unpack_from(record.payload)[0]
     return LogRecord(
         segment=path.name,
         offset=offset,
@@ -294,5 +298,5 @@ def _describe_record(path: Path, offset: int, record: Record) -> LogRecord:
         index=index,
         term=record.term if record.kind in (ENTRY, STATE, BASE) else None,
         size_bytes=len(record.payload),
-        vote=record.payload.decode(errors="replace") if record.kind == STATE else "",
+        vote=vote,
     )

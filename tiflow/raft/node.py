@@ -39,9 +39,9 @@ log = structlog.get_logger()
 
 PROPOSALS_MAX: Final = 10_000
 PROPOSALS_BYTES_MAX: Final = 64 << 20
-SILENT_TIMEOUTS_MAX: Final = 2  # election timeouts without a message after which a follower forgets its leader
+SILENT_TIMEOUTS_MAX: Final = 2  # a follower forgets its leader after this many election timeouts without a message
 TRANSFER_TIMEOUT_S: Final = 3.0
-HANDOVER_PAUSE_S: Final = 1.0  # time without new entries, in which a follower with enough space takes over
+HANDOVER_PAUSE_S: Final = 1.0  # how long new entries are refused, so that a follower with enough space can take over
 HANDOVER_RETRY_S: Final = 5.0  # retry interval of a leader whose disk is nearly full
 
 
@@ -83,9 +83,10 @@ class RaftNode(Driver):
         self._barrier_waiting: list[asyncio.Future[int]] = []
         self._round: _Round | None = None
         self._snapshot_waiting: list[asyncio.Future[int]] = []
-        self._led_term = 0  # newest term whose leader this member has known
+        self._led_term = 0  # newest term in which this member knew the leader
         self.leader_changes = 0
-        self.leaders: deque[tuple[int, str, int]] = deque(maxlen=10)  #: term, name, and Unix time in ms; for people
+        #: recent leaders, for display: term, name, Unix time in ms
+        self.leaders: deque[tuple[int, str, int]] = deque(maxlen=10)
         self.commit_seconds = Histogram()
 
     # ---- requests
@@ -101,8 +102,11 @@ class RaftNode(Driver):
 
     @property
     def leader(self) -> Member | None:
-        """The leader that this master knows, or None. The core keeps a dead leader until the next election, which
-        never begins without a majority."""
+        """The leader that this master knows, or None.
+
+        A leader that has been silent for too long is not returned. The core itself remembers a dead leader until the
+        next election, and no election begins without a majority.
+        """
         name, silent_s = self._core.leader_name, self._leader_silent_s()
         if name is None or silent_s is None or silent_s > SILENT_TIMEOUTS_MAX * self.election_timeout_s:
             return None
@@ -131,7 +135,9 @@ class RaftNode(Driver):
     def format_of_all(self) -> int | None:
         """The highest command format that all members understood when they last connected, or None if one of them
         has not connected since this member started."""
-        return min(self._formats.values()) if len(self._formats) == len(self._members) else None
+        if len(self._formats) != len(self._members):
+            return None
+        return min(self._formats.values())
 
     def on_role(self, callback: Callable[[str, int], None]) -> None:
         """Register a callback for changes of (role, term). The role is "leader" only once `is_leader` is true."""
@@ -142,8 +148,10 @@ class RaftNode(Driver):
         self._on_applied.append(callback)
 
     async def propose(self, entry: bytes, *, use_reserve: bool = False) -> Any:
-        """Replicate `entry` and return the state machine's reply, once a majority has the entry on disk and this
-        leader has applied it. With `use_reserve`, a nearly full disk accepts the entry, too.
+        """Replicate `entry` and return the state machine's reply.
+
+        Returns once a majority has the entry on disk and this leader has applied it. With `use_reserve`, the entry is
+        accepted even if the disk is nearly full.
 
         Raises OutcomeUnknown if leadership was lost in the meantime. After any other error the entry was not logged:
         NotLeader, NoSpace (the disk is nearly full), ResourceExhausted (too large, or too many pending entries).
@@ -154,7 +162,8 @@ class RaftNode(Driver):
         if leads and space.short:
             if space.exhausted or not use_reserve:
                 raise NoSpace(space.refusal(self._directory))
-            # if all disks are short, one transfer after the other is refused: entries only wait for the start of each
+            # if all disks are short of space, every transfer is refused, so reject entries only briefly at the start
+            # of each transfer
             if self._transferring and self._loop.time() < self._transfer_began_s + HANDOVER_PAUSE_S:
                 raise ResourceExhausted("the leadership is being transferred; retry later")
         elif not leads or self._transferring:
@@ -184,7 +193,7 @@ class RaftNode(Driver):
         return await future
 
     def begin_read(self) -> ReadStart:
-        """Note the start of a read whose `barrier` follows later. Raises NotLeader.
+        """Record the start of a read whose `barrier` follows later. Raises NotLeader.
 
         This sends nothing. If a majority acknowledges an entry in the meantime, the barrier needs no messages."""
         self._check_leader()
@@ -195,7 +204,7 @@ class RaftNode(Driver):
         """Wait until a read of the state machine is linearizable, and return the applied index. Raises NotLeader.
 
         On return, the state includes all entries committed before the call, and a majority has confirmed that this
-        master was still the leader after the call. With `start`, this holds for the call of `begin_read` instead.
+        master was still the leader after the call. With `start`, both guarantees refer to the call of `begin_read`.
         """
         self._check_leader()  # allowed during a leadership transfer, because executors need it for their leases
         if start is not None and start.term == self.term and self._round_is_over(start):
@@ -206,9 +215,12 @@ class RaftNode(Driver):
         return await future
 
     def status(self) -> NodeStatus:
-        """Return the status of this master, and on the leader that of its followers."""
+        """Return the status of this master. On the leader, it includes the status of the followers."""
         core, journal = self._core, self._journal
         leader, silent_s = self.leader, self._leader_silent_s()
+        peers: tuple[PeerStatus, ...] = ()
+        if self.is_leader:
+            peers = tuple(self._peer_status(peer) for _, peer in sorted(core.peers.items()))
         return NodeStatus(
             name=self._config.name,
             address=self._members[self._config.name].address,
@@ -227,12 +239,13 @@ class RaftNode(Driver):
             snapshot_age_s=self._snapshots.age_s(),
             learner=not core.may_vote,
             disk=journal.space,  # as of the last tick, which is what proposals see
-            peers=tuple(self._peer_status(peer) for _, peer in sorted(core.peers.items())) if self.is_leader else (),
+            peers=peers,
         )
 
     async def transfer(self, to: str | None = None) -> Member:
-        """Transfer leadership to `to`, or to the connected peer with the longest log, and return the new leader. New
-        proposals are rejected in the meantime.
+        """Transfer leadership to `to`, or to the connected peer with the longest log, and return the new leader.
+
+        New proposals are rejected during the transfer.
 
         Raises NotLeader, InvalidArgument (no such peer), Unavailable (the peer did not take over in time).
         """
@@ -274,8 +287,10 @@ class RaftNode(Driver):
         return await future
 
     async def replace_state(self, index: int, data: bytes) -> bool:
-        """Replace the state with that of another member after entry `index`, and apply the later entries again.
-        Return False if the log no longer contains all of them."""
+        """Replace the state with another member's state as of entry `index`, and reapply the later entries.
+
+        Return False if the log no longer contains all of the later entries.
+        """
         while self._core.raftLastApplied < index:
             if not self._running:
                 raise Unavailable("this master is stopping")
@@ -288,17 +303,22 @@ class RaftNode(Driver):
 
     def _leader_address(self) -> str | None:
         leader = self.leader
-        return leader.address if leader is not None and leader.name != self._config.name else None
+        if leader is None or leader.name == self._config.name:
+            return None
+        return leader.address
 
     def _peer_status(self, peer: Peer) -> PeerStatus:
         match = self._core.match_index(peer)
         contact = self._core.last_contact(peer)
+        last_contact_ms = None
+        if contact is not None and match:
+            last_contact_ms = round((now_s() - contact) * 1000)
         return PeerStatus(
             name=str(peer.id),
             match_index=match,
             lag=self._journal.last_index - match,
             connected=bool(self._core.isNodeConnected(peer)),
-            last_contact_ms=None if contact is None or not match else round((now_s() - contact) * 1000),
+            last_contact_ms=last_contact_ms,
         )
 
     # ---- hooks of the driver
@@ -321,7 +341,7 @@ class RaftNode(Driver):
             self._handover.spawn(self._hand_over_leadership())
 
     async def _hand_over_leadership(self) -> None:
-        """Transfer leadership to a follower with enough disk space. A follower without it refuses."""
+        """Transfer leadership to a follower with enough disk space. Followers that are short of space refuse."""
         for name in sorted(self._core.peers, key=lambda name: -self._core.match_index(self._core.peers[name])):
             with contextlib.suppress(TiflowError):
                 await self.transfer(name)

@@ -1,8 +1,8 @@
 """Calls between the processes of a cluster and their clients, over gRPC. Raft has its own transport.
 
-There are two protocols. Each request that a client can send to a master is a class in `api`, which also names the
-type of the reply and the right that the caller needs. These requests travel as msgpack. The session between an
-executor and the leader, and reads from executors, are protobuf messages from the file tiflow.proto.
+There are two protocols. Each request that a client can send to a master is a class in `api`, which also declares the
+type of the reply and the right that the caller needs. These requests are encoded as msgpack. The session between an
+executor and the leader, and reads from executors, use the protobuf messages in tiflow.proto.
 
 Each kind of caller has its own module:
 

@@ -1,12 +1,12 @@
 """The methods that masters serve to clients.
 
-Each method is a class: its fields are the request, `Request[...]` has the type of the reply, `right` says who may
-call it, and other class variables control how it is handled. `tiflow.master.api.handlers` maps each class to the
-method that handles it.
+Each method is a class. Its fields make up the request, `Request[...]` declares the type of the reply, `right` says
+who may call the method, and other class variables control how it is handled. `tiflow.master.api.handlers` maps each
+class to its handler.
 
-Requests and replies are msgpack over gRPC. Fields with their default value are not sent, so an older master only
-refuses requests that use fields which it does not know. The types here limit numbers and lengths; the leader
-validates jobs.
+Requests and replies are msgpack over gRPC. Fields with their default value are not sent, so an older master refuses a
+request only if it actually uses a field that the master does not know. The types here limit numbers and lengths, and
+the leader validates jobs.
 """
 
 from collections.abc import Sequence
@@ -76,14 +76,15 @@ from tiflow.views.schedule_grid import ScheduleGrid
 from tiflow.views.stacks import TaskStack
 
 SERVICE = "tiflow.internal.Tiflow"  #: name of the gRPC service
-STORE_SERVICE = "tiflow.internal.Store"  #: under this name, executors serve the subclasses of `HolderRequest`
+#: the gRPC service under which executors serve the subclasses of `HolderRequest`
+STORE_SERVICE = "tiflow.internal.Store"
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
 JSON_ARGUMENTS_BYTES_MAX = 1 << 20
 HOSTS_PER_PAGE = 100
 WAITED_JOBS_MAX = 2_000
 WATCHED_JOBS_MAX = 1_000
-WAIT_MS_MAX = 1_000  #: of `WaitJobs`; shorter than a client's time limit for one attempt
+WAIT_MS_MAX = 1_000  #: longest wait of `WaitJobs`; shorter than a client's time limit for one attempt
 TTL_MS_MAX = 3_650 * 86_400_000
 
 Reply = TypeVar("Reply")
@@ -95,12 +96,13 @@ Digest: TypeAlias = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Base class of all methods. The name of the class is that of the method."""
+    """Base class of all methods. The class name is the method name."""
 
-    right: ClassVar[Right]  #: who may call the method. Each class must declare its own
+    right: ClassVar[Right]  #: who may call the method. Every subclass must declare it
     reads: ClassVar[bool] = False  #: whether the method is read-only, so that its outcome is never unknown
-    repeatable: ClassVar[bool] = True  #: whether it may be sent again if its outcome is unknown
-    is_slow: ClassVar[bool] = False  #: whether a healthy master may need longer than a usual attempt lasts
+    repeatable: ClassVar[bool] = True  #: whether the request may be sent again if its outcome is unknown
+    #: whether a healthy master may need longer than the usual time limit of an attempt
+    is_slow: ClassVar[bool] = False
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
     is_frequent: ClassVar[bool] = False  #: whether one stream can carry many such requests; see `rpc.channel`
     anywhere: ClassVar[bool] = False  #: whether any master can answer, and not only the leader
@@ -144,7 +146,7 @@ class CloneJob(Request[JobInfo], frozen=True):
 
 
 class JsonArguments(Struct, frozen=True, forbid_unknown_fields=True, tag="json"):
-    """The arguments of a call, which the type hints of the function convert."""
+    """The arguments of a call as JSON. They are converted according to the function's type hints."""
 
     text: Annotated[bytes, Meta(max_length=JSON_ARGUMENTS_BYTES_MAX)]  #: [args, kwargs]
 
@@ -158,7 +160,8 @@ class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     attachments: tuple[Attachment, ...] = ()
     map_count: Count | None = None  #: number of calls of a map; None for a single call
     keys: tuple[tuple[str, ...], ...] = ()
-    #: of a single call; see `texts.describe_arguments`. The master adds the names of the parameters
+    #: display texts for the arguments of a single call (see `texts.describe_arguments`). The master adds the
+    #: parameter names
     texts: Annotated[Sequence[tuple[Text, Text]], Meta(max_length=100)] = ()
 
 
@@ -173,7 +176,7 @@ class StartCall(Request[JobInfo], frozen=True):
     token: Text
     token_at_ms: AtMs
     options: dict[str, Any] = {}  #: the caller's own options as JSON values, without `id` and `project`
-    #: whether the id is random. Otherwise, a job with this id that makes the same call counts as this one
+    #: whether the id is random. If it is not, an existing job with this id and the same call counts as this job
     is_id_generated: bool = False
     target: Text = ""  #: module:qualname of the function, if the caller has its code
     waiter: Task | None = None
@@ -189,7 +192,7 @@ class SendSignal(Request[None], frozen=True):
 
 
 class GetArguments(Request[bytes], frozen=True):
-    """Return the block of items of a job that makes one call; b"" for any other job."""
+    """Return the item block of a job that makes a single call, or b"" for any other job."""
 
     right = Right(SUBMITTER, also=(TASK,), job="id", uid="uid")
     reads = True
@@ -204,12 +207,12 @@ class ListSteps(Request[StepPage], frozen=True):
     uid: Count = 0
     start: Count = 0  #: lowest number
     limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
-    with_input: bool = False  #: needs the role submitter
+    with_input: bool = False  #: requires the submitter role
     filter: StepFilter = StepFilter()
 
 
 class CheckJob(Request[JobInfo], frozen=True):
-    """Return the job as it would be after its submission, with the executors that could run it. Changes nothing."""
+    """Return the job as it would be if submitted, with the executors that could run it. Changes nothing."""
 
     right = Right(SUBMITTER, submits=True, spec="spec")
     reads = True
@@ -232,7 +235,7 @@ class ListJobs(Request[JobPage], frozen=True):
     reads = True
     limit: Count = 100
     before_uid: Count = 0  #: `next` of the previous page; 0: first page
-    filter: JobFilter = JobFilter()  #: with a filter, a page that is not the last one may be short
+    filter: JobFilter = JobFilter()  #: with a filter, any page may be short, not only the last one
 
 
 class CancelJob(Request[JobInfo], frozen=True):
@@ -250,7 +253,7 @@ class DeleteJob(Request[None], frozen=True):
 
 
 class PauseJob(Request[JobInfo], frozen=True):
-    """Stop placing tasks of a job. Tasks that are already placed run to their end."""
+    """Stop placing tasks of a job. Tasks that are already placed run to completion."""
 
     right = Right(SUBMITTER, job="id")
     id: Text
@@ -281,14 +284,15 @@ class RetryJob(Request[JobInfo], frozen=True):
 
 
 class UpgradeJob(Request[JobInfo], frozen=True):
-    """Move a waiting workflow to the current version of its app, if that version fits the recorded steps."""
+    """Move a waiting workflow to the current version of its app, if that version matches the recorded steps."""
 
     right = Right(SUBMITTER, job="id")
     id: Text
     token: Text
     dry_run: bool = False  #: whether to only check the new version
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
-    #: whether the reply may be an unfinished check, which has no `repair`. The caller waits for it, and asks again
+    #: whether the reply may be an unfinished check job, which has no `repair`. The caller then waits for the check
+    #: and repeats the request
     returns_check: bool = False
 
 
@@ -298,7 +302,7 @@ class ReadMember(Request[MemberReply], frozen=True):
     right = Right(VIEWER, job="id")
     reads = True
     id: Text
-    path: Text  #: as below /api/v1/jobs/ID/, with the query
+    path: Text  #: the part of the URL after /api/v1/jobs/ID/, including the query
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
@@ -322,7 +326,7 @@ class UpdateJob(Request[JobChange], frozen=True):
 
 
 class ContinueJob(Request[JobInfo], frozen=True):
-    """Submit a framework job that starts with the checkpoints of an ended one."""
+    """Submit a framework job that starts from the checkpoints of a job that has ended."""
 
     right = Right(SUBMITTER, submits=True, job="from_id", spec="spec")
     spec: JobSpec
@@ -332,7 +336,7 @@ class ContinueJob(Request[JobInfo], frozen=True):
 
 
 class WatchJob(Request[JobUpdate], frozen=True):
-    """Stream the changes of a job until it has ended, at most every 20 ms, with its rows from `from_row` on."""
+    """Stream the changes of a job, at most every 20 ms, until it ends. Includes its rows from `from_row` on."""
 
     right = Right(VIEWER, is_audited=True, job="id", uid="uid")
     reads = True
@@ -345,23 +349,25 @@ class WatchJob(Request[JobUpdate], frozen=True):
 
 
 class WatchCalls(Request[JobUpdate], frozen=True):
-    """Stream the rows of the jobs that hold the calls of a client, as soon as they exist, until all jobs have ended.
+    """Stream the new rows of the jobs that hold a client's calls, until all of these jobs have ended.
 
-    The placement progress is sent at most every 50 ms. Of its job, an update has only the uid. The last update of a
-    job also has its state, or "deleted", and its error. An update with uid 0 says that there is nothing else to send.
+    The placement progress is sent at most every 50 ms. An update identifies its job only by uid. The last update of a
+    job also contains the job's state (or "deleted") and its error. An update with uid 0 means that there is nothing
+    else to send.
     """
 
     right = Right(SUBMITTER)
     reads = True
     streams = True
-    jobs: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=WATCHED_JOBS_MAX)]  #: uid and first row of each
+    #: uid and first row of each job
+    jobs: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=WATCHED_JOBS_MAX)]
     waiter: Task | None = None
 
 
 class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
-    """Wait until one of the jobs has ended, at most `wait_ms`, and return some of the ended jobs.
+    """Wait up to `wait_ms` until one of the jobs has ended, and return some of the ended jobs.
 
-    A job that is archived, deleted or in another project counts as ended, and has only its `uid`.
+    A job that is archived, deleted or in another project counts as ended, and only its `uid` is returned.
     """
 
     right = Right(VIEWER)
@@ -402,13 +408,13 @@ class GetAttempts(Request[TaskAttempts], frozen=True):
 
 
 class GetStack(Request[TaskStack], frozen=True):
-    """Ask the executor of a running Python task where the task is."""
+    """Ask the executor of a running Python task for the task's stack."""
 
     right = Right(VIEWER, job="id")
     reads = True
     is_slow = True
     id: Text
-    group: Text = ""  #: "": with `index` the first group, otherwise any
+    group: Text = ""  #: "": the first group if `index` is set, otherwise any group
     index: Count | None = None  #: None: the running task that was placed first
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
@@ -439,8 +445,10 @@ class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
 
 
 class RerunLost(Request[bool], frozen=True):
-    """Run a task again because its result is lost. Return whether a newer result row will follow. If not, the result
-    can be fetched again, or the job has ended."""
+    """Run a task again because its result is lost.
+
+    Return whether a newer result row will follow. If not, the result can be fetched again, or the job has ended.
+    """
 
     right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
@@ -448,12 +456,12 @@ class RerunLost(Request[bool], frozen=True):
     row: Count
     index: Count
     missing: bool = False  #: whether the executor or the store answered that it does not have the result
-    others_from: Count | None = None  #: first row from which on other results of the same executor are needed, too
-    is_retry: bool = False  #: whether the user has asked for it; only then does an ended job run again
+    others_from: Count | None = None  #: if set, the same executor's other results from this row on are needed, too
+    is_retry: bool = False  #: whether the user asked for the rerun, which is required to rerun an ended job
 
 
 class JobEvents(Request[EventPage], frozen=True):
-    """Return the events of a job after a given one."""
+    """Return the events of a job that follow a given event."""
 
     right = Right(VIEWER, job="id")
     reads = True
@@ -465,7 +473,7 @@ class JobEvents(Request[EventPage], frozen=True):
 
 
 class GetJobStory(Request[JobStory], frozen=True):
-    """Return the history of all tasks of a job, or of a single one."""
+    """Return the history of all tasks of a job, or of a single task."""
 
     right = Right(VIEWER, job="id")
     reads = True
@@ -478,7 +486,7 @@ class GetJobStory(Request[JobStory], frozen=True):
 # ---- open jobs (pools of clients): groups are added until the job is sealed. Each call renews the client's lease
 
 
-ADDED_GROUPS_MAX = 64  #: in one request
+ADDED_GROUPS_MAX = 64  #: per request
 GroupNames = Annotated[tuple[Annotated[str, Meta(max_length=128)], ...], Meta(max_length=POOL_GROUPS_MAX)]
 
 
@@ -486,14 +494,14 @@ class AddGroups(Request[PoolInfo], frozen=True):
     right = Right(SUBMITTER, repeats=True, uid="uid")
     is_frequent = True
     uid: Count  #: uid of the job
-    number: Count  #: consecutive number of the first added group, from 1 on
+    number: Count  #: sequence number of the first added group, starting at 1
     groups: Annotated[tuple[GroupSpec, ...], Meta(min_length=1, max_length=ADDED_GROUPS_MAX)]
     drop: GroupNames = ()  #: ended groups whose results were read
     waiter: Task | None = None
 
 
 class AppendCalls(Request[PoolInfo], frozen=True):
-    """Add calls to a group that has their code and their options already."""
+    """Add calls to a group that already has their code and options."""
 
     right = Right(SUBMITTER, repeats=True, uid="uid")
     is_frequent = True
@@ -512,7 +520,7 @@ class CloseGroups(Request[PoolInfo], frozen=True):
 
 
 class CancelTasks(Request[tuple[tuple[int, int], ...]], frozen=True):
-    """Cancel tasks [start, stop) of a group. Return the ranges of them that have ended as canceled."""
+    """Cancel tasks [start, stop) of a group. Return the ranges of tasks that have ended as canceled."""
 
     right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
     uid: Count
@@ -528,7 +536,7 @@ class RenewClient(Request[PoolInfo], frozen=True):
     uid: Count
 
 
-# ---- requests of a job master. `attempt` is its own attempt
+# ---- requests from a job master. `attempt` is the job master's own attempt
 
 
 class StartWorkers(Request[None], frozen=True):
@@ -536,7 +544,7 @@ class StartWorkers(Request[None], frozen=True):
     uid: Count
     attempt: Count
     group: GroupSpec
-    number: Count = 0  #: number of the request, by which a late repeat is recognized
+    number: Count = 0  #: sequence number of the request, used to recognize late duplicates
     settled: Count = 0  #: all requests with lower numbers are finished
 
 
@@ -553,7 +561,7 @@ class StopWorkers(Request[None], frozen=True):
 class CheckpointOwner(Struct, frozen=True, forbid_unknown_fields=True):
     """The owner of checkpoints: the job master (without a name) or a worker.
 
-    An attempt that reads or writes fences all earlier ones. Attempt 0 is read-only and does not fence other attempts.
+    An attempt that reads or writes fences all earlier attempts. Attempt 0 is read-only and fences nothing.
     """
 
     job_id: Text
@@ -562,7 +570,7 @@ class CheckpointOwner(Struct, frozen=True, forbid_unknown_fields=True):
     attempt: Count = 0
 
 
-#: an executor may use checkpoints, as it may call FindMember, only for an attempt that is placed on it now
+#: An executor may use checkpoints (and call FindMember) only for an attempt that is currently placed on it.
 _CHECKPOINTS = Right(SUBMITTER, also=(EXECUTOR, TASK), repeats=True, job="holder.job_id", uid="holder.uid")
 
 
@@ -609,18 +617,18 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
     overlap: Text
     missed: Text
     token: Text
-    paused: bool | None = None  #: None: a schedule that is replaced stays paused if it is
-    replaces: bool = False  #: whether to change the schedule if it exists, which keeps its runs
+    paused: bool | None = None  #: None: a paused schedule stays paused when it is replaced
+    replaces: bool = False  #: whether to update the schedule if it already exists; its runs are kept
     dry_run: bool = False  #: only return the schedule as it would be, with its next times
-    function: Text = ""  #: APP/FUNCTION that the runs call; then `spec` only names the project
-    arguments: JsonArguments = JsonArguments(b"[[], {}]")  #: of `function`
+    function: Text = ""  #: APP/FUNCTION that the runs call; if it is set, `spec` only specifies the project
+    arguments: JsonArguments = JsonArguments(b"[[], {}]")  #: arguments for `function`
 
 
 class GetSchedule(Request[ScheduleInfo], frozen=True):
     right = Right(VIEWER, schedule="name")
     reads = True
     name: Text
-    times: Count = 0  #: number of next runs whose times are returned
+    times: Count = 0  #: how many upcoming run times to return
 
 
 class GetScheduleGrid(Request[ScheduleGrid], frozen=True):
@@ -654,7 +662,7 @@ class DeleteSchedule(Request[None], frozen=True):
 
 
 class StartBackfill(Request[ScheduleInfo], frozen=True):
-    """Start the runs for past times of a schedule. `times_ms` of the reply has the chosen times."""
+    """Start runs for past times of a schedule. The reply lists the chosen times in `times_ms`."""
 
     right = Right(SUBMITTER, schedule="name")
     name: Text
@@ -672,7 +680,7 @@ class StopBackfill(Request[ScheduleInfo], frozen=True):
 
 
 class TriggerSchedule(Request[JobInfo], frozen=True):
-    """Start a run now, if `overlap` of the schedule allows that."""
+    """Start a run now, if the schedule's `overlap` setting allows it."""
 
     right = Right(SUBMITTER, submits=True, schedule="name")
     name: Text
@@ -684,18 +692,18 @@ class TriggerSchedule(Request[JobInfo], frozen=True):
 
 
 class DeployApp(Request[Deployment], frozen=True):
-    """Make a new version of an app current. Its blobs must be in the cluster."""
+    """Deploy a new version of an app and make it current. Its blobs must already be in the cluster."""
 
     right = Right(SUBMITTER, app="name")
     name: Text
     version: AppVersion
     token: Text
-    replaces: Count = 0  #: `AppInfo.revision` as the caller has seen it; 0: the app is new
+    replaces: Count = 0  #: the `AppInfo.revision` that the caller last saw; 0: the app is new
     dry_run: bool = False  #: only return what would change
 
 
 class RollbackApp(Request[Deployment], frozen=True):
-    """Make a version that the app still has current. The other fields are those of `DeployApp`."""
+    """Make a stored version of an app current again. See `DeployApp` for the other fields."""
 
     right = Right(SUBMITTER, app="name")
     name: Text
@@ -714,7 +722,7 @@ class GetApp(Request[AppInfo], frozen=True):
 class GetFunction(Request[FunctionDetails], frozen=True):
     right = Right(VIEWER, app="name")
     reads = True
-    name: Text  #: of the app
+    name: Text  #: name of the app
     function: Text
     minutes: Annotated[int, Meta(ge=1, le=60)] = 15  #: how far `stats` and `history` go back
     errors: bool = True  #: whether to group the failed jobs, which is the slow part
@@ -728,7 +736,7 @@ class ListApps(Request[tuple[AppInfo, ...]], frozen=True):
 class DeleteApp(Request[None], frozen=True):
     right = Right(SUBMITTER, app="name")
     name: Text
-    revision: Count  #: `AppInfo.revision` as the caller has seen it
+    revision: Count  #: the `AppInfo.revision` that the caller last saw
     force: bool = False  #: whether to delete the app even if it has jobs that have not ended
 
 
@@ -740,7 +748,7 @@ class SetProject(Request[ProjectInfo], frozen=True):
 
     right = Right(OPERATOR)
     name: Text = DEFAULT_PROJECT
-    slots_max: Count | None = None  #: quota; 0: unlimited, as for the next two fields
+    slots_max: Count | None = None  #: quota; 0 means unlimited here and in the next two fields
     tasks_max: Count | None = None
     jobs_max: Count | None = None
     weight: Count | None = None
@@ -792,7 +800,7 @@ class ListExecutors(Request[tuple[ExecutorInfo, ...]], frozen=True):
 
 
 class ReadExecutor(Request[bytes], frozen=True):
-    """Relay a call of `executor_reads.REPLIES` to a registered executor. Request and replies are encoded protobuf."""
+    """Relay a call in `executor_calls.REPLIES` to a registered executor. Request and replies are encoded protobuf."""
 
     right = Right(VIEWER, is_audited=True)  # the right of the relayed method applies, too
     reads = True
@@ -836,14 +844,14 @@ class RaftStatus(Request[tuple[MasterInfo, ...]], frozen=True):
 
 
 class RaftTransfer(Request[MasterInfo], frozen=True):
-    """Transfer the leadership to a master, and return it when it is the leader."""
+    """Transfer the leadership to a master, and return that master once it is the leader."""
 
     right = Right(OPERATOR)
     to: Text = ""  #: name or address; "": the follower with the most complete log
 
 
 class FinalizeUpgrade(Request[int], frozen=True):
-    """Raise the format of the log to that of the masters' release, if it is lower. Return the format."""
+    """Raise the log format to the format of the masters' release, if it is lower. Return the log format."""
 
     right = Right(ADMIN)
 
@@ -857,7 +865,7 @@ class HoldCluster(Request[None], frozen=True):
 
 
 class RaftSnapshot(Request[int], frozen=True):
-    """Let the master that answers write a snapshot and compact its log. Return the last index in the snapshot."""
+    """Make the master that answers write a snapshot and compact its log. Return the snapshot's last index."""
 
     right = Right(ADMIN)
     anywhere = True
@@ -869,12 +877,13 @@ class GetOverview(Request[Overview], frozen=True):
 
 
 class Acknowledge(Request[tuple[Problem, ...]], frozen=True):
-    """Take the failures of a job or a schedule out of the overview, and return them."""
+    """Remove the failures of a job or a schedule from the overview, and return them."""
 
-    right = Right(SUBMITTER, job="name")  # the names of schedules are resolved like those of jobs
+    right = Right(SUBMITTER, job="name")  # schedule names are resolved like job names
     name: Annotated[str, Meta(min_length=1, max_length=4_096)]
     state: Text = ""  #: only the problem with this state; "": all
-    revision: Count = 0  #: of the overview that the caller has seen; later failures stay. 0: now
+    #: revision of the overview that the caller saw; later failures remain. 0: the current revision
+    revision: Count = 0
 
 
 class AcknowledgeExecutor(Request[tuple[Problem, ...]], frozen=True):
@@ -891,7 +900,7 @@ class AcknowledgeAll(Request[None], frozen=True):
 
 
 class GetStatus(Request[ClusterOverview], frozen=True):
-    """Return the masters and the overview of the leader or, without one, that of the master that answers."""
+    """Return the masters and the leader's overview. Without a leader, return the answering master's overview."""
 
     right = Right(VIEWER)
     reads = True
@@ -899,7 +908,7 @@ class GetStatus(Request[ClusterOverview], frozen=True):
 
 
 class WatchEvents(Request[EventBatch], frozen=True):
-    """Stream the events of the cluster. The first batch comes at once, and another one when the leader changes."""
+    """Stream the events of the cluster. A batch is also sent at the start, and whenever the leader changes."""
 
     right = Right(VIEWER)
     reads = True
@@ -916,11 +925,11 @@ class BackupCluster(Request[bytes], frozen=True):
     right = Right(ADMIN, is_audited=True)
     reads = True
     streams = True
-    state_only: bool = False  #: without the archive and the large checkpoints
-    as_file: bool = False  #: whether the parts only have to be concatenated; such a stream cannot start over
+    state_only: bool = False  #: whether to leave out the archive and the large checkpoints
+    as_file: bool = False  #: whether the parts form the file when concatenated; such a stream cannot start over
 
 
-# ---- machines. A process that does not answer has an `error`
+# ---- machines. If a process does not answer, its `error` is set
 
 
 class InspectMaster(Request[HostInfo], frozen=True):
@@ -931,7 +940,7 @@ class InspectMaster(Request[HostInfo], frozen=True):
 
 
 class InspectExecutors(Request[tuple[HostInfo, ...]], frozen=True):
-    """Ask the next HOSTS_PER_PAGE executors that are alive in the state of the master that answers."""
+    """Inspect the next HOSTS_PER_PAGE executors that the answering master considers alive."""
 
     right = Right(VIEWER)
     reads = True
@@ -940,7 +949,7 @@ class InspectExecutors(Request[tuple[HostInfo, ...]], frozen=True):
 
 
 class ReportMaster(Request[HostInfo], frozen=True):
-    """Like InspectMaster, with its settings and its log."""
+    """Like InspectMaster, but also return the master's settings and log."""
 
     right = Right(ADMIN, is_audited=True)
     reads = True
@@ -949,7 +958,7 @@ class ReportMaster(Request[HostInfo], frozen=True):
 
 
 class ReportExecutor(Request[HostInfo], frozen=True):
-    """Ask one executor, also for its settings and its log."""
+    """Inspect one executor, and also return its settings and log."""
 
     right = Right(ADMIN, is_audited=True)
     reads = True
@@ -967,7 +976,7 @@ class GetCaller(Request[Principal], frozen=True):
 
 
 class CreateToken(Request[TokenInfo], frozen=True):
-    """Accept a token that the client has drawn, so that the request can be repeated."""
+    """Register a token. The client generates the token, so that the request can be repeated."""
 
     right = Right(ADMIN)
     id: TokenId
@@ -989,24 +998,26 @@ class RevokeToken(Request[TokenInfo], frozen=True):
 
 
 class RevokeCertificates(Request[int], frozen=True):
-    """Return the number of the revocation, which later certificates of the name must have."""
+    """Revoke the certificates of a name. Return the revocation number, which later certificates must contain."""
 
     right = Right(ADMIN)
     name: Text
 
 
 class IssueCertificate(Request[tuple[bytes, bytes]], frozen=True):
-    """Sign the key of an executor that has a join token or a certificate, or of any executor while joining is open.
-    Return the trusted CAs and the certificate, as PEM."""
+    """Sign an executor's key, and return the trusted CAs and the certificate as PEM.
+
+    The executor needs a join token or a certificate, unless joining is open.
+    """
 
     right = Right(also=(EXECUTOR, JOIN), joins=True)
-    name: Text  #: "": that of the caller
+    name: Text  #: "": the caller's name
     host: Text
     public_key: Annotated[bytes, Meta(max_length=256)]  #: DER
 
 
 class GetAuthority(Request[str], frozen=True):
-    """Return the SHA-256 of the CA of the masters in hexadecimal, which new tokens end with; "" without TLS."""
+    """Return the hexadecimal SHA-256 of the masters' CA, which is the suffix of new tokens; "" without TLS."""
 
     right = Right(ADMIN)
     reads = True
@@ -1020,12 +1031,12 @@ class Admission(Struct, frozen=True):
 
 
 class AdmitMaster(Request[Admission], frozen=True):
-    """Give the CA of a new cluster to one of the configured peers, while joining is open."""
+    """Send the CA of a new cluster to one of the configured peers, while joining is open."""
 
     right = Right(joins=True, is_audited=True)
     anywhere = True
     address: Text  #: advertise address of the peer
-    secret: Digest  #: random; a repeated request has the same
+    secret: Digest  #: random, and the same when the request is repeated
 
 
 class CloseJoining(Request[None], frozen=True):
@@ -1036,31 +1047,31 @@ class CloseJoining(Request[None], frozen=True):
 
 class AuditPart(Struct, frozen=True):
     data: bytes  #: may end within a line
-    head: str | None = None  #: in the first part: the digest of the last line
+    head: str | None = None  #: set in the first part: the digest of the last line
 
 
 class ReadAudit(Request[AuditPart], frozen=True):
-    """Return the audit log of one master, from some time before `since_ms` on."""
+    """Return the audit log of one master, starting somewhat before `since_ms`."""
 
     right = Right(ADMIN, is_audited=True)
     reads = True
     streams = True
     anywhere = True
-    master: Text = ""  #: its address; "": the one that answers
+    master: Text = ""  #: address of the master; "": the master that answers
     since_ms: AtMs = 0
 
 
 class GetTicket(Request[bytes], frozen=True):
-    """Return a ticket for the results and logs of a job on one executor; b"" if the leader has no key of it."""
+    """Return a ticket for a job's results and logs on one executor; b"" if the leader lacks the executor's key."""
 
     right = Right(VIEWER, is_audited=True, uid="uid")
     reads = True
     uid: Count
-    executor: Text  #: its uid
+    executor: Text  #: uid of the executor
 
 
 class FindMember(Request[tuple[str, bytes]], frozen=True):
-    """Return the address of the executor of a member, and a ticket with which `holder` can call it."""
+    """Return the address of a member's executor, and a ticket with which `holder` can call that executor."""
 
     right = Right(also=(EXECUTOR,), uid="holder.uid")
     reads = True
@@ -1069,16 +1080,17 @@ class FindMember(Request[tuple[str, bytes]], frozen=True):
 
 
 class FoundOutputs(Struct, frozen=True):
-    """Where the output files of a group are. With a revision that the caller knows, the other fields are empty."""
+    """The locations of a group's output files. If the caller already knows `revision`, the other fields are empty."""
 
     revision: int
-    tasks: tuple[tuple[int, int, int, str], ...] = ()  #: start, stop, attempt and executor of those that succeeded
+    tasks: tuple[tuple[int, int, int, str], ...] = ()  #: succeeded tasks: start, stop, attempt and executor
     executors: dict[str, tuple[str, str, bytes]] = {}  #: by uid: name, address ("" if it is gone), and a ticket
-    runs_again: bool = False  #: whether tasks of the group run, so that the caller must release its own
+    #: whether tasks of the group are running again, so the caller must release its own tasks
+    runs_again: bool = False
 
 
 class FindOutputs(Request[FoundOutputs], frozen=True):
-    """Find the output files of a group, which the tasks of a placement have as inputs."""
+    """Find the output files of a group, which are the inputs of the tasks of a placement."""
 
     right = Right(also=(EXECUTOR,), uid="uid")  # only for a placement on that executor
     reads = True
@@ -1086,7 +1098,8 @@ class FindOutputs(Request[FoundOutputs], frozen=True):
     group: Text
     placement: Count
     known_revision: Count = 0
-    #: uid of an executor, and tasks [start, stop) whose files it has lost as of `known_revision`. They run again
+    #: uid of an executor, and the tasks [start, stop) whose files it had lost at `known_revision`. These tasks run
+    #: again
     lost: tuple[Text, Count, Count] | None = None
 
 
@@ -1110,31 +1123,36 @@ class DeleteSecret(Request[None], frozen=True):
 
 
 class RotateSecretKey(Request[tuple[str, bool]], frozen=True):
-    """Encrypt the next secrets with a new key. Return the id of that key, and whether all secrets use it, so that the
-    other keys are retired. Until then, repeat the request with that id."""
+    """Re-encrypt the next batch of secrets with a new key.
+
+    Return the id of the new key, and whether all secrets now use it, in which case the other keys are retired. Until
+    then, repeat the request with that id.
+    """
 
     right = Right(ADMIN)
-    key_id: Text = ""  #: "": draw a new key
+    key_id: Text = ""  #: "": generate a new key
 
 
 # ---- blobs; see `tiflow.store`
 
 
 class KeepBlobs(Request[Kept], frozen=True):
-    """Let a lease keep blobs, and bring them to two machines. Repeat it until they are safe."""
+    """Keep blobs under a lease, and replicate them to two machines. Repeat the request until they are safe."""
 
     right = Right(SUBMITTER, repeats=True, project="project")
-    lease: Name  #: drawn by the client
+    lease: Name  #: generated by the client
     project: Name
     blobs: Blobs
     avoid: Annotated[tuple[Text, ...], Meta(max_length=100)] = ()  #: holders to which the client could not write
-    result: ResultFile | None = None  #: has the content of the only blob
+    result: ResultFile | None = None  #: a result file that contains the data of the only blob
     only_lease: bool = False  #: whether the client no longer has the data
 
 
 class KeepResult(Request[Kept], frozen=True):
-    """Keep the durable result of a placed task as a blob, and bring it to two machines. Repeat it until the blob is
-    safe. Raises FailedPrecondition if the job no longer wants the result."""
+    """Keep the durable result of a placed task as a blob, and replicate it to two machines.
+
+    Repeat the request until the blob is safe. Raises FailedPrecondition if the job no longer needs the result.
+    """
 
     right = Right(also=(EXECUTOR,), repeats=True)
     placement: Count
@@ -1142,7 +1160,7 @@ class KeepResult(Request[Kept], frozen=True):
 
 
 class ReadResult(Request[bytes], frozen=True):
-    """Return the next PART_BYTES of a result that is a blob; b"" if no executor or master that runs has the blob."""
+    """Return the next PART_BYTES of a result blob; b"" if no running executor or master has the blob."""
 
     right = Right(VIEWER, is_audited=True, job="id", uid="uid")
     reads = True
@@ -1153,8 +1171,10 @@ class ReadResult(Request[bytes], frozen=True):
 
 
 class RenewLeases(Request[tuple[str, ...]], frozen=True):
-    """Renew and end leases of blobs. Return those that the leader does not know. Without any, it raises
-    FailedPrecondition unless all masters and executors have stores."""
+    """Renew and end blob leases. Return the leases that the leader does not know.
+
+    A request without leases raises FailedPrecondition unless all masters and executors have stores.
+    """
 
     right = Right(SUBMITTER, also=(TASK,))
     reads = True
@@ -1167,22 +1187,22 @@ class FindBlobs(Request[Sources], frozen=True):
     reads = True
     project: Name
     blobs: Blobs
-    holder: Text = ""  #: the one that asks; "": a client
+    holder: Text = ""  #: the holder that sends the request; "": a client
 
 
 GPU_HOLDERS_MAX = 1_000
 
 
 class RefusePlacement(Request[bool], frozen=True):
-    """Tell the leader that an executor has no room for what tasks need. Return whether they can run elsewhere."""
+    """Tell the leader that an executor lacks the room that tasks need. Return whether they can run elsewhere."""
 
     right = Right(also=(EXECUTOR,))
     reads = True
     placement: Count
     reason: Text = ""
-    #: if its GPUs have no room: placement and index of the tasks of which one must end first
+    #: if the executor's GPUs are full: placement and index of the tasks that occupy them, one of which must end first
     gpu_holders: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=GPU_HOLDERS_MAX)] | None = None
-    must_leave: bool = False  #: whether these tasks are blocked, so that it is no use to wait for their GPUs there
+    must_leave: bool = False  #: whether these tasks are blocked, which makes waiting for their GPUs pointless
     gang_room: Count = 0  #: with `must_leave`: how many members of a gang fit beside these tasks
 
 
@@ -1201,8 +1221,8 @@ class ReportBlobs(Request[Orders], frozen=True):
     right = Right(also=(EXECUTOR,))
     reads = True
     holder: Text
-    history: Name  #: to which the blobs belong; the leader of another history refuses the report
-    series: Name  #: drawn for the first report, which begins with an empty store
+    history: Name  #: the history that the blobs belong to; a leader with another history refuses the report
+    series: Name  #: generated for the first report of a series, which starts from an empty store
     is_first: bool = False
     machine: Annotated[str, Meta(max_length=64)] = ""
     added: Annotated[tuple[Key, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
@@ -1215,7 +1235,7 @@ class ReportBlobs(Request[Orders], frozen=True):
 class HolderRequest(Request[Reply], frozen=True):
     """Base class of the methods that executors serve, too. A master relays reads and writes for other holders."""
 
-    #: who may call the method on an executor, where a ticket makes its owner a viewer of one project
+    #: who may call the method on an executor. There, a ticket makes its owner a viewer of one project
     ticket_right: ClassVar[Right] = MASTERS_ONLY
     right = MASTERS_ONLY
     anywhere = True
@@ -1224,7 +1244,7 @@ class HolderRequest(Request[Reply], frozen=True):
 
 
 class WriteBlobs(HolderRequest[int], frozen=True):
-    """Continue blobs that the holder expects. Return how many bytes of the last one it has."""
+    """Append data to blobs that the holder expects. Return how many bytes of the last blob the holder has."""
 
     right = Right(SUBMITTER, repeats=True, project="project")
     ticket_right = Right(VIEWER, project="project")
@@ -1232,14 +1252,14 @@ class WriteBlobs(HolderRequest[int], frozen=True):
 
 
 class ReadBlobs(HolderRequest[tuple[Part, ...]], frozen=True):
-    """Return the next PART_BYTES of the blobs, from `offset` in the first one on."""
+    """Return the next PART_BYTES of the blobs, starting at `offset` in the first blob."""
 
     right = Right(SUBMITTER, also=(EXECUTOR,), is_audited=True, project="project")
     ticket_right = Right(VIEWER, project="project")
     reads = True
     blobs: Blobs
     offset: Offset = 0
-    recheck: bool = False  #: whether the holder must check the first blob, because it has arrived damaged
+    recheck: bool = False  #: whether the holder must verify the first blob, because the caller received it damaged
 
 
 class ExpectBlobs(HolderRequest[None], frozen=True):
@@ -1250,7 +1270,7 @@ class ExpectBlobs(HolderRequest[None], frozen=True):
 
 
 class CopyBlobs(HolderRequest[None], frozen=True):
-    """Fetch blobs from other holders, or copy one from a result. Return when the leader knows that."""
+    """Fetch blobs from other holders, or copy a blob from a result. Return once the leader has been told."""
 
     right = MASTERS_ONLY
     blobs: Blobs
@@ -1262,7 +1282,7 @@ class CopyBlobs(HolderRequest[None], frozen=True):
 
 
 class WriteSecretKey(Request[tuple[str, ...]], frozen=True):
-    """Store a key of the secrets, and return the ids of all keys of this master."""
+    """Store an encryption key for secrets, and return the ids of all keys on this master."""
 
     right = MASTERS_ONLY
     anywhere = True
@@ -1285,16 +1305,16 @@ class Authenticate(Request[Principal], frozen=True):
 
 
 class ShareToken(Request[None], frozen=True):
-    """Let all masters accept the token in the data directory of one of them."""
+    """Make all masters accept the token that is stored in one master's data directory."""
 
     right = MASTERS_ONLY
     id: TokenId
     digest: Digest
-    address: Text  #: of that master
+    address: Text  #: address of that master
 
 
 class ReadArchive(Request[bytes], frozen=True):
-    """Return the next changes in the archive of the master that answers: the parts of an encoded `ArchiveReply`."""
+    """Return the next changes in the answering master's archive, as the parts of an encoded `ArchiveReply`."""
 
     right = MASTERS_ONLY
     reads = True
@@ -1339,7 +1359,8 @@ encode = msgpack.Encoder().encode
 def encode_request(request: Request[Any]) -> bytes:
     for name in request.__struct_fields__:
         value = getattr(request, name)
-        for part in value if type(value) is tuple else (value,):
+        parts = value if type(value) is tuple else (value,)
+        for part in parts:
             if isinstance(part, Record):
                 share_defaults(part)
     try:

@@ -1,12 +1,13 @@
 """The gRPC channel of clients, built on h2 and Python's sockets.
 
-grpcio runs native threads, which a forked child lacks and which gevent cannot schedule. This channel has no thread
-and no shared lock: each call takes a connection for itself, and the calling thread reads and writes it. A forked
+grpcio runs native threads, which do not survive a fork and which gevent cannot schedule. This channel has no thread
+and no shared lock: each call has exclusive use of a connection, which the calling thread reads and writes. A forked
 child closes its copies of the sockets. The interface is the part of `grpc.Channel` that clients use.
 
 Opening a stream costs both sides more than a small message does. So a stream can stay open after its reply, and the
 next call with the same headers on that connection only sends its message. The server may end such a stream between
-two requests, with the status OK. A request that crosses this end was not processed, and is sent in a new stream.
+two requests, with the status OK. A request that is sent while the server ends the stream is not processed, so the
+channel resends it in a new stream.
 """
 
 import base64
@@ -41,13 +42,14 @@ from tiflow.security.principal import MASTER_HOST
 from tiflow.security.tls import Tls
 
 CONNECT_S = 2.0  #: time limit for each step of a connection attempt
-PING_S, PONG_S = 5.0, 4.0  #: a call pings a silent server after the first time, and fails after the second
-IDLE_S_MAX = 20.0  #: an older connection is not reused, because firewalls drop idle connections silently
+PING_S, PONG_S = 5.0, 4.0  #: a call pings a server that is silent for PING_S, and fails after another PONG_S
+#: a connection that was idle for longer is not reused, because firewalls silently drop idle connections
+IDLE_S_MAX = 20.0
 IDLE_MAX = 16  #: connections that a channel keeps for later calls
 IDLE_READS_MAX = 4  #: a connection is not reused if the server keeps sending between calls
-OPEN_STREAM_BYTES_MAX = 32 << 10  #: a larger request has its own stream, for which the server waits longer
+OPEN_STREAM_BYTES_MAX = 32 << 10  #: a larger request is sent in a new stream, for which the server waits longer
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
-_PREFIX = struct.Struct(">BI")  #: of a gRPC message: whether it is compressed, and its size
+_PREFIX = struct.Struct(">BI")  #: prefix of a gRPC message: whether the message is compressed, and its size
 _CODES = {str(code.value): code for code in StatusCode}
 _CONFIG = H2Configuration(validate_outbound_headers=False, validate_inbound_headers=False, header_encoding="latin-1")
 
@@ -60,7 +62,7 @@ class _DrainingStates(H2ConnectionStateMachine):
 
 
 class _Http(H2Connection):
-    """Lets a call finish after GOAWAY, which masters send to every old connection. h2 would close at once."""
+    """Lets a call finish after GOAWAY, which masters send on every old connection. h2 would close it immediately."""
 
     def __init__(self) -> None:
         super().__init__(_CONFIG)
@@ -81,7 +83,7 @@ class _Connection:
         weakref.finalize(self, self.socket.close).atexit = False
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.http = _Http()
-        self.is_draining = False  #: whether the server accepts no further calls
+        self.is_draining = False  #: whether the server has stopped accepting calls on this connection
         self.used_s = time.monotonic()
         self.open_streams: dict[object, int] = {}  #: the streams that await another request, by their headers
         self._tls: ssl.SSLObject | None = None
@@ -114,7 +116,7 @@ class _Connection:
         self._write(data)
 
     def receive(self, timeout_s: float) -> list[events.Event]:
-        """Send what is pending, and return the events of the next bytes that arrive."""
+        """Send any pending data, and return the events for the next bytes that arrive."""
         self.flush()
         data = self._read(timeout_s)
         if self._tls is not None:
@@ -166,14 +168,14 @@ class _Connection:
 
 
 class Channel:
-    """Calls to one server. With TLS and `to_master`, the server must be a master. Thread-safe."""
+    """A channel to one server. With TLS and `to_master`, the server must be a master. Thread-safe."""
 
     def __init__(self, address: str, tls: Tls | None, *, to_master: bool = True) -> None:
         self.address, self.tls = address, tls
         self._host = MASTER_HOST if to_master else address_host(address)
         self._context: ssl.SSLContext | None = None
         self._idle: list[_Connection] = []
-        self._connections: dict[int, weakref.ref[_Connection]] = {}  #: also the ones in use
+        self._connections: dict[int, weakref.ref[_Connection]] = {}  #: includes the connections that are in use
         self._calls: dict[int, weakref.ref[Call]] = {}
         after_fork(self._close_sockets)
 
@@ -200,7 +202,7 @@ class Channel:
         self._idle.clear()
 
     def _close_sockets(self) -> None:
-        """Close the copies that a forked child has. Sending anything would corrupt the connections of its parent."""
+        """Close a forked child's copies of the sockets. Sending anything would corrupt the parent's connections."""
         for connection in _living(self._connections):
             connection.socket.close()
         self._idle.clear()
@@ -224,7 +226,7 @@ class Channel:
 
 
 def _time_until(deadline_s: float) -> float:
-    """Raises TimeoutError if no time is left."""
+    """Return the seconds until the deadline. Raises TimeoutError if no time is left."""
     left_s = deadline_s - time.monotonic()
     if left_s <= 0:
         raise TimeoutError
@@ -232,7 +234,7 @@ def _time_until(deadline_s: float) -> float:
 
 
 def _remember(references: dict[int, weakref.ref[Any]], value: object) -> None:
-    """Unlike a WeakSet, this dict can be copied while other threads add to it."""
+    """Add a weak reference to a dict. Unlike a WeakSet, the dict can be copied while other threads add to it."""
     key = id(value)
     references[key] = weakref.ref(value, lambda _: references.pop(key, None))
 
@@ -242,7 +244,7 @@ def _living(references: dict[int, weakref.ref[Any]]) -> list[Any]:
 
 
 def _describe(error: Exception) -> str:
-    """Describe a failed connection attempt in the words of grpcio, which `status.reason` knows."""
+    """Describe a failed connection attempt in grpcio's wording, which `status.reason` recognizes."""
     if isinstance(error, TimeoutError):
         return "connection attempt timed out"
     if isinstance(error, socket.gaierror | UnicodeError):
@@ -257,7 +259,7 @@ def _describe(error: Exception) -> str:
 
 
 class Call:
-    """Yields the replies to a request, which is sent at the first `next`. Any thread can cancel it."""
+    """Yields the replies to a request, which is sent at the first `next`. Any thread can cancel the call."""
 
     def __init__(
         self,
@@ -314,7 +316,8 @@ class Call:
         return self._is_canceled
 
     def cancel(self) -> None:
-        # A reader sets `_is_reading` before it checks `_is_canceled`, so it either stops by itself or is seen here.
+        # A reader sets `_is_reading` before it checks `_is_canceled`, so either it sees the flag or we see the
+        # reader.
         self._is_canceled = True
         is_reading, connection = self._is_reading, self._connection
         if connection is None:
@@ -329,7 +332,7 @@ class Call:
                 self._give_back(connection)
 
     def _check_wanted(self) -> float:
-        """Return the time that is left. Raises CallError if there is none, or if the call was canceled."""
+        """Return the remaining time. Raises CallError if the deadline has passed or the call was canceled."""
         if self._is_canceled:
             raise CallError(StatusCode.CANCELLED, "the call was canceled")
         left_s = self._deadline_s - time.monotonic()
@@ -374,7 +377,7 @@ class Call:
         http = connection.http
         self._stream = connection.open_streams.pop(self._request_headers, 0)
         if self._stream:
-            self._headers[":status"] = "200"  # it came with the first reply
+            self._headers[":status"] = "200"  # the status was sent with the first reply
         else:
             self._stream = http.get_next_available_stream_id()
             http.send_headers(self._stream, self._request_headers)
@@ -384,7 +387,7 @@ class Call:
             if size <= 0:
                 self._receive(is_sent=False)
                 if len(self._buffer) > MESSAGE_BYTES_MAX:
-                    raise ConnectionError("the server replies without reading the request")
+                    raise ConnectionError("the server replied without reading the request")
                 continue
             http.send_data(self._stream, bytes(left[:size]), end_stream=size == len(left) and not self._stays_open)
             left = left[size:]
@@ -396,7 +399,7 @@ class Call:
             raise ConnectionError("Socket closed")
         for event in self._wait(connection):
             if isinstance(event, events.ConnectionTerminated) and (event.last_stream_id or 0) < self._stream:
-                raise ConnectionError("Connection reset: the server accepts no further calls")
+                raise ConnectionError("Connection reset: the server no longer accepts calls")
             if getattr(event, "stream_id", 0) != self._stream or self._status is not None:
                 continue
             if isinstance(event, events.DataReceived) and self._headers.get(":status") == "200":
@@ -442,7 +445,9 @@ def _request_headers(
     elif timeout_s is not None and timeout_s < 1e7:  # gRPC allows eight digits
         headers.append(("grpc-timeout", f"{math.ceil(timeout_s)}S"))
     for key, value in metadata:
-        headers.append((key, base64.b64encode(value) if isinstance(value, bytes) else value))
+        if isinstance(value, bytes):
+            value = base64.b64encode(value)
+        headers.append((key, value))
     return tuple(headers)
 
 

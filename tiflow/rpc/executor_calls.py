@@ -1,7 +1,7 @@
-"""What clients and masters share when they read from executors.
+"""Helpers that both clients and masters use to read from executors.
 
-An address may lead to another process than expected, even to an executor of another cluster that has a job with the
-same uid. So each call names its executor, and others refuse it.
+An address may lead to an unexpected process, even to an executor of another cluster that has a job with the same uid.
+So each call names the executor that it is meant for, and any other executor refuses it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tiflow.views.records import ExecutorInfo, TaskInfo, TaskStep
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
-else:  # most commands do not need it
+else:  # most commands do not need this import
     pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 EXPECTED_UID, TICKET = "tiflow-executor-bin", "tiflow-ticket-bin"  #: keys in the metadata of a call
@@ -46,7 +46,7 @@ def call_executor(
 
 
 def holder_call(route: Route, kind: type[api.Request[Any]]) -> tuple[str, tuple[tuple[str, bytes], ...]]:
-    """Return the path and the metadata for a request to a holder of blobs."""
+    """Return the path and the metadata for a request to a blob holder."""
     if route.is_master:
         return api.path(kind), ()
     return api.path(kind, api.STORE_SERVICE), ((EXPECTED_UID, route.holder.encode()), (TICKET, route.ticket))
@@ -59,13 +59,15 @@ def decode_reply(method: str, data: bytes) -> Any:
 def read_error(failure: CallError) -> TiflowError:
     """Convert the error of a call. A status such as NOT_FOUND from a proxy says nothing about the data."""
     if failure.code().name == "UNIMPLEMENTED":
-        return FailedPrecondition("the executor does not know this request; upgrade it, or check its advertise-addr")
+        return FailedPrecondition(
+            "the executor does not support this request; upgrade it, or check its advertise-addr"
+        )
     error = from_rpc_error(failure, write=False)
     return error if is_ours(failure) else Unavailable(str(error))
 
 
 def alive_first(executors: tuple[ExecutorInfo, ...], first: str) -> list[ExecutorInfo]:
-    """Return the executors that are not gone, beginning with the one that has this name or uid."""
+    """Return the executors that are not gone, beginning with the one whose name or uid is `first`."""
     return sorted((one for one in executors if one.state != "gone"), key=lambda one: first not in (one.name, one.uid))
 
 
@@ -73,7 +75,7 @@ def at_attempt(task: TaskInfo, steps: Sequence[TaskStep], attempt: int) -> TaskI
     """Return a task as it was after an earlier attempt, if its history still says where that attempt ran."""
     for step in reversed(steps):
         if step.attempt == attempt and step.executor:
-            return replace(task, state="failed", attempt=attempt, executor=step.executor)  # it has ended
+            return replace(task, state="failed", attempt=attempt, executor=step.executor)  # that attempt has ended
     return task
 
 
@@ -85,9 +87,11 @@ def log_holder(task: TaskInfo | None, attempt: int) -> str:
 
 
 def latest_attempt(task: TaskInfo | None) -> int:
-    """Return the attempt to read if none was requested; 0 if it is not known. For 0, an executor sends the newest log
-    that it has, which may be of an earlier attempt."""
-    if task is None or task.state == "placed":  # it may have started
+    """Return the attempt to read when none was requested, or 0 if it is not known.
+
+    For attempt 0, an executor sends its newest log, which may belong to an earlier attempt.
+    """
+    if task is None or task.state == "placed":  # the task may have started
         return 0
     return max(0, task.attempt - (task.state == "waiting"))
 
@@ -105,7 +109,7 @@ class NoOutputReason(NamedTuple):
 
 
 def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) -> NoOutputReason:
-    """Explain why no executor has output of a task.
+    """Explain why no executor has any output from a task.
 
     Args:
         task: The task; None if its job no longer lists it.
@@ -119,7 +123,10 @@ def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) ->
     if task.state == "skipped" or (task.state == "canceled" and not task.executor):
         return NoOutputReason(f"it was {task.state} before it started")
     if pending and started <= 0:
-        return NoOutputReason(f"it has not started yet: it is {task.state}" + f" ({task.reason})" * bool(task.reason))
+        why = f"it has not started yet: it is {task.state}"
+        if task.reason:
+            why += f" ({task.reason})"
+        return NoOutputReason(why)
     if attempt > started > 0:
         return NoOutputReason(f"it has had only {started} attempts, not {attempt}")
     why = "it wrote nothing, or its log was removed ([retention] in the settings of its executor)"

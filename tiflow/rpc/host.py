@@ -10,11 +10,11 @@ from tiflow import __version__
 from tiflow.security.tls import Tls
 from tiflow.views.diagnosis import HostInfo
 
-TRUSTED_MAX = 32  #: fingerprints in an answer, whose size is limited
+TRUSTED_MAX = 32  #: maximum number of fingerprints in a reply, because its size is limited
 
 
 def host_info(tls: Tls | None, data_dir: str = "", **more: Any) -> HostInfo:
-    """Return what all processes know, with `more` fields."""
+    """Return the fields that every kind of process reports, plus the fields in `more`."""
     found: dict[str, Any] = {}
     with suppress(OSError):
         found["files_open"] = os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from random import Random
 from typing import NamedTuple
 
-#: redirects that are followed in a row. The limit keeps masters that name each other from hiding the real leader
+#: Maximum number of consecutive redirects. The limit keeps masters that redirect to each other from hiding the real
+#: leader.
 REDIRECTS_MAX = 2
 REDIRECT_PAUSE_S_MAX = 0.05
 
@@ -37,7 +38,7 @@ class LeaderSearch:
         self._backoff = backoff
         self._rng = rng
         self._last_failure: dict[str, int] = {}  #: by address: the value of `failures` after its last attempt
-        self._redirects = 0  #: followed in a row
+        self._redirects = 0  #: number of consecutive redirects that were followed
 
     def failed(self, address: str, leader: str = "", *, spread_s: float = 0.0) -> float:
         """Choose the next address, and return the pause before the next attempt, in seconds.
@@ -45,7 +46,7 @@ class LeaderSearch:
         Args:
             address: The master that did not answer, or is not the leader.
             leader: The address of the leader according to that master, if it has named one.
-            spread_s: Up to this time is added at random while the leader is unknown. It keeps the executors of a
+            spread_s: Maximum random jitter that is added while the leader is unknown. It keeps the executors of a
                 large cluster from overloading the masters during an election.
         """
         self.failures += 1

@@ -1,4 +1,4 @@
-"""What callers say about themselves in the metadata of a call."""
+"""The metadata keys with which callers identify themselves and set options for a call."""
 
 import getpass
 import os
@@ -7,16 +7,16 @@ import sys
 
 from tiflow.spec.model import BY_CHARS_MAX
 
-# keys of the metadata; those without `-bin` only allow ASCII
+# Keys without the suffix `-bin` allow only ASCII values.
 AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
-FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
-ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
+FORWARDED = "tiflow-forwarded"  #: name of the follower that forwarded the call; a call is forwarded only once
+ON_BEHALF = "tiflow-principal-bin"  #: the principal and host on whose behalf a follower calls, in msgpack
 RENEWS = "tiflow-renewal-bin"  #: the proof of an executor that renews its certificate; see `prove_renewal`
 PROJECT = "tiflow-project"  #: see `Caller.project`
-#: the caller sends further requests in this stream, each after the last reply. The value is the time limit of each
-#: request in whole seconds
+#: The caller sends more requests in this stream, each after the previous reply. The value is the time limit of each
+#: request in whole seconds.
 STAYS_OPEN = "tiflow-stays-open"
-STALE = "tiflow-stale"  #: the caller accepts an answer from the copy of a follower
+STALE = "tiflow-stale"  #: the caller accepts an answer from a follower's copy of the state
 USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
 
 

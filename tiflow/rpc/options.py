@@ -12,7 +12,7 @@ CHANNEL_OPTIONS = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
-    ("grpc.min_reconnect_backoff_ms", 2_000),  # in fact the time limit of a connection attempt
+    ("grpc.min_reconnect_backoff_ms", 2_000),  # despite its name, the time limit of a connection attempt
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # finds a moved pod sooner (default: 30 s)
     # Firewalls drop idle connections silently. Pings prevent that, and detect a dead connection within 9 s, which is
     # before a call fails.
@@ -22,7 +22,7 @@ CHANNEL_OPTIONS = (
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),  # unlimited
 )
-#: options of all servers; by default, they close connections on which clients ping as above
+#: options for all servers. By default, a server would close the connections of clients that ping as often as above
 SERVER_OPTIONS = (
     ("grpc.so_reuseport", 0),  # a second process on the port must fail, not share it
     # After this many new calls (default: 32), gRPC continues in its thread pool, where a flood starves the other

@@ -7,7 +7,7 @@ from tiflow.rpc.api import Task
 
 
 def own_task() -> Task | None:
-    """Return the current task; None outside of tasks. It changes, because a worker process runs many tasks."""
+    """Return the current task, or None outside a task. The result varies, because a worker runs many tasks."""
     variables = task_variables()
     cluster_id = os.environ.get("TIFLOW_CLUSTER_ID")
     if not cluster_id:

@@ -1,4 +1,4 @@
-"""Calls that any master can answer, and for which a person waits."""
+"""Asks several masters at once. This is for calls that any master can answer and that a person is waiting for."""
 
 import queue
 import time
@@ -14,15 +14,18 @@ from tiflow.rpc.to_masters import ATTEMPT_S_MAX, MasterChannel
 Reply = TypeVar("Reply")
 
 HEAD_START_S = 0.15  #: time after which the other masters are asked, too
-BETTER_S = 0.3  #: how long to wait for a good reply after another one
+BETTER_S = 0.3  #: how long to wait for a good reply after receiving a poor one
 LAST_TRY_S = 0.1
 
 
 def race(
     masters: MasterChannel, request: api.Request[Reply], is_good: Callable[[Reply], bool], timeout_s: float = inf
 ) -> Reply:
-    """Like `MasterChannel.call`, but a master that hangs costs almost no time. Return the first good reply, or else
-    the first one: a master that is cut off knows less than the others. Its master becomes the preferred one."""
+    """Like `MasterChannel.call`, but a master that hangs costs almost no time.
+
+    Return the first reply that satisfies `is_good`, because a master that is cut off knows less than the others. If
+    no reply is good, return the first reply. The master that sent the returned reply becomes the preferred master.
+    """
     kind, data = type(request), api.encode_request(request)
     first = masters.preferred
     waiting = list(dict.fromkeys((first, *masters.addresses)))
@@ -33,13 +36,17 @@ def race(
     limit_s, until_s = min(timeout_s, ATTEMPT_S_MAX), time.monotonic() + timeout_s
     try:
         while waiting or calls:
-            for address in [first] if first in waiting else waiting.copy():
+            to_ask = [first] if first in waiting else waiting.copy()
+            for address in to_ask:
                 waiting.remove(address)
                 method = masters.channel(address).unary_unary(api.path(kind))
                 calls[address] = method.future(data, timeout=limit_s, metadata=masters.metadata(address))
                 calls[address].add_done_callback(lambda _, address=address: done.put(address))
+            wait_s = HEAD_START_S
+            if not waiting:
+                wait_s = max(0.0, until_s - time.monotonic())
             try:
-                address = done.get(timeout=HEAD_START_S if waiting else max(0.0, until_s - time.monotonic()))
+                address = done.get(timeout=wait_s)
                 reply = api.decode_reply(kind, calls.pop(address).result())
             except queue.Empty:
                 if not waiting:

@@ -1,4 +1,4 @@
-"""The routes from a client to an executor or a blob holder: a direct call if possible, and else a relay.
+"""The routes from a client to an executor or a blob holder: a direct call if possible, otherwise a relay.
 
 Clients often cannot reach executors, for example from outside Kubernetes, and an executor's address may even lead to
 another process. So a client first probes the address. Unless the expected executor answers, a master relays the call.
@@ -20,10 +20,10 @@ from tiflow.spec.data.blobs import Route
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
-else:  # most commands do not need it
+else:  # most commands do not need this import
     pb = Deferred("tiflow.rpc.tiflow_pb2")
 
-PROBE_WAIT_S = 0.3  #: after this time a master is used, while the probe continues
+PROBE_WAIT_S = 0.3  #: after this time the call goes through a master, while the probe continues
 PROBE_S_MAX = 5.0
 PROBE_AGAIN_S = 10.0
 
@@ -58,8 +58,9 @@ class Router:
         self._masters = masters
         self._probes: dict[str, _Probe] = {}  #: by address
         after_fork(self._forget_probes)
-        self._was_direct = True  #: whether the last executor was found; if not, the next probe is not awaited
-        self.last_relay = ""  #: address of the master that has relayed last
+        #: whether the last probe found its executor; if not, calls do not wait for the next probe
+        self._was_direct = True
+        self.last_relay = ""  #: address of the master that relayed the last call
 
     def _forget_probes(self) -> None:
         self._probes = {}

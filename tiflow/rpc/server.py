@@ -1,4 +1,4 @@
-"""What a gRPC call shows about its caller, and the guard in front of the services of a server."""
+"""Identifies the caller of a gRPC call, and guards the services of a server."""
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
@@ -24,7 +24,7 @@ KNOWN_MAX = 4_096  #: certificates whose principal is cached
 
 
 class Connections:
-    """Identifies callers by what their connection proves. `addresses` are those of this server."""
+    """Identifies callers by the credentials of their connection. `addresses` are this server's own addresses."""
 
     def __init__(self, credentials: Credentials, addresses: Iterable[str]) -> None:
         self.uses_tls = isinstance(credentials, Tls)
@@ -34,8 +34,10 @@ class Connections:
         self.by_verified_certificate = lru_cache(KNOWN_MAX)(self._by_verified_certificate)
 
     def identify(self, context: Any, metadata: Mapping[str, Any]) -> Principal | None:
-        """Return the caller; None if its connection proves nothing. Raises the errors of `Tls.identify`
-        and `LocalKey.identify`."""
+        """Return the caller, or None if its connection is not authenticated.
+
+        Raises the errors of `Tls.identify` and `LocalKey.identify`.
+        """
         if not self.uses_tls:
             agent = metadata.get("user-agent", "")
             return self.by_proof(agent) if MARK in agent else None
@@ -49,7 +51,7 @@ class Connections:
         return self._credentials and self._credentials.stamp()
 
     def _by_proof(self, proof: Any, stamp: object = None) -> Principal | None:
-        """`stamp` only keys the cache, because a connection can outlive the trust in the CA of its certificate."""
+        """Identify a caller. `stamp` is only a cache key: a connection can outlive our trust in its CA."""
         if isinstance(self._credentials, LocalKey):
             return self._credentials.identify(proof, self._ports)
         principal = self._credentials.identify(proof) if self._credentials else None
@@ -70,7 +72,7 @@ async def read_request(context: Any) -> Any:
 
 
 class Uploads:
-    """Limits the requests that arrive at the same time: gRPC buffers each of them, however slowly it comes."""
+    """Limits concurrent uploads of requests, because gRPC buffers each request, however slowly it arrives."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -87,9 +89,12 @@ class Uploads:
 
 
 class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """Stands in for a server when services are added. Each of their calls runs within `admit("Service/Method",
-    context)`, which refuses it by raising TiflowError. It yields the request if it has read it; nothing is read
-    before. An interceptor would also slow down other calls."""
+    """Takes the place of a server when services are added, and guards all of their calls.
+
+    Each call runs within `admit("Service/Method", context)`, which refuses the call by raising TiflowError. Nothing
+    is read from the call before `admit` runs. If `admit` reads the request, it yields that request. We do not use an
+    interceptor, because it would also slow down other calls.
+    """
 
     def __init__(self, server: Any, admit: Callable[[str, Any], AbstractAsyncContextManager[Any]]) -> None:
         self._admit = admit
@@ -103,9 +108,9 @@ class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         handler = next(filter(None, (one.service(call) for one in self._services)), None)
         if handler is None:
             return None
-        kind = "_".join(
-            "stream" if many else "unary" for many in (handler.request_streaming, handler.response_streaming)
-        )
+        request_kind = "stream" if handler.request_streaming else "unary"
+        response_kind = "stream" if handler.response_streaming else "unary"
+        kind = f"{request_kind}_{response_kind}"
         serve, name = getattr(handler, kind), call.method.rpartition(".")[2]
 
         async def guarded(requests: Any, context: Any) -> Any:

@@ -22,9 +22,9 @@ from tiflow.errors import (
 )
 
 ERROR_KEY = "tiflow-error"  #: key in the trailing metadata for the class of the error
-DETAILS_BYTES_MAX = 2_000  #: length of an error's text; gRPC drops replies with more than 8 KiB in percent-encoding
-UNSENT = "failed to connect to all addresses"  #: begins the details of a call that has not left this process
-LEADER_KEY = "tiflow-leader"  #: key in the trailing metadata for the leader's address of NotLeader
+DETAILS_BYTES_MAX = 2_000  #: maximum error text; gRPC drops replies that exceed 8 KiB after percent-encoding
+UNSENT = "failed to connect to all addresses"  #: prefix of the error details if a call never left this process
+LEADER_KEY = "tiflow-leader"  #: key in the trailing metadata for the leader's address in a NotLeader error
 
 Metadata: TypeAlias = Sequence[tuple[str, Any]]
 #: the status codes of the gRPC protocol, in the order of their numbers
@@ -38,7 +38,7 @@ StatusCode = Enum(
 
 
 class CallError(Exception):
-    """The status of a failed call of a client. It has the methods of `grpc.RpcError`, which servers get instead."""
+    """The status of a client's failed call. It mimics `grpc.RpcError`, which calls made by servers raise."""
 
     def __init__(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
         super().__init__(code, details)
@@ -59,7 +59,8 @@ async def abort(context: Any, error: TiflowError, more: Metadata = ()) -> NoRetu
     import grpc
 
     details = " ".join(str(error)[: 10 * DETAILS_BYTES_MAX].split()) or type(error).__name__
-    if len(data := details.encode(errors="replace")) > DETAILS_BYTES_MAX:
+    data = details.encode(errors="replace")
+    if len(data) > DETAILS_BYTES_MAX:
         details = f"{data[:DETAILS_BYTES_MAX].decode(errors='ignore')} …"
     await context.abort(grpc.StatusCode[error.code], details, (*trailing_metadata(error), *more))
     raise AssertionError("context.abort returned")
@@ -88,8 +89,8 @@ def from_rpc_error(error: CallError, *, write: bool) -> TiflowError:
         return OutcomeUnknown(reason(details)) if write and not unsent else Unavailable(reason(details))
     if code == "UNIMPLEMENTED":
         return FailedPrecondition(
-            "the server is not a tiflow master, but for example an executor; TIFLOW_MASTER_ADDRS must name the gRPC "
-            "ports of the masters, 10240 by default"
+            "the server is not a tiflow master (it may be an executor); set TIFLOW_MASTER_ADDRS to the gRPC ports "
+            "of the masters, 10240 by default"
         )
     if code == "UNAUTHENTICATED" and "host" in details:
         return Unavailable(OTHER_HOST)  # another address may work

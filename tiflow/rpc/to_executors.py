@@ -19,7 +19,7 @@ from tiflow.spec.data.blobs import Route
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
-else:  # most commands do not need it
+else:  # most commands do not need this import
     pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 Reply = TypeVar("Reply")
@@ -33,7 +33,7 @@ TICKETS_MAX = 10_000
 
 
 class DamagedResult(Unavailable):
-    """The received result does not have the size or the digest that its task has reported."""
+    """The received result does not match the size or the digest that its task reported."""
 
 
 class Interrupted(Unavailable):
@@ -41,7 +41,7 @@ class Interrupted(Unavailable):
 
 
 class Canceled(Unavailable):
-    """This process has ended the call."""
+    """This process canceled the call."""
 
 
 class _TicketEnded(Unavailable):
@@ -65,8 +65,8 @@ class ExecutorChannels:
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
         self._router = Router(masters)
-        self._uids: dict[str, str] = {}  #: of executors by address, according to the masters
-        self._tickets: dict[tuple[str, int], bytes] = {}  #: by the uids of executor and job
+        self._uids: dict[str, str] = {}  #: executor uids by address, according to the masters
+        self._tickets: dict[tuple[str, int], bytes] = {}  #: by executor uid and job uid
 
     def fetch(
         self, address: str, uid: str, request: pb.FetchRequest | pb.StoredRequest, size_bytes: int, sha256: str
@@ -84,7 +84,7 @@ class ExecutorChannels:
         with closing(self._read(address, uid, method, request, timeout_s)) as chunks:
             for chunk in chunks:
                 received.write(chunk.data)
-                if received.tell() > size_bytes:  # the task may have replaced its file by an endless one
+                if received.tell() > size_bytes:  # the task may have replaced its file with an endless one
                     break
         data = received.getvalue()
         if len(data) != size_bytes or hashlib.sha256(data).hexdigest() != sha256:
@@ -114,8 +114,11 @@ class ExecutorChannels:
                     raise
 
     def logs(self, address: str, uid: str, request: pb.LogsRequest) -> Iterator[pb.LogChunk]:
-        """Yield the output of a task; with `follow`, until its attempt ends. Moves `request` forward, so that it
-        can be repeated. Raises NotFound if there is no output, or Unavailable."""
+        """Yield the output of a task; with `follow`, until its attempt ends.
+
+        The offsets in `request` are advanced, so that repeating the request continues where it stopped. Raises
+        NotFound if there is no output, or Unavailable.
+        """
         while True:
             resumable = False
             try:
@@ -135,7 +138,7 @@ class ExecutorChannels:
         return self._read(address, "", "Output", request, timeout_s, on_call)
 
     def ask_holder(self, holder: Route, request: api.HolderRequest[Reply]) -> Reply:
-        """Return the reply of a holder of blobs. Raises the holder's error, or Unavailable."""
+        """Return the reply of a blob holder. Raises the holder's error, or Unavailable."""
         for route in self._router.routes(holder, lambda: holder.ticket):
             path, metadata = holder_call(route, type(request))
             proof = self._masters.metadata(route.address) if route.is_master else metadata
@@ -165,7 +168,7 @@ class ExecutorChannels:
         `on_call` receives each gRPC call, so that another thread can cancel the call.
 
         Raises:
-            NotFound: This very executor says so.
+            NotFound: The executor itself reported that it does not have the data.
             Unavailable: No route works.
         """
         executor = Route(uid or self._uid_at(address), address)
@@ -189,7 +192,7 @@ class ExecutorChannels:
         if method == "FetchStored" and refusals:
             raise refusals[0]
         reasons = "; ".join(dict.fromkeys(map(str, errors)))
-        raise Unavailable(f"executor {address} answers neither directly nor through a master: {reasons}")
+        raise Unavailable(f"cannot reach executor {address} directly or through a master: {reasons}")
 
     def _read_by(self, route: Route, read: _Read) -> Generator[Any, None, None]:
         times_closed = self._masters.times_closed

@@ -1,8 +1,8 @@
 """Calls from a client to the masters, with retries until one of them answers.
 
 Commands are idempotent, so a call with an unknown outcome is repeated, unless it is not `repeatable`. A master that
-is not the leader returns the leader's address (NotLeader), which is tried next. A follower forwards calls, which
-takes time, so a client that makes many calls looks for the leader in the background.
+is not the leader returns the leader's address (NotLeader), which is tried next. A follower can also forward calls to
+the leader. Forwarding takes time, so a client that makes many calls looks for the leader in the background.
 """
 
 import os
@@ -39,16 +39,17 @@ Reply = TypeVar("Reply")
 
 TIMEOUT_S = 15.0
 ATTEMPT_S_MAX = 5.0  #: time limit per attempt, so that a silent host leaves time for others
-FIRST_ATTEMPT_S_MAX = 2.0  #: the same while there are masters that were not tried yet
-STREAM_S_MAX = 10.0  #: time after which a stream is reopened, because a silent one may be dead
-SLOW_S = 2.0  #: time after which a person is told why a call waits
+FIRST_ATTEMPT_S_MAX = 2.0  #: time limit per attempt while some masters have not been tried yet
+STREAM_S_MAX = 10.0  #: time after which a stream is reopened, because a silent stream may be dead
+SLOW_S = 2.0  #: time after which the user is told why a call is waiting
 BREAKS_MAX = 2
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round of attempts
-LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0  #: calls and time between two searches for the leader, at least
+#: minimum number of calls, and minimum time, between two searches for the leader
+LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0
 
 
 class Stop(threading.Event):
-    """An event with which another thread ends the attempts of a request. Setting it also cancels a stream."""
+    """An event that lets another thread stop the retries of a request. Setting it also cancels a stream."""
 
     _call: Any = None
 
@@ -72,9 +73,9 @@ class MasterChannel:
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         tls: Certificates for TLS. Default: the CA whose fingerprint is in the token, if it has one.
-        token: See `ClientToken`. A client with a certificate uses only a token that is given here.
+        token: See `ClientToken`. A client with a certificate uses a token only if it is passed here.
         token_file: The file with the token of `context`.
-        context: Name of the context that has these settings, if any.
+        context: Name of the context that these settings come from, if any.
         project: See `Caller.project`.
         anonymous: Whether to send no token, not even one that is saved or in the environment.
         renewal: The proof with which an anonymous executor renews its certificate.
@@ -97,7 +98,7 @@ class MasterChannel:
         self.addresses = tuple(addresses)
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
-        self.given_tls = self._tls = tls  #: without the CA that a token names
+        self.given_tls = self._tls = tls  #: `given_tls` does not include the CA that a token names
         has_certificate = tls is not None and tls.cert_path
         self.context = context
         self.project = project
@@ -108,18 +109,19 @@ class MasterChannel:
         if renewal:
             self._without_token = ((RENEWS, renewal),)
         self._channels: dict[tuple[str, bool], Channel] = {}  #: by the arguments of `channel`
-        self._stamp = 0  #: of the certificates with which `_channels` were opened
-        self._replaced: list[Channel] = []  #: the channels of the previous certificates, which may still have calls
+        self._stamp = 0  #: stamp of the certificates with which `_channels` were opened
+        #: channels opened with earlier certificates; they may still have active calls
+        self._replaced: list[Channel] = []
         self.times_closed = 0  #: lets a caller see that `close` has ended its call
         self.gone = ""  #: why the cluster will never answer again; "": it may answer
         self.preferred = self.addresses[0]  #: address of the master that is tried first
-        self.stale_address = ""  #: of a master that may answer reads from its own copy
+        self.stale_address = ""  #: address of a master that may answer reads from its own copy of the state
         self.on_slow: Callable[[], None] = lambda: None  #: called while masters answer, but cannot process a call
-        self.why_unavailable: Callable[[], str] = lambda: ""  #: for the error of such a call; "": unknown
-        self._calls = 0  #: since a search for the leader was last considered
+        self.why_unavailable: Callable[[], str] = lambda: ""  #: explains why such a call failed; "": unknown
+        self._calls = 0  #: number of calls since a search for the leader was last considered
         self._searched_s = float("-inf")
         self.has_answered = False  #: whether a call has ever succeeded
-        #: gets the error of a read that is about to fail in an outage, and returns whether to try again
+        #: called with the error of a read that is about to fail in an outage; returns whether to try again
         self.goes_on: Callable[[TiflowError], bool] = lambda _: False
 
     def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
@@ -136,13 +138,16 @@ class MasterChannel:
     def only(self, address: str, timeout_s: float) -> "MasterChannel":
         """Return a new channel to one master, with the same credentials."""
         channel = MasterChannel((address,), timeout_s, tls=self.tls, context=self.context, project=self.project)
-        if self.trusts(address):  # otherwise it has at most the token that is saved for this address
+        if self.trusts(address):  # otherwise the channel uses only a token that is saved for this address
             channel._token = self._token
         return channel
 
     def trusts(self, address: str) -> bool:
-        """Whether a master that another one has named gets the credentials. Without TLS nothing proves that it
-        belongs to the cluster of a context: behind a tunnel, its address is that of another process."""
+        """Whether to send the credentials to a master that another master has named.
+
+        Without TLS, nothing proves that the named master belongs to the context's cluster. Behind a tunnel, for
+        example, its address leads to a different process.
+        """
         return not self.context or self.uses_tls or address in self.addresses
 
     def call(
@@ -157,7 +162,7 @@ class MasterChannel:
 
         Args:
             request: The request.
-            timeout_s: Time after which the call fails. Default: that of the channel.
+            timeout_s: Time after which the call fails. Defaults to the channel's timeout.
             done_if: Error that shows that an earlier attempt of the same write succeeded, for example NotFound for
                 a deletion. The reply is then None.
             stop: Once this is set, no further attempt is made.
@@ -172,7 +177,7 @@ class MasterChannel:
         attempts = _Attempts(self, timeout_s or self.timeout_s)
         while True:
             if stop is not None and stop.is_set():
-                raise OutcomeUnknown("the request was given up")
+                raise OutcomeUnknown("the request was abandoned")
             address = attempts.address
             metadata = self.metadata(address)
             try:
@@ -185,8 +190,10 @@ class MasterChannel:
             except CallError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
-                if not kind.repeatable and isinstance(unknown := from_rpc_error(error, write=True), OutcomeUnknown):
-                    raise OutcomeUnknown(f"{unknown}; check whether the request has taken effect") from None
+                if not kind.repeatable:
+                    failure = from_rpc_error(error, write=True)
+                    if isinstance(failure, OutcomeUnknown):
+                        raise OutcomeUnknown(f"{failure}; check whether the request has taken effect") from None
                 try:
                     attempts.failed(address, error, write=write)
                 except TiflowError as verdict:
@@ -199,14 +206,15 @@ class MasterChannel:
                 return api.decode_reply(kind, reply)
 
     def _has_new_token(self, error: CallError, address: str, sent: object) -> bool:
-        """Whether a call was refused because the file of its token was written only in the meantime."""
+        """Whether a call was refused, and the token has changed since, for example because its file was written."""
         return error.code() is StatusCode.UNAUTHENTICATED and self.metadata(address) != sent
 
     def _count_call(self) -> None:
         self._calls += 1
         if self._calls < LEADER_SEARCH_CALLS:
             return
-        self._calls = 0  # even without a search, or the first call after each pause would compete with one
+        # reset even without a search; otherwise the first call after each pause would compete with a search
+        self._calls = 0
         if time.monotonic() >= self._searched_s + LEADER_SEARCH_S:
             self._searched_s = time.monotonic()
             if len(self.addresses) > 1:
@@ -236,9 +244,11 @@ class MasterChannel:
     ) -> Generator[Reply, None, None]:
         """Yield the messages of a stream until a master ends it, or until `stop` is set.
 
-        If the stream breaks or lasts `limit_s`, it is reopened with a new `request()`. Raises the errors of
-        `call`; the timeout restarts with each message. With `moves`, it is also reopened when the leader was found.
-        A stream without `limit_s` makes no progress by being reopened, so its timeout restarts only a few times.
+        If the stream breaks or has lasted `limit_s`, it is reopened with a new `request()`. With `moves`, it is also
+        reopened when the leader has been found.
+
+        Raises the same errors as `call`. The timeout restarts with each message. A stream without `limit_s` makes no
+        progress by being reopened, so its timeout restarts only a few times.
         """
         attempts, breaks = _Attempts(self, self.timeout_s), 0
         while True:
@@ -279,8 +289,11 @@ class MasterChannel:
 
     @property
     def tls(self) -> Tls | None:
-        """The certificates for TLS. The CA that the token names is fetched at the first use, and again when the file
-        of the token names another CA. That can raise Unavailable or Unauthenticated."""
+        """The certificates for TLS.
+
+        The CA that the token names is fetched on first use, and again when the token file names another CA. Fetching
+        it can raise Unavailable or Unauthenticated.
+        """
         if not (self._token and self._fingerprint):
             return self._tls
         named = self._token.authority() or self._fingerprint
@@ -310,9 +323,9 @@ class MasterChannel:
         self.close()
 
     def channel(self, address: str, *, to_master: bool = True) -> Channel:
-        """Return a channel to a master or an executor. This is the one cache of all channels of a client.
+        """Return a channel to a master or an executor. All channels of a client are cached here.
 
-        It has no lock, which another thread could hold during a fork."""
+        The cache has no lock, because another thread could be holding the lock during a fork."""
         if self.gone:
             raise FailedPrecondition(self.gone)
         tls = self.tls
@@ -340,7 +353,7 @@ class _Attempts:
         self._untried = set(master.addresses)
         self._distrusted: dict[str, str] = {}  #: address → problem with the certificate
         self._hung_up = ""  #: address of a server that has closed a connection without TLS
-        self._answer: TiflowError | None = None  #: the last one from a master, for example that there is no leader
+        self._answer: TiflowError | None = None  #: the last error from a master, for example that there is no leader
         self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
 
     @property
@@ -354,13 +367,14 @@ class _Attempts:
 
     def succeeded(self, address: str) -> None:
         self._master.has_answered = True
-        if address != self._first:  # otherwise a search for the leader may have found a better one
+        if address != self._first:  # otherwise a search for the leader may have found a better address
             self._master.preferred = self._first = address
 
     def failed(self, address: str, failure: Any, *, write: bool = False) -> None:
         """Process a failed attempt. Pause if another attempt makes sense; otherwise raise the final error."""
         error = from_rpc_error(failure, write=write)
-        if isinstance(error, Unauthenticated) and (name := self._master.context):
+        name = self._master.context
+        if isinstance(error, Unauthenticated) and name:
             raise Unauthenticated(
                 f"context {name}: {str(error).partition('; set TIFLOW_TOKEN')[0]}; `tiflow config set-context {name} "
                 "--token-stdin` stores another token"
@@ -432,15 +446,15 @@ class _Attempts:
         remedy = "see `tiflow config list -o wide`" if context else "check these addresses"
         if not context and self._master.addresses[0] == DEFAULT_ADDRESS:
             if not os.environ.get("TIFLOW_MASTER_ADDRS"):
-                remedy = "name its masters in TIFLOW_MASTER_ADDRS"
+                remedy = "set TIFLOW_MASTER_ADDRS to the addresses of its masters"
             remedy += ", or start one with `tiflow dev`"
         if self._hung_up and _speaks_tls(self._hung_up):  # so a retry is useless
-            how = (
-                f"`tiflow config set-context {context} --ca-path FILE`" if context else "--ca-path or TIFLOW_CA_PATH"
-            )
+            how = "--ca-path or TIFLOW_CA_PATH"
+            if context:
+                how = f"`tiflow config set-context {context} --ca-path FILE`"
             return InvalidArgument(
-                f"ca-path: is missing, but {self._hung_up} uses TLS; use a token from `tiflow token create`, which "
-                f"names the CA, or name the CA with {how}"
+                f"ca-path: is required, because {self._hung_up} uses TLS; use a token from `tiflow token create`, "
+                f"which identifies the CA, or specify the CA with {how}"
             )
         return Unavailable(f"no master answered at {listed}: {error}; is the cluster up? {remedy}")
 

@@ -22,7 +22,7 @@ Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
 
 LEADER_CALL_S = 10.0
 RETIRED_S = 600.0
-CHANNELS_MAX = 1_000  #: number of channels; above it, the least recently used one is closed
+CHANNELS_MAX = 1_000  #: maximum number of channels; beyond it, the least recently used channel is closed
 
 
 class Channels:
@@ -81,7 +81,7 @@ class Channels:
         return answers
 
     async def ask_holder(self, route: Route, request: api.HolderRequest[Reply], timeout_s: float) -> Reply:
-        """Send a request to a holder of blobs, or to a master that relays it. Raises TiflowError."""
+        """Send a request to a blob holder, or to a master that relays it. Raises TiflowError."""
         path, metadata = holder_call(route, type(request))
         call = self._channel(route.address, to_master=route.is_master).unary_unary(path)
         try:
@@ -110,14 +110,17 @@ class Channels:
         return await asyncio.to_thread(self._credentials.explain, address, details) or details
 
     async def close(self) -> None:
-        """Close all channels. A later call opens a new one, because a stopping server may still serve a request."""
+        """Close all channels. A later call opens a new channel, because a stopping server may still be serving."""
         channels = (*self._old, *self._channels.values())
         self._old, self._channels = {}, {}
         for channel in channels:
             await channel.close()
 
     def _channel(self, address: str, *, to_master: bool = True) -> grpc.aio.Channel:
-        if self._credentials is not None and (stamp := self._credentials.stamp()) != self._stamp:
+        stamp = self._stamp
+        if self._credentials is not None:
+            stamp = self._credentials.stamp()
+        if stamp != self._stamp:
             self._stamp = stamp
             self._retire(*self._channels.values())
             self._channels.clear()
@@ -130,7 +133,7 @@ class Channels:
         return channel
 
     def _retire(self, *channels: grpc.aio.Channel) -> None:
-        """Keep channels for a while, for their calls. gRPC closes one that has no reference."""
+        """Keep replaced channels for a while, so that their calls can finish. gRPC closes unreferenced channels."""
         now_s = time.monotonic()
         self._old = {one: since_s for one, since_s in self._old.items() if now_s - since_s < RETIRED_S}
         self._old |= dict.fromkeys(channels, now_s)
@@ -148,7 +151,7 @@ class Masters:
         self.follow(addresses[0], addresses)
 
     def follow(self, leader: str, addresses: Sequence[str]) -> None:
-        """Direct calls to `leader`, which the session has found. `addresses` are those of all masters."""
+        """Send future calls to `leader`, which the session has found. `addresses` lists all masters."""
         self.addresses = list(addresses)
         self._search = LeaderSearch([leader, *addresses], Backoff(0.0, 0.0))
 

@@ -1,13 +1,13 @@
-"""The stores of blobs: data that is too large for the Raft log, named by its SHA-256.
+"""Storage for blobs: data that is too large for the Raft log and is addressed by its SHA-256.
 
 Each executor and each master has a store, and is called the *holder* of its blobs. A client writes a blob to one
-holder, and the leader (`tiflow.master.blobs`) lets a holder on another machine copy the blob. Executors fetch the
+holder, and the leader (`tiflow.master.blobs`) tells a holder on another machine to copy the blob. Executors fetch the
 blobs that their tasks need from other holders, directly or through a master.
 
-Holders report which blobs they have, and remove the blobs that the leader names. None of this is in the Raft log. A
-new leader learns it from the holders, from the clients and from its jobs.
+Holders report which blobs they have, and remove blobs when the leader tells them to. None of this is in the Raft log.
+A new leader rebuilds this information from the holders, the clients and its jobs.
 
-A store has the blobs of one history of one cluster at a time. Those of other histories are set aside: they stay on
+A store serves the blobs of one history of one cluster at a time. Blobs of other histories are set aside: they stay on
 the disk, but are neither reported nor removed (see `files`).
 
 The modules, from the network down to the disk:

@@ -1,7 +1,7 @@
 """The blobs on the disk of a holder. Methods block, and raise OSError.
 
     <root>/<project>.<secret>.<history>/<sha256>     a complete blob
-    <root>/<project>.<secret>.<history>/….tmp        one that is arriving
+    <root>/<project>.<secret>.<history>/….tmp        a blob that is still arriving
 
 Each directory belongs to one history of one cluster (`sched.state.model.History`), and only that history uses and
 removes its files. A restored cluster gets hard links to the blobs of the histories from which it descends. A restore
@@ -23,14 +23,14 @@ from tiflow.base.files import sync_directory
 from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Blob
 
-SYNC_BYTES = 16 << 20  #: a longer queue of writes would delay the fsyncs of Raft on the same disk
-SPARE_BYTES_MAX = 1 << 30  #: a twentieth of the disk, at most this much, is left for results and logs
+SYNC_BYTES = 16 << 20  #: sync after this many bytes; a longer write queue would delay Raft's fsyncs on the same disk
+SPARE_BYTES_MAX = 1 << 30  #: a twentieth of the disk, up to this limit, is left free for results and logs
 
 _is_digest = re.compile("[0-9a-f]{64}").fullmatch
 
 
 class Damaged(Exception):
-    """A blob does not have the content that its name promises."""
+    """The content of a blob does not match its digest."""
 
 
 class Incoming:
@@ -44,7 +44,7 @@ class Incoming:
         self._hash = hashlib.sha256()
 
     def append(self, data: bytes | memoryview) -> None:
-        """Add the next bytes. After the last ones, the file is durable and has its name. Raises Damaged."""
+        """Append data. After the last bytes, the file is synced and gets its final name. Raises Damaged."""
         before, size = self.offset, self._blob.size_bytes
         with open(self._draft, "ab") as file:
             file.write(data)
@@ -86,7 +86,7 @@ def _directories(root: str) -> list[tuple[str, str, Path]]:
 
 
 class BlobFiles:
-    """The files below `root`. `reserve_bytes`: free space below which the process stops working."""
+    """The blob files under `root`. The process stops working if less than `reserve_bytes` of the disk is free."""
 
     def __init__(self, root: str, reserve_bytes: int) -> None:
         self.root = root
@@ -96,8 +96,11 @@ class BlobFiles:
         self._making = threading.RLock()
 
     def open(self, lineage: Sequence[str]) -> set[Key]:
-        """Use the directories of the last of these histories, which inherits the blobs of the others. Remove its
-        incomplete files, and return its blobs. After an error or a crash, it can be called again."""
+        """Open the directories of the last history in `lineage`, and return its blobs.
+
+        That history inherits the blobs of the earlier histories, and its incomplete files are removed. After an error
+        or a crash, this method can be called again.
+        """
         with self._making:  # a canceled call may still be running in another thread
             return self._open(lineage)
 
@@ -128,7 +131,7 @@ class BlobFiles:
         sync_directory(self._directories[project])
 
     def intact_files(self, lineage: Sequence[str]) -> Iterator[tuple[Key, Path]]:
-        """Yield the blobs that `open` would find, without damaged ones, and change nothing. A blob may repeat."""
+        """Yield the undamaged blobs that `open` would find, without changing anything. A blob may appear twice."""
         for project, owner, directory in _directories(self.root):
             if owner and owner not in lineage:
                 continue
@@ -162,7 +165,7 @@ class BlobFiles:
         return disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes - spare_bytes
 
     def read(self, key: Key, offset: int, size_bytes: int) -> bytes:
-        """Raises Damaged if the file is missing or too short."""
+        """Read part of a blob. Raises Damaged if the file is missing or too short."""
         try:
             with open(self.path(key), "rb", buffering=0) as file:
                 data = os.pread(file.fileno(), size_bytes, offset)
@@ -188,7 +191,7 @@ class BlobFiles:
 
     def remove(self, key: Key) -> None:
         with suppress(FileNotFoundError):
-            # a file that was cut is listed with its wrong size, and a good copy may have replaced it since
+            # a truncated file is listed with its wrong size, and a good copy may have replaced it since
             if os.stat(self.path(key)).st_size == key.blob.size_bytes or not self._has_digest(key):
                 os.unlink(self.path(key))
 

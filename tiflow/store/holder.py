@@ -1,4 +1,4 @@
-"""A holder: serves its store to others, copies blobs from other holders, and reports to the leader."""
+"""The holder of a store. It serves the store's blobs, copies blobs from other holders, and reports to the leader."""
 
 import asyncio
 import os
@@ -23,11 +23,11 @@ from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, P
 from tiflow.spec.model import Blob
 from tiflow.store.local import DamagedBlob, Store
 
-READ_S_MAX = 60.0  #: for one part; the source may first have to check a large file
-REPORTED_S_MAX = 0.5  #: time that a reply waits for the report of its changes
+READ_S_MAX = 60.0  #: time limit for reading one part; the source may first have to verify a large file
+REPORTED_S_MAX = 0.5  #: how long a reply waits for its changes to be reported to the leader
 RETRY_S = 0.2
 IDLE_S = 3_600.0
-ELECTION_S_MAX = 10.0  #: time for which a hand-over that has begun waits for a new leader
+ELECTION_S_MAX = 10.0  #: how long a hand-over in progress waits for a new leader
 
 Report: TypeAlias = Callable[[api.ReportBlobs], Awaitable[Orders]]
 
@@ -46,12 +46,12 @@ def _no_result(result: ResultFile, sha256: str) -> BinaryIO:
 
 
 class Holder:
-    """The methods with a request raise TiflowError. `run` must be active.
+    """Serves one store. `run` must be running, and the methods that handle requests raise TiflowError.
 
     Args:
         id: See `Route.holder`.
         report: Sends a report to the leader.
-        relays: Returns the addresses of the masters, which read from holders that this one cannot reach.
+        relays: Returns the addresses of the masters, which relay reads from holders that cannot be reached directly.
         in_use: Returns the blobs that tasks need here.
         open_result: Opens the result of a task, or its exception with this digest. Raises OSError.
     """
@@ -70,17 +70,20 @@ class Holder:
         self._channels, self._send, self._relays = channels, report, relays
         self._in_use, self._open_result = in_use, open_result
         self._machine = machine()
-        self._series = ""  #: "": the leader knows nothing of this store
+        self._series = ""  #: id of the current series of reports; "": the leader knows nothing about this store
         self._reports = Scope("blob reports")
-        self._reporting = asyncio.Lock()  # one at a time, so that orders are older than the next report
+        # one report at a time, so that its orders arrive before the next report is sent
+        self._reporting = asyncio.Lock()
         self._is_leaving = False
-        #: see `Orders.awaited_copies`. While it is not 0, the holder asks again, even if its store is empty
+        #: See `Orders.awaited_copies`. While this is not 0, the holder keeps reporting, even if its store is empty.
         self.awaited_copies = 0
-        self.fetched_bytes = 0  #: from other holders, since the start
+        self.fetched_bytes = 0  #: bytes fetched from other holders since the start
 
     async def open(self) -> None:
-        """Make sure that the store has the blobs of the current history. No report is under way during the switch, so
-        the orders of one history never reach the files of another."""
+        """Make sure that the store serves the blobs of the current history.
+
+        No report is in flight during the switch, so the orders for one history never affect the files of another.
+        """
         if self.store.is_open:
             return
         async with self._reporting:
@@ -116,7 +119,7 @@ class Holder:
         await self._reported()
 
     async def expect(self, project: str, blobs: Sequence[Blob]) -> list[Key]:
-        """Like `Store.expect`. If the disk is full, the leader first names blobs that can be removed."""
+        """Like `Store.expect`, but if the disk is full, first ask the leader which blobs can be removed."""
         await self.open()
         try:
             return await self.store.expect(project, blobs)
@@ -135,9 +138,9 @@ class Holder:
             offset = self.store.offset(Key(project, blobs[0]))
             parts = await self._read(routes, api.ReadBlobs(source.holder, project, blobs, offset))
             if not parts or (parts[0].blob, parts[0].offset) != (blobs[0], offset):
-                raise Unavailable(f"{source.address} has sent other data")
+                raise Unavailable(f"{source.address} sent unexpected data")
             if not parts[0].data and blobs[0].size_bytes:
-                raise Unavailable(f"{source.address} has sent no data")
+                raise Unavailable(f"{source.address} sent no data")
             self.fetched_bytes += sum(len(part.data) for part in parts)
             try:
                 await self.store.write(project, parts)
@@ -148,7 +151,7 @@ class Holder:
                 raise Unavailable(f"the data from {source.address} is damaged") from None
 
     async def _read(self, routes: list[Route], request: api.ReadBlobs) -> Sequence[Part]:
-        """Read through the first of the routes that works. Those before it are removed."""
+        """Read through the first route that works. The routes that failed are removed from the list."""
         while True:
             try:
                 return await self._channels.ask_holder(routes[0], request, READ_S_MAX)
@@ -158,12 +161,14 @@ class Holder:
                 del routes[0]
 
     async def _adopt(self, key: Key, result: ResultFile) -> None:
-        """Copy the file, and do not link it: its task may still have it open."""
+        """Copy a result into the store. A hard link would be unsafe, because the task may still have the file
+        open."""
         try:
             with self._open_result(result, key.blob.sha256) as file:
                 while key not in self.store.blobs:
                     offset = self.store.offset(key)
-                    if not (data := await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)):
+                    data = await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)
+                    if not data:
                         raise FileNotFoundError
                     await self.store.write(key.project, [Part(key.blob, offset, data)])
         except OSError:
@@ -172,7 +177,7 @@ class Holder:
     # ---- reports
 
     async def run(self) -> None:
-        """Report changes at once, and all the time while the store has blobs. Runs until it is canceled."""
+        """Report changes immediately, and report periodically while the store has blobs. Runs until canceled."""
         store, orders = self.store, Orders()
         while True:
             try:
@@ -187,11 +192,12 @@ class Holder:
                 await asyncio.sleep(RETRY_S)
                 continue
             if orders.remove:
-                await asyncio.sleep(RETRY_S)  # the leader names those again that are still in use
+                await asyncio.sleep(RETRY_S)  # the leader will order the removal of blobs that are still in use again
                 orders = replace(orders, remove=())
             if not store.changed:
                 is_busy = store.blobs or store.is_receiving or self.awaited_copies
-                await store.on_change.wait(orders.interval_ms / 1e3 if is_busy else IDLE_S)
+                wait_s = orders.interval_ms / 1e3 if is_busy else IDLE_S
+                await store.on_change.wait(wait_s)
 
     async def hand_over(self, has_leader: Callable[[], bool]) -> None:
         """Return when the blobs here are safe without this holder, or when there is no leader."""
@@ -212,7 +218,7 @@ class Holder:
                 log.warning("data_not_handed_over", blobs=self.awaited_copies, reason=reason)
 
     async def _reported(self) -> None:
-        """Report changes before a reply, so that the leader knows them when the caller asks it."""
+        """Report changes before replying, so that the leader already knows them when the caller asks the leader."""
         if self.store.changed or self._reporting.locked():
             reporting = self._reports.spawn(self._report_changes())
             await asyncio.wait([reporting], timeout=REPORTED_S_MAX)
@@ -264,6 +270,10 @@ class Holder:
         return orders
 
     def _is_needed(self) -> Callable[[Key], bool]:
-        """A blob that has changed since the report was sent may have been promised to a client."""
-        in_use = cache(self._in_use)  # at the first call, which is when the blobs are removed
+        """Return a test for blobs that must not be removed.
+
+        These are the blobs in use, and the blobs that have changed since the report was sent, which may have been
+        promised to a client.
+        """
+        in_use = cache(self._in_use)  # evaluated at the first call, which is when the blobs are removed
         return lambda key: key in self.store.changed or key in in_use()

@@ -1,4 +1,4 @@
-"""The store of a holder, for its event loop: which blobs it has, and which are arriving."""
+"""A holder's store, as seen from the event loop: which blobs are complete, and which are still arriving."""
 
 import asyncio
 import errno
@@ -23,15 +23,15 @@ from tiflow.store.files import BlobFiles, Damaged, Incoming, histories_in
 T = TypeVar("T")
 
 ABANDONED_S = 60.0  #: an incomplete blob is removed after this time without a write
-IDLE_S = 3.0  #: the same if its room is needed
-EXPECTED_MAX, ARRIVALS_MAX = 10_000, 64  #: per project; the oldest ones make way
-DISTRUST_S = 10.0  #: minimum time between two checks that the readers of a project ask for
+IDLE_S = 3.0  #: replaces ABANDONED_S when the disk space is needed
+EXPECTED_MAX, ARRIVALS_MAX = 10_000, 64  #: limits per project; the oldest entries are dropped first
+DISTRUST_S = 10.0  #: minimum time between two checks that readers can request for one project
 
 log = structlog.get_logger()
 
 
 class DamagedBlob(InvalidArgument):
-    """The parts of a blob do not add up to its SHA-256."""
+    """The received parts of a blob do not match its SHA-256."""
 
 
 class _Arrival:
@@ -44,38 +44,42 @@ class _Arrival:
 
 
 class Store:
-    """Errors name the holder by `name`. Methods raise NoSpace if the disk is full, and Unavailable if it fails."""
+    """The blobs of one holder, which error messages call `name`.
+
+    Methods raise NoSpace if the disk is full, and Unavailable if the disk fails.
+    """
 
     def __init__(self, name: str, files: BlobFiles) -> None:
         self.name = name
         self.blobs: set[Key] = set()
-        self.history = ""  #: to which `blobs` belong; "": the store is not open
+        self.history = ""  #: the history that `blobs` belong to; "": the store is not open
         self.lineage: Sequence[str] = ()  #: see `join`
-        self.changed: dict[Key, None] = {}  #: blobs that the leader must be told of, whether they are here or not
+        self.changed: dict[Key, None] = {}  #: added or removed blobs that must be reported to the leader
         self.on_change = Wakeup()
         self._files = files
-        self._expected: dict[str, dict[Key, None]] = {}  #: by project, the oldest first. They take no room yet
-        self._arrivals: dict[Key, _Arrival] = {}  #: blobs that have begun
+        self._expected: dict[str, dict[Key, None]] = {}  #: by project, oldest first. These blobs take no space yet
+        self._arrivals: dict[Key, _Arrival] = {}  #: blobs that are partly received
         self._distrusted_s: dict[str, float] = {}  #: by project
-        self._checked: dict[Key, int] = {}  #: the stamps of files whose content is known to be right
+        self._checked: dict[Key, int] = {}  #: the stamps of files whose content has been verified
         self._hashing = [threading.Lock() for _ in range(16)]
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="tiflow-blobs")
-        #: by project. It orders the changes of files, and is held until their thread is done
+        #: One lock per project. It serializes changes to files, and is held until the thread that makes a change is
+        #: done.
         self._locks: dict[str, asyncio.Lock] = {}
 
     def join(self, lineage: Sequence[str]) -> None:
-        """Name the histories of the holder's cluster, the oldest first. This takes effect with the next `open`."""
+        """Set the histories of the holder's cluster, oldest first. This takes effect with the next `open`."""
         if lineage != self.lineage:
             self.lineage = lineage
             self.on_change.set()
 
     @property
     def is_open(self) -> bool:
-        """Whether the store has the blobs of the history that it has joined last."""
+        """Whether the store serves the blobs of the most recently joined history."""
         return bool(self.lineage) and self.history == self.lineage[-1]
 
     async def open(self) -> None:
-        """Switch to the blobs of the history that the store has joined last."""
+        """Switch to the blobs of the most recently joined history."""
         lineage = self.lineage
         if not lineage:
             raise Unavailable(f"{self.name} has not joined its cluster yet")
@@ -88,8 +92,10 @@ class Store:
             self.history = lineage[-1]
 
     async def histories_set_aside(self) -> set[str]:
-        """Return the ids of the other histories that have blobs here. A store that is not open names none, because
-        it may not have inherited their blobs yet."""
+        """Return the ids of the other histories that have blobs here.
+
+        The result is empty while the store is not open, because it may not have inherited their blobs yet.
+        """
         if not self.is_open:
             return set()
         return await asyncio.to_thread(histories_in, self._files.root) - {self.history}
@@ -110,7 +116,7 @@ class Store:
         return sum(key.blob.size_bytes for key in self.blobs)
 
     async def lacks_bytes(self, keys: Iterable[Key] = ()) -> int:
-        """Return how much disk space must be freed for the blobs that are arriving, and for these."""
+        """Return how much disk space must be freed for the blobs that are arriving and for `keys`."""
         room_bytes = await self._run(self._files.room_bytes)
         return max(0, self._bytes_to_come(keys) - room_bytes)
 
@@ -118,8 +124,10 @@ class Store:
         return sum(key.blob.size_bytes - self.offset(key) for key in {*keys, *self._arrivals})
 
     async def missing(self, keys: Iterable[Key]) -> list[Key]:
-        """Return those of the blobs that are not here. A file is read completely at its first use after a start, and
-        after anything has changed it."""
+        """Return the keys of the blobs that are missing from this store.
+
+        A file is verified in full when it is first used after a start, and whenever it has changed.
+        """
         keys = list(dict.fromkeys(keys))
         if present := [key for key in keys if key in self.blobs]:
             for key in await self._run(lambda: list(filterfalse(self._check, present))):
@@ -150,16 +158,20 @@ class Store:
             self._checked.pop(key, None)
 
     async def expect(self, project: str, blobs: Sequence[Blob]) -> list[Key]:
-        """Accept writes of those of the blobs that are not here, and return them. The others are reported
-        again, which also protects them from an order to remove them that is under way."""
+        """Accept writes for the blobs that are missing, and return their keys.
+
+        The blobs that are already here are reported again, which also protects them from a removal order in flight.
+        """
         keys = [Key(project, blob) for blob in blobs]
         self._note(key for key in keys if key in self.blobs)
-        if not (missing := await self.missing(keys)):
+        missing = await self.missing(keys)
+        if not missing:
             return []
         await self._run(lambda: self._files.make_directory(project))
         if await self.lacks_bytes(missing):
             await self.discard_idle(IDLE_S, missing)
-        if lacks_bytes := await self.lacks_bytes(missing):
+        lacks_bytes = await self.lacks_bytes(missing)
+        if lacks_bytes:
             size = terminal.size(sum(key.blob.size_bytes for key in missing))
             message = f"{self.name} has no room for {size}: its disk lacks {terminal.size(lacks_bytes)}"
             if await self.histories_set_aside():
@@ -172,8 +184,11 @@ class Store:
         return missing
 
     async def write(self, project: str, parts: Sequence[Part]) -> None:
-        """Continue expected blobs. Bytes that are here already, or that would leave a gap, are ignored; see `offset`.
-        Raises NotFound for a blob that is not expected, and DamagedBlob."""
+        """Append parts to expected blobs.
+
+        Bytes that were already received, or that would leave a gap, are ignored (see `offset`). Raises NotFound for a
+        blob that is not expected, and DamagedBlob.
+        """
         await asyncio.shield(self._write(project, parts))
 
     async def _write(self, project: str, parts: Sequence[Part]) -> None:
@@ -209,7 +224,7 @@ class Store:
                 self.on_change.set()  # the holder must begin to look for abandoned blobs
 
     def _append(self, parts: dict[Key, Part], arrivals: dict[Key, _Arrival]) -> dict[Key, int]:
-        """Return the stamps of the blobs that are complete now."""
+        """Write the parts, and return the stamps of the blobs that are now complete."""
         if self._files.room_bytes() < 0:  # other programs may fill the disk, too
             raise OSError(errno.ENOSPC, "")
         stamps = {}
@@ -219,7 +234,7 @@ class Store:
                 try:
                     file.append(memoryview(part.data)[file.offset - part.offset :])
                 except Damaged:
-                    raise DamagedBlob(f"the data does not have the SHA-256 {key.blob.sha256}") from None
+                    raise DamagedBlob(f"the data does not match the SHA-256 {key.blob.sha256}") from None
                 if file.is_complete:
                     stamps[key] = self._files.stamp(key)
         if stamps:
@@ -227,13 +242,14 @@ class Store:
         return stamps
 
     async def read(self, project: str, blobs: Sequence[Blob], offset: int) -> list[Part]:
-        """See `api.ReadBlobs`. Raises NotFound if the first blob is not here; a later one ends the reply."""
+        """See `api.ReadBlobs`. Raises NotFound if the first blob is missing. A later missing blob ends the reply."""
         wanted: list[tuple[Key, int, int]] = []
         left = PART_BYTES
         for blob in blobs:
             size = min(left, max(0, blob.size_bytes - offset))
             wanted.append((Key(project, blob), offset, size))
-            if not (left := left - size):
+            left -= size
+            if not left:
                 break
             offset = 0
         await self.missing(key for key, _, _ in wanted)
@@ -246,7 +262,7 @@ class Store:
         raise NotFound(f"{self.name} does not have this data")
 
     async def remove(self, keys: Iterable[Key], is_needed: Callable[[Key], bool]) -> None:
-        """Remove blobs, except those that are needed by then. All are reported."""
+        """Remove blobs, unless they are needed by the time of removal. All of them are reported to the leader."""
         by_project: dict[str, list[Key]] = {}
         for key in keys:
             by_project.setdefault(key.project, []).append(key)
@@ -275,7 +291,7 @@ class Store:
                         await self._discard([key])
 
     async def _discard(self, keys: list[Key]) -> None:
-        """Remove incomplete blobs, and those that a failed write has completed."""
+        """Remove incomplete blobs, including any that were completed by a write that then failed."""
         files = [self._arrivals.pop(key).file for key in keys if key in self._arrivals]
         await self._run(lambda: [file.discard() for file in files])  # type: ignore[func-returns-value]
 

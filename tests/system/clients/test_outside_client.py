@@ -76,7 +76,7 @@ def scenario(store: Path) -> None:
         cluster.kill_host("e2")  # its lease has not ended, so nothing is known to be lost
         fetch.FETCH_S_MAX = 0
         for unreachable in (client.job("e2-batch").results(details=True), client.job("e2").logs(0)):
-            with pytest.raises(Unavailable, match="neither directly nor through a master"):
+            with pytest.raises(Unavailable, match=r"cannot reach executor .* directly or through a master"):
                 next(unreachable)
         assert client.job("e2-batch").info().state == "succeeded"
         stranger.stop(0)

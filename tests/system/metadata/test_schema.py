@@ -42,7 +42,7 @@ def test_a_downgrade_removes_all_tables(engine: sa.Engine) -> None:
 @pytest.mark.parametrize(
     ("statements", "error"),
     [
-        (["CREATE TABLE jobs (name INT)"], "has a table jobs of another program"),
+        (["CREATE TABLE jobs (name INT)"], "has a table jobs from another program"),
         (
             ["CREATE TABLE alembic_version (version_num VARCHAR(32))", "INSERT INTO alembic_version VALUES ('0003')"],
             "has schema 0003 of a development version",

@@ -75,7 +75,7 @@ def test_clients_without_a_certificate_of_the_authority_are_refused(secure: Clus
     plain = tiflow.Client(secure.master_addrs, refused_s=0.5)
     foreign = tiflow.Client(secure.master_addrs, refused_s=0.5, **other._asdict())
 
-    with plain, pytest.raises(tiflow.errors.InvalidArgument, match="ca-path: is missing"):
+    with plain, pytest.raises(tiflow.errors.InvalidArgument, match="ca-path: is required"):
         plain.admin.executors()
     with foreign, pytest.raises(Unavailable, match=r"(?i)certificate"):
         foreign.admin.executors()

@@ -295,7 +295,7 @@ def test_counts_are_exact_whatever_fails(data: st.DataObject, seed: int):
         ({"source-url": "http://"}, 'source-url = "http://": is empty'),
         ({"source-url": "http://host"}, 'source-url = "http://host": has no port'),
         ({"source-url": "https://host:1"}, "the source supports only http"),
-        ({"key-prefix": "a b"}, 'key-prefix = "a b": must consist of letters'),
+        ({"key-prefix": "a b"}, 'key-prefix = "a b": must consist of at most 124 letters'),
         ({"key-prefix": "k" * 126}, "key-prefix = "),
         ({"target-count": 3, "target-tick": 1}, "target-count = 3: requires target-tick and source-url"),
     ],

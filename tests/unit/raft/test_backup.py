@@ -135,7 +135,7 @@ async def test_invalid_backup_files_are_refused_with_their_path(tmp_path):
         path.write_bytes(damaged)
         with pytest.raises(InvalidArgument, match=str(path)):
             load(path)
-    with pytest.raises(InvalidArgument, match="cannot be read"):
+    with pytest.raises(InvalidArgument, match=r"cannot read .*none: No such file"):
         load(tmp_path / "none")
 
 

@@ -66,7 +66,7 @@ def test_an_identity_survives_a_restart(tmp_path):
 @pytest.mark.parametrize(
     ("name", "members", "message"),
     [
-        ("m2", MEMBERS, "belongs to master m1, this one is m2"),
+        ("m2", MEMBERS, "belongs to master m1, but this master is m2"),
         ("m1", ("m1",), "created for the members m1, m2, m3, but the configuration has m1;"),
     ],
 )

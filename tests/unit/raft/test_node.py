@@ -406,7 +406,7 @@ async def test_a_directory_without_its_journal_is_refused(make_cluster):
     for path in (cluster.directory / "m1").glob("journal-*"):
         path.unlink()
 
-    with pytest.raises(FailedPrecondition, match="its journal is missing"):
+    with pytest.raises(FailedPrecondition, match="its journal, which holds the votes of this master, is missing"):
         await cluster.start()
 
 

@@ -1,7 +1,8 @@
-"""The job type `fake`: a test job whose workers count, so that every error of tiflow becomes visible.
+"""The job type `fake`: a test job whose workers keep counts, so that any lost or repeated work becomes visible.
 
-Each worker counts ticks and the changes of one key of a revisioned source (`tiflow.job_types.fake.source`). It saves
-revision and count together in one checkpoint. So the count must equal that of the source, whatever processes fail.
+Each worker counts ticks and the changes to one key of a revisioned source (`tiflow.job_types.fake.source`). It saves
+the revision and the count together in one checkpoint. So its count must equal the source's count, no matter which
+processes fail.
 """
 
 from tiflow.job_types.fake.job import Fake

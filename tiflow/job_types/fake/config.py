@@ -19,11 +19,12 @@ class FakeConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
 
     worker_count: Annotated[int, Meta(ge=1, le=WORKERS_MAX)] = 4
     target_tick: Annotated[int, Meta(ge=0, le=COUNT_MAX)] = 0  #: ticks after which a worker ends; 0: it never ends
-    target_count: Annotated[int, Meta(ge=0, le=COUNT_MAX)] = 0  #: changes of its key that it must also have counted
+    #: number of changes to its key that a worker must also count before it ends
+    target_count: Annotated[int, Meta(ge=0, le=COUNT_MAX)] = 0
     tick_interval: str = "1s"
     source_url: str = ""  #: URL of `tiflow.job_types.fake.source`; "": the workers only count ticks
     key_prefix: str = "key-"  #: worker N watches the key that consists of this prefix and N
-    inject_error_interval: str = "0s"  #: run time after which each attempt of a worker fails; 0s: none fails
+    inject_error_interval: str = "0s"  #: run time after which each attempt of a worker fails; 0s: attempts never fail
     checkpoint_interval: str = "200ms"
 
     @property
@@ -45,7 +46,7 @@ class FakeConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
 
     @classmethod
     def of(cls, config: dict[str, Any]) -> "FakeConfig":
-        """Parse and check a configuration. Raises ValueError that names key, value and remedy."""
+        """Parse and check a configuration. Raises a ValueError that names the key, the value and the remedy."""
         settings = parse_config(config, cls)
         try:
             settings._check()
@@ -67,7 +68,7 @@ class FakeConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
             _ = self.source
         if not KEY.fullmatch(f"{self.key_prefix}{WORKERS_MAX}"):
             raise InvalidArgument(
-                f"key-prefix = {show(self.key_prefix)}: must consist of letters, digits, '.', '_' or '-', at most 124"
+                f"key-prefix = {show(self.key_prefix)}: must consist of at most 124 letters, digits, '.', '_' or '-'"
             )
         if self.target_count and not (self.source_url and self.target_tick):
             raise InvalidArgument(f"target-count = {self.target_count}: requires target-tick and source-url")

@@ -33,7 +33,7 @@ class InjectedError(Exception):
 class FakeWorker(Worker):
     """Counts ticks and the changes of one key.
 
-    Its configuration is that of the job and its `number`. The key of its checkpoint is the key that it watches.
+    Its config is the job's config plus its `number`. It saves its checkpoint under the key that it watches.
     """
 
     progress = Progress()
@@ -97,11 +97,12 @@ class FakeWorker(Worker):
         self.saved_revision = progress.revision
 
     async def _report_periodically(self) -> None:
-        """Report changes, in a separate task because saving waits while the database is unavailable."""
+        """Report changes. This runs in a separate task, because saving waits while the database is unavailable."""
         reported = self._status()
         while True:
             await asyncio.sleep(REPORT_S)
-            if reported != (status := self._status()):
+            status = self._status()
+            if status != reported:
                 reported = status
                 self._report_status()
 
@@ -152,7 +153,8 @@ class Fake(JobMaster):
     async def _report_periodically(self) -> None:
         reported: dict[str, int] = {}
         while True:
-            if reported != (sums := self._sums()):
+            sums = self._sums()
+            if sums != reported:
                 reported = sums
                 self.report(sums | {"attempt": self.attempt})
             await asyncio.sleep(REPORT_S)
@@ -168,12 +170,12 @@ class Fake(JobMaster):
 
 
 def _status_of(worker: WorkerView) -> dict[str, Any]:
-    """Return the status of a worker, updated with its result, which unlike the status is never lost."""
+    """Return the status of a worker, merged with its result. Unlike the status, the result is never lost."""
     return worker.status | (worker.result or {})
 
 
 async def _run_with_helpers(helpers: list[Coroutine[Any, Any, None]], work: Coroutine[Any, Any, None]) -> None:
-    """Run helpers until `work` has returned. An exception of a helper is raised, too."""
+    """Run helpers until `work` has returned. Exceptions from the helpers are propagated, too."""
     async with asyncio.TaskGroup() as group:  # noqa: TID251  a job type uses only public names
         tasks = [group.create_task(helper) for helper in helpers]
         await work

@@ -1,4 +1,4 @@
-"""Comparison of the counts of workers with those of the source."""
+"""Compares the workers' counts with the source's counts."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,7 +14,7 @@ def behind(statuses: Counts, truth: Counts, *, kept: bool = True) -> dict[str, s
     """Return the keys whose counts are not up to date yet, with the reason. If there are none, all counts are exact.
 
     Args:
-        statuses: By key, the newest status of its worker. Unknown ones may be missing.
+        statuses: The newest status of each key's worker. Statuses that are unknown may be left out.
         truth: The counts of the source.
         kept: Whether the counts must also have been saved in checkpoints.
 

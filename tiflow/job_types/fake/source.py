@@ -1,4 +1,4 @@
-"""A small revisioned key-value store: the reference with which the counts of `fake` jobs are compared.
+"""A small revisioned key-value store, which provides the reference counts for `fake` jobs.
 
     PUT /keys/{key}                         set the value to the body; returns {"revision": n}
     GET /keys/{key}?after=REV&wait=SECONDS  return {"events": [[revision, value], …]} after a revision, at most 1,000;
@@ -32,7 +32,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.job_types.fake.protocol import KEY, PAGE, VALUE_BYTES_MAX, Change
 
 KEYS_MAX = 10_000
-EVENTS_MAX = 1_000_000  #: changes of all keys that are not forgotten; at this limit, new ones are rejected
+EVENTS_MAX = 1_000_000  #: maximum number of stored changes across all keys; at this limit, new changes are rejected
 REVISION_MAX = 1 << 53
 WAIT_S_MAX = 30.0
 IDLE_S_MAX = 60.0  #: time after which an idle connection is closed
@@ -113,7 +113,8 @@ class Source:
         """Delete keys with all their changes."""
         with self._changed:
             for key in keys:
-                if (history := self._histories.pop(key, None)) is not None:
+                history = self._histories.pop(key, None)
+                if history is not None:
                     self._events -= len(history.revisions)
 
     def counts(self) -> dict[str, dict[str, Any]]:

@@ -28,8 +28,8 @@ log = structlog.get_logger()
 
 SNAPSHOT_RETRY_S: Final = 10.0  # delay after a snapshot that did not fit on the disk
 APPLY_MAX: Final = 1000  # entries applied in one tick, so that a long replay does not delay heartbeats
-APPLY_S_MAX: Final = 0.003  # the same as a time
-# A snapshot is also due when a restart would need this long to apply the log, plus the time to load the snapshot.
+APPLY_S_MAX: Final = 0.003  # time limit for applying entries in one tick, for the same reason
+# A snapshot is also due when replaying the log would take this much longer than loading a snapshot.
 REPLAY_S_MAX: Final = 1.0
 LOAD_BYTES_PER_S: Final = 20 << 20
 UNKNOWN_VOTE: Final = "?"  # an earlier vote may be lost, so the member does not vote again in this term
@@ -82,17 +82,18 @@ class Core(Replication):
         self._commit_known = 1
         self._proposals: deque[tuple[bytes, Answer]] = deque()
         self._waiting: dict[int, tuple[int, Answer]] = {}
-        self._leading_term = 0  # newest term of which this member, as its leader, has applied the first entry
+        self._leading_term = 0  # newest term in which this member was the leader and applied the term's first entry
 
         self._init_elections()
         self.may_vote = True  #: whether the member may vote: it has not lost its disk, or has caught up
-        # a term, and the first commit index received from its leader
+        # A term, and the first commit index received from the leader of that term.
         self._catch_up_target: tuple[int, int] | None = None
 
         self._init_replication()
         self._keep_from = 0
-        self._needed = 0  # change of the external state that the snapshot which is being written needs
-        self._received: tuple[Peer, int, Snapshot] | None = None  # waits for the external state; sender and term
+        self._needed = 0  # last change to the external state that the snapshot being written depends on
+        # A received snapshot that cannot be installed yet, with its sender and term.
+        self._received: tuple[Peer, int, Snapshot] | None = None
         self._snapshot_forced = False
         self._snapshot_not_before = 0.0
         self.snapshot_error: BaseException | None = None  #: why the last snapshot was not written
@@ -161,8 +162,10 @@ class Core(Replication):
         return self._SyncObj__raftCommitIndex > self.raftLastApplied or self._campaign_now
 
     def join(self, *, may_vote: bool, term_floor: int) -> None:
-        """Start to take part in elections. The member may have lost votes of terms up to `term_floor`, so it does not
-        vote in these."""
+        """Start to take part in elections.
+
+        The member may have forgotten its votes in terms up to `term_floor`, so it does not vote in those terms.
+        """
         self.may_vote = may_vote
         if term_floor > self.raftCurrentTerm:
             self._SyncObj__setCurrentTerm(term_floor, UNKNOWN_VOTE)
@@ -179,12 +182,14 @@ class Core(Replication):
         self._catch_up_target = None
 
     def propose(self, entry: bytes, answer: Answer) -> None:
-        """Queue an entry. The next tick appends it if this member is the leader then, and fails it otherwise."""
+        """Queue an entry. The next tick appends the entry if this member is the leader, and otherwise fails it."""
         self._proposals.append((REGULAR + entry, answer))
 
     def send_round(self) -> int:
-        """Send appends and return the number of this round. Replies from a majority prove that this
-        member was still the leader when the round began."""
+        """Send appends and return the number of this round.
+
+        Replies from a majority prove that this member was still the leader when the round began.
+        """
         self.round += 1
         self._send_to_majority()
         return self.round
@@ -221,7 +226,7 @@ class Core(Replication):
         self._deadline = now_s() + self._SyncObj__generateRaftTimeout()
 
     def fail_proposals(self) -> None:
-        """Fail all pending proposals because this member stops."""
+        """Fail all pending proposals because this member is stopping."""
         self._fail_proposals()
 
     # ---- replacements for objects of the library; the setters ignore the objects that its constructor creates
@@ -300,7 +305,7 @@ class Core(Replication):
         super()._SyncObj__setState(state)
         if was == LEADER and state != LEADER:
             self.leader_heard_at = now_s()
-            # the library would answer them only when another entry replaces theirs, or never
+            # the library would answer pending proposals only when another entry overwrites them, or never
             self._fail_proposals()
         if state == LEADER:
             self._failures = 0
@@ -355,8 +360,10 @@ class Core(Replication):
         return None
 
     def replace_state(self, index: int, data: bytes) -> bool:
-        """Replace the state with that of another member after entry `index`, and apply the later entries again.
-        Return False if the log does not contain all of them."""
+        """Replace the state with another member's state as of entry `index`, and reapply the later entries.
+
+        Return False if the log does not contain all of the later entries.
+        """
         place = index + 1 - self._journal.first_index
         if place < 0 or self.raftLastApplied < index:
             return False
@@ -448,7 +455,8 @@ class Core(Replication):
             self._snapshots.abort()
             self._snapshot_not_before = now_s() + SNAPSHOT_RETRY_S
             self.snapshot_error = error
-            if not is_no_space(error):  # keep it due; on a full disk, each attempt would add a segment to the journal
+            # retry the snapshot, unless the disk is full: then each attempt would add a segment to the journal
+            if not is_no_space(error):
                 self._bytes_since_snapshot = self._limits.snapshot_bytes
             return
         raise Fatal(f"cannot write the snapshot: {error!r}") from error
@@ -467,7 +475,7 @@ class Core(Replication):
         if self._received is not None and self._received[1] == term and not data:  # a heartbeat
             self._SyncObj__sendNextNodeIdx(node, snapshot_offset=offset)
             return
-        self._received = None  # its file is about to be replaced
+        self._received = None  # the file of that snapshot is about to be replaced
         if self._journal.space.short or self._disk_stalled:
             return  # the leader starts over when there is room again
         try:
@@ -488,7 +496,7 @@ class Core(Replication):
         elif result.index > self.raftLastApplied:
             # never install an older snapshot: it would remove entries that this member has acknowledged
             if not self._external.require(self._external.needed(result.body)) or self._snapshots.saving:
-                # this can take long, and the leader would answer each refusal with the whole snapshot
+                # keep the snapshot: the wait can be long, and after a refusal the leader would resend all of it
                 self._received = node, term, result
                 return
             self._snapshots.install(result)
@@ -501,11 +509,11 @@ class Core(Replication):
             self._SyncObj__sendNextNodeIdx(node, reset=True)
 
     def _catch_up(self, term: int, leader_commit: int) -> None:
-        """Let a member that lost its disk vote again when it has all committed entries that it had acknowledged.
+        """Restore the vote of a member that lost its disk, once it has all committed entries that it acknowledged.
 
-        Two conditions ensure this: the member has committed an entry of the leader's own term, and with it all
-        entries committed in earlier terms; and it has committed all entries up to the commit index in the leader's
-        first message of this term.
+        Two conditions ensure this. First, the member has committed an entry of the leader's own term, and with it all
+        entries committed in earlier terms. Second, it has committed all entries up to the commit index in the
+        leader's first message of this term.
         """
         if self._catch_up_target is None or self._catch_up_target[0] != term:
             self._catch_up_target = (term, leader_commit)

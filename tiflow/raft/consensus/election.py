@@ -15,8 +15,8 @@ from tiflow.raft.wire.codec import Message
 log = structlog.get_logger()
 
 _BACKOFF_DOUBLINGS: Final = 3
-#: Lower limits of timeouts, as multiples of the delay of slow members (slowness.py). A write may wait for the
-#: previous one, and an election needs a write of the candidate and then one of the voter.
+#: Lower limits of timeouts, as multiples of the delay of slow members (slowness.py). A write may have to wait for the
+#: previous write, and an election needs two writes in sequence: the candidate's and then the voter's.
 _STALL_DELAYS: Final = 3
 _ELECTION_DELAYS: Final = 4
 _FALLBACK_DELAYS: Final = 6
@@ -24,8 +24,10 @@ PEER_WAIT_S: Final = 1.0  # longer than the pause between a peer's attempts to c
 
 
 class Election(SyncObj):  # type: ignore[misc]
-    """Overrides the library's election deadline: it passes only after a successful pre-vote, or when the leader asks
-    for an election."""
+    """Overrides the library's election deadline.
+
+    The deadline expires only after a successful pre-vote, or when the leader asks for an election.
+    """
 
     _journal: Journal
     _snapshots: SnapshotStore
@@ -42,12 +44,14 @@ class Election(SyncObj):  # type: ignore[misc]
         self._pre_votes: set[str] = set()
         self._failures = 0  # number of pre-votes and elections since the last contact with a leader
         self._leader_contact_at = -1e9
-        self.leader_heard_at: float | None = None  #: the same, but not reset when the connection ends
-        self._voters: tuple[int, set[str]] = (0, set())  # term of this member's last election, and the voters for it
-        self._delay_s = 0.0  # of the fastest majority; 0: it is not slow
+        #: like `_leader_contact_at`, but not reset when the connection ends
+        self.leader_heard_at: float | None = None
+        # term of this member's last election, and the members that voted for it
+        self._voters: tuple[int, set[str]] = (0, set())
+        self._delay_s = 0.0  # delay of the fastest majority; 0: that majority is not slow
 
     def _await_peers(self) -> None:
-        """Delay elections briefly, until all peers are connected: one may know that this member has lost data."""
+        """Delay elections briefly until all peers are connected. A peer may know that this member has lost data."""
         self._awaited = set(self.peers)
         self._awaited_until = now_s() + PEER_WAIT_S
 
@@ -132,7 +136,8 @@ class Election(SyncObj):  # type: ignore[misc]
             self._raft_transport.send(peer, message)
 
     def _retry_delay_s(self) -> float:
-        # exponential: votes may wait for slow disks, and must arrive before the next election makes them stale
+        # back off exponentially: votes may wait for slow disks, and must arrive before the next election makes them
+        # stale
         backoff_s: float = self._timing.heartbeat_s * 2 ** min(self._failures, _BACKOFF_DOUBLINGS)
         self._failures += 1
         return self._rng.uniform(0.5, 1.5) * max(backoff_s, _ELECTION_DELAYS * self._delay_s)
@@ -174,7 +179,7 @@ class Election(SyncObj):  # type: ignore[misc]
     def _handle_vote(self, peer: Peer, message: Message) -> None:
         term = message["term"]
         if term != self.raftCurrentTerm:
-            return  # stale; it must not reset the voters of the current term
+            return  # a stale reply must not reset the voters of the current term
         if self._voters[0] != term:
             self._voters = (term, set())
         voters = self._voters[1]

@@ -1,4 +1,4 @@
-"""The check of the pysyncobj version, and definitions that several modules of this package share."""
+"""Checks the version of pysyncobj, and holds definitions that several modules of this package share."""
 
 import hashlib
 import zlib
@@ -28,8 +28,8 @@ check_library(VERSION, Path(pysyncobj.syncobj.__file__))
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 
-APPEND_BYTES_MAX: Final = 1 << 20  # limit of an append message, unless a single entry is larger
-DISK_STALL_S: Final = 1.0  # a leader steps down when a write takes longer
+APPEND_BYTES_MAX: Final = 1 << 20  # maximum size of an append message, unless a single entry is larger
+DISK_STALL_S: Final = 1.0  # a leader steps down when a disk write takes longer than this
 
 
 class Fatal(Exception):

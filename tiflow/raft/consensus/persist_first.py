@@ -11,12 +11,13 @@ from tiflow.raft.storage.journal import Journal
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.codec import Message, decode, encode
 
-# Types of messages that depend on the journal. A leader's appends do not: it counts its own copy only when durable.
+# Message types that depend on the journal. A leader's appends are not among them, because the leader counts its own
+# copy of an entry only once that copy is durable.
 _PERSIST_FIRST: Final = frozenset({"request_vote", "response_vote", "next_node_idx"})
 
 
 class HeldTransport(Transport):  # type: ignore[misc]
-    """Delays votes, vote requests and acknowledgements until the journal records that they depend on are on disk."""
+    """Delays votes, vote requests and acknowledgements until the journal records behind them are on disk."""
 
     def __init__(self, journal: Journal) -> None:
         super().__init__(None, None, [])

@@ -1,8 +1,8 @@
 """Log replication: how followers handle appends, and what the leader sends.
 
-A commit needs only a majority. While entries follow each other quickly, the leader sends each at once to the fastest
-followers that complete a majority, and to the others in batches. A follower that is overtaken loses its
-place, so one that stops delays a commit by at most BATCH_S.
+A commit needs only a majority. While entries arrive in quick succession, the leader sends each entry immediately to
+the fastest followers that complete a majority, and sends batches to the other followers. A follower that is overtaken
+no longer counts among the fastest, so a follower that stops delays a commit by at most BATCH_S.
 
 Source: the "thrifty" variant in Moraru et al., "There is more consensus in egalitarian parliaments" (2013).
 """
@@ -17,8 +17,8 @@ from tiflow.raft.wire.codec import BadMessage, Message
 
 BATCH_S: Final = 0.01  # interval of appends to the followers that are not needed for a majority
 APPEND_ENTRIES_MAX: Final = 2048
-BACKLOG_BYTES_MAX: Final = 4 << 20  # limit of the queue for one peer; more is sent when the peer replies
-SNAPSHOT_WINDOW_BYTES: Final = 2 << 20  # limit of sent but unacknowledged data
+BACKLOG_BYTES_MAX: Final = 4 << 20  # maximum size of the queue for one peer; more is sent when the peer replies
+SNAPSHOT_WINDOW_BYTES: Final = 2 << 20  # maximum amount of snapshot data that is sent but not acknowledged
 
 
 class Replication(Election):
@@ -30,13 +30,14 @@ class Replication(Election):
     def _init_replication(self) -> None:
         self._verified: int | None = None  # index up to which the current message has verified the log
         self._last_round = 0
-        self._fastest: list[Peer] = list(self.peers.values())  # by match index; of equal ones, the first to reply
+        # sorted by match index; in a tie, the peer that replied first comes first
+        self._fastest: list[Peer] = list(self.peers.values())
         self._sent_at: dict[str, float] = {}  # time of the last append, by name of the peer
         self._postponed: set[str] = set()  # peers that wait for their next batch
         self.round = 0  #: number of the newest read round; part of each append
         self.rounds_answered: dict[str, int] = {}  #: newest read round that each peer has answered
-        #: index and term of the last committed entry that each peer has acknowledged. No leader removes such an
-        #: entry, so a peer that lacks it has lost data. Kept when this member steps down
+        #: Index and term of the last committed entry that each peer has acknowledged. No leader ever removes such an
+        #: entry, so a peer that lacks it has lost data. The values are kept when this member steps down.
         self.acknowledged: dict[str, tuple[int, int]] = {}
 
     def _handle_append(self, node: Peer, message: Message) -> None:
@@ -55,7 +56,7 @@ class Replication(Election):
             self._handle_snapshot_chunk(node, message["chunk"])
         else:
             if self._disk_stalled:
-                message = message | {"entries": []}  # they would fill the memory; the leader resends them
+                message = message | {"entries": []}  # the entries would pile up in memory; the leader resends them
             self._verified = None
             super()._SyncObj__onMessageReceived(node, self._sanitize_append(message))
             self._verified = None
@@ -81,7 +82,7 @@ class Replication(Election):
                 message | {"prevLogIdx": first, "prevLogTerm": journal[0][2], "entries": entries[covered:]}
             )
         if journal.term_of(previous) != message["prevLogTerm"]:
-            return message  # the library rejects it; the reply contains the index at which to continue
+            return message  # the library rejects the append, and its reply says at which index to continue
         verified = previous + len(entries)
         matching = 0
         while matching < len(entries) and journal.term_of(entries[matching][1]) == entries[matching][2]:
@@ -150,7 +151,7 @@ class Replication(Election):
                 self.acknowledged[name] = (index, term)
 
     def _advance_commit(self) -> None:
-        """Commit all entries that a majority has. The library reaches the same index, but entry by entry.
+        """Commit all entries that are stored on a majority. The library reaches the same index, one entry at a time.
 
         Only an entry of the current term is committed by counting replicas (Raft paper, section 5.4.2 and figure 8).
         """

@@ -1,4 +1,4 @@
-"""How slow the members are, so that timeouts can grow when no majority is fast enough for the configured ones.
+"""Measures how slow the members are, so that timeouts can grow when no majority is fast enough for them.
 
 Each member measures the delays of its event loop and of its disk, and reports them in its messages. Only the fastest
 majority counts: a slow minority changes no timeout, so a slow leader with healthy followers is replaced as usual.
@@ -11,7 +11,7 @@ from typing import Final
 from tiflow.raft.consensus.library import now_s
 
 DELAY_MIN_S: Final = 0.2  # the default timeouts tolerate shorter delays
-DELAY_MAX_S: Final = 5.0  # so that failures are still detected, whatever a peer reports
+DELAY_MAX_S: Final = 5.0  # upper limit, so that failures are still detected whatever a peer reports
 WINDOW_S: Final = 20.0  # age at which measurements and reports expire
 
 
@@ -20,20 +20,22 @@ class Delays:
 
     def __init__(self) -> None:
         self._ended_at = float("-inf")
-        self.recent: deque[tuple[float, float]] = deque()  # end and duration
+        self.recent: deque[tuple[float, float]] = deque()  # end time and duration of each delay
 
     def add(self, waited_s: float) -> None:
-        """Note a wait that ends now. The time that it spent in a queue behind the previous one does not count."""
+        """Record a wait that ends now. Time spent queued behind the previous wait does not count."""
         now = now_s()
         waited_s, self._ended_at = min(waited_s, now - self._ended_at), now
         if waited_s >= DELAY_MIN_S:
             self.recent.append((now, waited_s))
 
     def repeated_s(self) -> float:
-        """Return the second longest recent delay, or 0. A single pause does not predict further ones."""
+        """Return the second longest recent delay, or 0. A single pause does not predict more pauses."""
         while self.recent and self.recent[0][0] < now_s() - WINDOW_S:
             self.recent.popleft()
-        return sorted(duration for _, duration in self.recent)[-2] if len(self.recent) > 1 else 0.0
+        if len(self.recent) < 2:
+            return 0.0
+        return sorted(duration for _, duration in self.recent)[-2]
 
 
 class Slowness:
@@ -52,7 +54,7 @@ class Slowness:
         return min(self.loop.repeated_s() + self.disk.repeated_s(), DELAY_MAX_S)
 
     def extend(self, timeout_s: float) -> float:
-        """Scale the timeout of a connection: once for each half second for which this process pauses."""
+        """Scale a connection timeout by the length of this process's pauses, counted in half seconds."""
         return timeout_s * max(1.0, 2 * min(self.loop.repeated_s(), DELAY_MAX_S))
 
     def report(self, peer: str, delay_s: float) -> None:

@@ -19,7 +19,7 @@ CHANNEL_OPTIONS: Final = [
 
 def open_channel(address: str, security: Security | None, connect_timeout_s: float) -> grpc.aio.Channel:
     """Return a new channel, which resolves the name in `address` again."""
-    # despite its name, the timeout of connecting, including the handshakes of TLS and HTTP/2
+    # despite its name, this option is the connect timeout, which includes the TLS and HTTP/2 handshakes
     options: list[tuple[str, int | str]] = [
         *CHANNEL_OPTIONS,
         ("grpc.min_reconnect_backoff_ms", round(connect_timeout_s * 1000)),

@@ -1,8 +1,8 @@
 """Detection of two processes that run as the same member, usually because its data directory was copied.
 
 Names, files and certificates are copied too, so the address decides: a member is the process that answers at the
-member's address. Each process has a random id. Peers compare it before they accept a stream, and a master that finds
-another process at its own address exits.
+member's address. Each process has a random id. Peers compare this id before they accept a stream, and a master exits
+if it finds another process at its own address.
 """
 
 import os

@@ -25,20 +25,22 @@ log = structlog.get_logger()
 
 MESSAGE_BYTES_MAX: Final = 32 << 20
 TICKET_BYTES: Final = 16
-TIMEOUT_S: Final = 1.0  #: timeout of connecting, and of the TLS handshake with the ticket
-WAITING_MAX: Final = 64  #: limit of connections that have not sent a ticket yet
+TIMEOUT_S: Final = 1.0  #: timeout for connecting, and for the TLS handshake together with the ticket
+WAITING_MAX: Final = 64  #: maximum number of connections that have not sent a ticket yet
 _LENGTH_BYTES: Final = 4
 
 
 class Connection(asyncio.Protocol):
-    """A direct connection to a peer; implements `streams.Stream`. It uses no tasks: the event loop hands received
-    batches to their callback, and `send` writes to the socket."""
+    """A direct connection to a peer, which implements `streams.Stream`.
+
+    It uses no tasks: the event loop passes received batches to a callback, and `send` writes to the socket.
+    """
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport
         self._buffer = bytearray()
         self._on_batch: Callable[[pb.Batch], None] | None = None
-        self._changed = asyncio.Event()  # set for data that arrives before `run`, and at the end
+        self._changed = asyncio.Event()  # set when data arrives before `run`, and when the connection ends
         self._closed = False
 
     async def read_ticket(self) -> bytes:
@@ -119,8 +121,11 @@ async def connect(address: str, port: int, ticket: bytes, security: Security | N
     """Connect to `port` on the host of `address`, and send the ticket. Raises OSError, which includes ssl.SSLError
     and TimeoutError."""
     host = address_host(address)
-    context = None if security is None else security.context(server_side=False)
-    name, loop = None if security is None else security.master_host(), asyncio.get_running_loop()
+    context, name = None, None
+    if security is not None:
+        context = security.context(server_side=False)
+        name = security.master_host()
+    loop = asyncio.get_running_loop()
     async with asyncio.timeout(TIMEOUT_S):
         _, connection = await loop.create_connection(Connection, host, port, ssl=context, server_hostname=name)
     connection.write(ticket)
@@ -128,8 +133,10 @@ async def connect(address: str, port: int, ticket: bytes, security: Security | N
 
 
 class Listener:
-    """A server for direct connections. `admit(ticket, connection)` serves one connection until it ends, and returns
-    immediately if the ticket is unknown."""
+    """A server for direct connections.
+
+    `admit(ticket, connection)` serves one connection until it ends, or returns immediately if the ticket is unknown.
+    """
 
     def __init__(
         self, address: str, security: Security | None, admit: Callable[[bytes, Connection], Awaitable[None]]

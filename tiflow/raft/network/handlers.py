@@ -1,4 +1,4 @@
-"""The gRPC handlers of Raft. Unlike generated ones, they parse large messages only after a caller's Hello."""
+"""The gRPC handlers of Raft. Unlike generated handlers, they parse large messages only after the caller's Hello."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -34,8 +34,11 @@ class RaftHandlers(grpc.GenericRpcHandler):  # type: ignore[misc]
 
 
 def _parser(kind: type[Message]) -> Callable[[bytes], Message]:
-    """Return the parser for one call. A first message that is invalid or too large becomes an empty one, which the
-    transport refuses; gRPC would log an exception with its traceback."""
+    """Return the parser for one call.
+
+    If the first message is invalid or too large, the parser returns an empty message, which the transport refuses.
+    Raising an exception instead would make gRPC log a traceback.
+    """
     first = True
 
     def parse(data: bytes) -> Message:

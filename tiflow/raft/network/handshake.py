@@ -7,8 +7,8 @@ from msgspec import Struct
 from tiflow.raft.storage.roster import Roster, entry_of, generation, has_replaced, replaced_message
 from tiflow.raft.wire import raft_pb2 as pb
 
-#: newest supported version. Increase it for messages that peers must understand, not for fields that they may ignore,
-#: and keep supporting the version of the previous release
+#: Newest supported protocol version. Increase it for messages that peers must understand, but not for fields that
+#: they may ignore. Keep supporting the version of the previous release.
 PROTOCOL: Final = 2
 PROTOCOL_OLDEST: Final = 2  #: development versions with an incompatible log used 1
 
@@ -25,7 +25,7 @@ class Greeting(Struct, frozen=True):
     format: int = 1
     process: pb.Process | None = None
     acknowledged: dict[str, tuple[int, int]] = {}  #: see `Replication.acknowledged`
-    roster: Roster = {}  #: the saved one; without a `cluster_id`, the one that it proposes
+    roster: Roster = {}  #: the saved roster or, without a `cluster_id`, the roster that the member proposes
 
     def hello(self, session: int, to: str = "") -> pb.Hello:
         """Return the Hello of a stream. Of two streams between the same members, the higher `session` is kept."""
@@ -72,7 +72,8 @@ def refusal(own: Greeting, peer: pb.Hello) -> str | None:
 
 
 def _refusal_of_member(own: Greeting, peer: pb.Hello) -> str | None:
-    """While a third master is being replaced, two members may disagree about it, but not about each other."""
+    """Return why the members disagree about each other, or None. They may disagree about a third master, which
+    happens while that master is being replaced."""
     own_entry, peer_entry = entry_of(own.name, own.members), entry_of(peer.name, peer.members)
     if has_replaced(own.roster, peer_entry, peer.roster) or has_replaced(peer.roster, own_entry, own.roster):
         if generation(own.roster) > generation(peer.roster):
@@ -86,8 +87,8 @@ def _refusal_of_member(own: Greeting, peer: pb.Hello) -> str | None:
 def other_peers(own: Greeting, peer: pb.Hello) -> str:
     """Return the message for two masters whose settings disagree."""
     return (
-        f"{peer.name} has the peers {', '.join(peer.members)}; {own.name} has {', '.join(own.members)}; give all "
-        "masters the same peers, and restart them one by one"
+        f"{peer.name} has the peers {', '.join(peer.members)}; {own.name} has {', '.join(own.members)}; configure "
+        "the same peers on all masters, and restart them one by one"
     )
 
 

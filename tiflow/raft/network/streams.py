@@ -11,7 +11,7 @@ from tiflow.daemon.tasks import Scope
 from tiflow.raft.wire import raft_pb2 as pb
 
 BATCH_BYTES_MAX: Final = 4 << 20  # waiting batches are merged up to this size
-#: what grpc.aio raises when a stream that has ended is read or written
+#: the exceptions that grpc.aio raises when reading from or writing to a stream that has ended
 STREAM_ERRORS: Final = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 
 
@@ -26,11 +26,11 @@ class Stream(Protocol):
 
     @property
     def unsent_bytes(self) -> int:
-        """The size of the batches that wait for the network."""
+        """The total size of the batches that are waiting to be sent."""
 
 
 class GrpcStream:
-    """A stream over `call`: the call of a client, or the context of a server."""
+    """A stream over `call`, which is either a client's call or a server's context."""
 
     def __init__(self, call: Any) -> None:
         self.unsent_bytes = 0

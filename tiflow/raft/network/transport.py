@@ -81,22 +81,25 @@ class _Link:
         self.peer = peer
         self.session: _Session | None = None
         self.number = 0
-        self.greeting: pb.Hello | None = None  # of the current session
+        self.greeting: pb.Hello | None = None  # the peer's Hello in the current session
         self.introduced: tuple[bytes, pb.Hello] | None = None  # ticket for a direct connection, and the peer's Hello
-        self.direct = True  # whether the last attempt of a direct connection succeeded
-        self.joined = False  # whether it belongs to the same cluster, and pysyncobj considers it connected
-        self.process_id = b""  # of the process that last answered at the peer's address
+        self.direct = True  # whether the last attempt to connect directly succeeded
+        self.joined = False  # whether the peer belongs to the same cluster, and pysyncobj considers it connected
+        self.process_id = b""  # id of the process that last answered at the peer's address
 
     def other_process(self, hello: pb.Hello) -> pb.Process | None:
-        """Return the process that has the current stream, unless it is the sender of `hello`."""
+        """Return the process at the other end of the current stream, unless that process sent `hello`."""
         if self.greeting is None or self.greeting.process.id == hello.process.id:
             return None
         return self.greeting.process
 
 
 class PeerTransport(HeldTransport):
-    """The transport of a member; it runs in the event loop. `greet` returns the contents of our own Hello. `greeted`
-    is called after a Hello from a peer, `received` after each batch, and `failed` with an exception of pysyncobj."""
+    """The transport of a member, which runs in the event loop.
+
+    `greet` returns the contents of our own Hello. `greeted` is called after a Hello from a peer, `received` after
+    each batch, and `failed` when pysyncobj raises an exception.
+    """
 
     def __init__(
         self,
@@ -125,13 +128,13 @@ class PeerTransport(HeldTransport):
         self._listener = Listener(direct_address, security, self._serve_direct) if direct_address else None
         self._tasks = Scope("Raft transport")
         self._closed = False
-        self.refused: dict[str, str] = {}  #: reason by name of the refused peer
-        self._last_errors: dict[str, str] = {}  #: gRPC's error message by name of the peer
+        self.refused: dict[str, str] = {}  #: the reason for each refusal, by peer name
+        self._last_errors: dict[str, str] = {}  #: gRPC's last error message, by peer name
 
     # ---- for the node
 
     def start(self) -> None:
-        """Start to accept streams, and open those to the peers whose names sort after ours."""
+        """Start accepting streams, and open streams to the peers whose names sort after ours."""
         self._tasks.spawn(self._monitor_sessions())
         if self._listener is not None:
             self._tasks.spawn(self._listener.run())
@@ -147,7 +150,7 @@ class PeerTransport(HeldTransport):
                 link.session.end()
 
     async def reconnect(self) -> None:
-        """End each stream, so that a new one is opened. One at a time, so that a leader keeps its majority."""
+        """Replace each stream with a new one. Streams end one at a time, so that a leader keeps its majority."""
         for link in self._links.values():
             if link.session is not None:
                 link.session.end()
@@ -165,7 +168,7 @@ class PeerTransport(HeldTransport):
         return self._links[name].session is not None
 
     def resend_hello(self) -> None:
-        """Send a changed Hello to all peers, and connect those that belong to the same cluster now."""
+        """Send a changed Hello to all peers, and connect the peers that now belong to the same cluster."""
         for link in self._links.values():
             if link.session is not None:
                 link.session.send(pb.Batch(hello=self._hello(link.member.name, link.session.number)))
@@ -224,8 +227,10 @@ class PeerTransport(HeldTransport):
                 return
 
     async def _admit(self, hello: pb.Hello, context: Any) -> _Link | None:
-        """Return the link to the sender of `hello`, or None if it has a newer stream. Aborts the call to refuse
-        it."""
+        """Return the link to the sender of `hello`, or None if the sender has a newer stream.
+
+        If the sender is refused, the call is aborted.
+        """
         link = self._links.get(hello.name)
         if hello.ByteSize() > HELLO_BYTES_MAX:
             await context.abort(
@@ -244,9 +249,12 @@ class PeerTransport(HeldTransport):
         return None if link is None or self._is_superseded(link, hello) else link
 
     async def _refusal_of_copy(self, link: _Link, hello: pb.Hello) -> str | None:
-        """Return the reason to refuse a caller that may be a second process of its member, or None. A restart does
-        not wait: the stream of the old process ended with it."""
-        if (connected := link.other_process(hello)) is not None:
+        """Return the reason to refuse a caller that may be a second process of its member, or None.
+
+        This does not delay a restarted member, because the stream of the old process ended when that process exited.
+        """
+        connected = link.other_process(hello)
+        if connected is not None:
             return copies.runs_twice(link.member, connected, hello.process)
         if hello.process.id == link.process_id:
             return None
@@ -254,11 +262,9 @@ class PeerTransport(HeldTransport):
         if found is None:
             return copies.not_at_address(link.member, hello.process)
         link.process_id = found.process.id
-        return (
-            None
-            if found.process.id == hello.process.id
-            else copies.runs_twice(link.member, found.process, hello.process)
-        )
+        if found.process.id == hello.process.id:
+            return None
+        return copies.runs_twice(link.member, found.process, hello.process)
 
     def identify(self) -> pb.Hello:
         own = self._greet()
@@ -272,12 +278,14 @@ class PeerTransport(HeldTransport):
         )
 
     def _is_superseded(self, link: _Link, hello: pb.Hello) -> bool:
-        """Whether the peer has a newer stream. After its end, a peer whose clock was set back is accepted again."""
+        """Whether the peer already has a newer stream.
+
+        Only an open stream counts, so a peer whose clock was set back is accepted again once that stream has ended.
+        """
         return (link.session is not None and hello.session < link.number) or self._closed
 
     def _has_wrong_certificate(self, context: Any, member: Member) -> bool:
-        """Whether the caller lacks a certificate for the host of `member`. For outgoing connections, TLS checks
-        it."""
+        """Whether the caller lacks a certificate for the host of `member`. TLS checks outgoing connections."""
         host = address_host(member.address)
         return self._security is not None and not self._security.is_for(context, host)
 
@@ -364,8 +372,8 @@ class PeerTransport(HeldTransport):
 
     async def _run_session(self, link: _Link, session: _Session, hello: pb.Hello) -> None:
         if link.other_process(hello) is not None:
-            return  # it has connected during this handshake
-        # it may have changed during the handshake
+            return  # another process has connected during this handshake
+        # our own Hello may have changed during the handshake
         session.send(pb.Batch(hello=self._hello(link.member.name, session.number)))
         if link.session is not None:
             link.session.end()
@@ -393,7 +401,8 @@ class PeerTransport(HeldTransport):
         session.received_at = time.monotonic()
         if batch.HasField("hello"):
             self._handle_hello(link, batch.hello)
-        if not (messages := batch.messages) or not link.joined:
+        messages = batch.messages
+        if not messages or not link.joined:
             return
         try:
             for message in messages:
@@ -461,8 +470,10 @@ class PeerTransport(HeldTransport):
 
     def _record_refusal(self, peer: str, reason: str, *, incoming: bool = False) -> None:
         known = peer in self._links
-        # a caller can choose its name, and influence the reason
-        key = ("refused", peer if known else "", "" if incoming else reason)
+        # a caller can choose its name and influence the reason, so it must not be able to vary the throttle key
+        key_peer = peer if known else ""
+        key_reason = "" if incoming else reason
+        key = ("refused", key_peer, key_reason)
         log.error("raft_peer_refused", throttle=key, peer=peer, reason=reason)
         if known:
             self.refused[peer] = reason

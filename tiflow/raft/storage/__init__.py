@@ -7,7 +7,7 @@
 - `snapshot` stores the state machine in one file, so that old segments can be deleted. It also splits a snapshot into
   chunks for a follower that is too far behind, and assembles the chunks there.
 - `identity` records the cluster and the member that the directory belongs to, and locks the directory.
-- `roster` has the rules by which the members, which the identity lists, accept a machine that replaces one of them.
+- `roster` defines how the members accept a new machine that replaces one of them.
 - `disk` measures the free space, so that a master stops accepting work before its disk is full.
 
 After a crash, a torn record at the end of the journal is dropped, because it was never acknowledged. Any other damage

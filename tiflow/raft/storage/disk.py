@@ -1,8 +1,9 @@
 """Monitoring of the free disk space for the log.
 
-A member keeps a reserve. When less space is free, it rejects proposals and gives up leadership, but there is still
-room for votes and for entries from a leader. Proposals that end work may use three quarters of the reserve. The
-writer thread measures the free space before it writes, and the event loop reads `DiskGuard.space`.
+A member keeps a reserve of free space. When less than the reserve is free, the member rejects proposals and gives up
+leadership, but it still has room for votes and for entries from a leader. Proposals that finish work may use three
+quarters of the reserve. The writer thread measures the free space before it writes, and the event loop reads
+`DiskGuard.space`.
 """
 
 import errno
@@ -12,17 +13,20 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-#: errors of a write for which there was no room; the disk itself is healthy
+#: errors that mean that a write ran out of space; the disk itself is healthy
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 MEASURE_INTERVAL_S: Final = 0.5
-RETRY_S: Final = 0.2  # interval between attempts of a write for which there was no room
-_RECOVERY_FACTOR: Final = 1.25  # a short disk is ok again above this multiple of the reserve (hysteresis)
+RETRY_S: Final = 0.2  # interval between attempts of a write that ran out of space
+_RECOVERY_FACTOR: Final = 1.25  # the disk is ok again once this multiple of the reserve is free (hysteresis)
 
 
 class DiskSpace(Struct, frozen=True, kw_only=True):
-    """Free space of the file system. `low`: less than the reserve is free. `full`: a write is waiting for room, and
-    with it all votes and acknowledgements."""
+    """The free space of the file system.
+
+    The state is `low` when less than the reserve is free. It is `full` when a write is waiting for space, which also
+    holds back all votes and acknowledgements.
+    """
 
     state: Literal["ok", "low", "full"] = "ok"
     free_bytes: int = 0
@@ -72,5 +76,5 @@ def is_no_space(error: BaseException) -> bool:
 
 
 def is_shortage(error: BaseException) -> bool:
-    """Whether space or open files were lacking, so that a later attempt may succeed."""
+    """Whether the process ran out of disk space or file descriptors, so that a later attempt may succeed."""
     return isinstance(error, OSError) and error.errno in {*NO_SPACE, errno.EMFILE, errno.ENFILE}

@@ -1,11 +1,15 @@
 """The identity of a member, and how members form a cluster.
 
 The member whose name sorts first generates the cluster id, once all configured members are connected and none of them
-has ever belonged to a cluster. A member that lost its disk joins again when it has received a Hello from every other
-member. The candidates for which it may have voted are among them, so their highest term is at least as high as that
-of its lost votes. It votes again only after it has caught up with a leader, because it may have acknowledged entries
-that otherwise only a failed member has. A machine that replaces a member joins in the same way, once all others have
-saved the roster that contains it (roster.py).
+has ever belonged to a cluster.
+
+A member that lost its disk joins again after it has received a Hello from every other member. Every candidate that it
+may have voted for is among those members, so their highest term is at least as high as the term of any lost vote. The
+member votes again only after it has caught up with a leader, because it may have acknowledged entries whose only
+other copy is on a failed member.
+
+A machine that replaces a member joins in the same way, once all other members have saved a roster that contains the
+new machine (roster.py).
 """
 
 import contextlib
@@ -25,13 +29,13 @@ from tiflow.raft.storage.journal import write_atomically
 from tiflow.raft.storage.roster import Roster, propose
 
 FILE_NAME: Final = "identity.json"
-#: Marks the directories that tiflow can read. The format of the log cannot do that, because development versions
-#: before 0.1.0.dev0 used the same format numbers for other contents.
+#: Marks the directories that tiflow can read. The log's format number cannot serve this purpose, because development
+#: versions before 0.1.0.dev0 used the same numbers for different contents.
 MAGIC: Final = "tiflow-master-1"
 
 
 class IncompatibleDirectory(ValueError):
-    """The identity is intact, but it does not have `MAGIC`."""
+    """The identity file is intact, but does not contain `MAGIC`."""
 
 
 class Identity(Struct, frozen=True, kw_only=True):
@@ -39,8 +43,8 @@ class Identity(Struct, frozen=True, kw_only=True):
 
     cluster_id: str
     name: str  #: the entry of this member in `members`
-    members: tuple[str, ...]  #: sorted entries of all members (roster.py); a single member has only its name
-    generations: Roster = {}  #: of the members that have replaced another
+    members: tuple[str, ...]  #: sorted roster entries of all members; a single member is listed by name only
+    generations: Roster = {}  #: the generation of each member that has replaced another member
     may_vote: bool = True
     term_floor: int = 0  #: the member does not vote in terms up to this one
     origin: str = ""  #: id of the backup from which the members were restored; "": none
@@ -67,8 +71,10 @@ class Hello(Protocol):
 
 
 def load_identity(directory: Path, *, name: str, members: tuple[str, ...]) -> Identity | None:
-    """Return the identity in `directory`, or None if there is none. Raises FailedPrecondition if it belongs to
-    another member."""
+    """Return the identity in `directory`, or None if there is none.
+
+    Raises FailedPrecondition if the directory belongs to another member.
+    """
     identity = read_identity(directory)
     if identity is not None:
         check_members(str(directory), identity, name=name, members=members)
@@ -76,12 +82,12 @@ def load_identity(directory: Path, *, name: str, members: tuple[str, ...]) -> Id
 
 
 def check_members(directory: str, identity: Identity, *, name: str, members: tuple[str, ...]) -> None:
-    """Raise FailedPrecondition unless the settings have the saved members, or replace a minority of the others."""
+    """Raise FailedPrecondition unless the settings list the saved members, or replace a minority of the peers."""
     is_same_size = len(members) == len(identity.members)
     if is_same_size and identity.name != name:
         raise FailedPrecondition(
-            f"{directory} belongs to master {identity.name}, this one is {name}; start it with its previous name and "
-            "address. A master that replaces another needs an empty data-dir"
+            f"{directory} belongs to master {identity.name}, but this master is {name}; start it with its previous "
+            "name and address. A master that replaces another needs an empty data-dir"
         )
     kept = set(members) & set(identity.members)
     if not is_same_size or 2 * len(kept) <= len(members):
@@ -109,7 +115,7 @@ def read_identity(directory: Path) -> Identity | None:
 
 
 def decode_identity(data: bytes) -> Identity:
-    """Decode the contents of the file. Raises ValueError if they are damaged, and IncompatibleDirectory."""
+    """Decode the identity file. Raises ValueError if it is damaged, and IncompatibleDirectory."""
     try:
         fields = msgspec.json.decode(data, type=dict[str, Any])
         checksum = fields.pop("checksum", None)
@@ -140,8 +146,10 @@ def new_cluster_id(rng: Random) -> str:
 
 
 def proposed_roster(name: str, members: tuple[str, ...], hellos: Mapping[str, Hello]) -> Roster:
-    """Return the roster that a new member proposes, or an empty one. `hellos` are those of the connected peers, by
-    entry."""
+    """Return the roster that a new member proposes, or an empty roster.
+
+    `hellos` maps the entry of each connected peer to its Hello.
+    """
     if set(hellos) != set(members) - {name}:
         return {}
     return propose(members, {entry: hello.roster for entry, hello in hellos.items() if hello.cluster_id})

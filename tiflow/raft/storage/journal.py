@@ -5,15 +5,16 @@
 
 `synced` is the offset up to which the segment was known to be on disk when the record was written. It distinguishes a
 torn write from damage: bytes before the `synced` offset of a later record were on disk once. A torn write at the end
-is cut off, because its records were never acknowledged. A damaged journal is refused, because they may have been.
+is cut off, because its records were never acknowledged. A damaged journal is refused, because the damaged records may
+have been acknowledged.
 
 The newest segment is preallocated: a sync is faster if the write did not change the size of the file, because the
 file system then has no metadata to write. The zeros at the end are cut off when the segment is closed.
 
 `Journal` is the list to which pysyncobj appends. It keeps the entries in memory and submits records in batches.
 `JournalFile` writes a batch with one fdatasync (group commit), in the thread of writer.py. A failed write or sync is
-never retried, because it is unknown what the kernel keeps after the error. The exception is a write for which there
-was no room: the part of it that was written is cut off.
+never retried, because we cannot know what the kernel keeps after the error. The exception is a write that ran out of
+space: the part that was already written is cut off, and the write is retried.
 """
 
 import contextlib
@@ -45,7 +46,8 @@ INDEX: Final = struct.Struct("<Q")
 HEADER_BYTES: Final = _HEADER.size + _CRC.size
 _PAYLOAD_BYTES_MAX = ENTRY_BYTES_MAX + 1024
 _SECTOR_BYTES = 512
-# a quick test for headers in a torn write of megabytes: a length below 2^24, a known kind, an offset below 2^48
+# Quickly finds possible headers in a torn write of many megabytes: a length below 2^24, a known kind, and an offset
+# below 2^48.
 _HEADER_LIKE = re.compile(rb"(?s)(?=..[\x00-\x80]\x00.{4}[\x01-\x05].{14}\x00\x00)")
 NAME: Final = re.compile(r"journal-(\d{16})\.log")
 
@@ -59,7 +61,7 @@ Entry = tuple[bytes, int, int]
 
 
 class JournalDamaged(FailedPrecondition):
-    """Data of the journal that was on disk has changed or is missing."""
+    """Journal data that was already on disk has changed or is missing."""
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
         super().__init__(
@@ -132,7 +134,7 @@ class JournalFile:
     def __init__(self, directory: Path, *, fsync: bool = True, preallocate_bytes: int = PREALLOCATE_BYTES) -> None:
         self.recovered = Recovered()
         self.existed = False
-        #: called after a write for which there was no room; the write is retried when it returns
+        #: called after a write that ran out of space; the write is retried when the callback returns
         self.on_no_space: Callable[[OSError], None] = _raise
         self._directory = directory
         self._fsync = fsync
@@ -185,7 +187,7 @@ class JournalFile:
         self._synced += len(data)
 
     def _put(self, data: bytes) -> bool:
-        """Write `data`. Return False if there was no room; then nothing of it remains in the file."""
+        """Write `data`. Return False if the disk is full, in which case none of the data remains in the file."""
         end = self._synced + len(data)
         if end > self._size:
             self._extend(end)
@@ -212,7 +214,7 @@ class JournalFile:
             os.posix_fallocate(self._fd, self._size, size - self._size)
         except OSError:
             # no room or not supported: the file grows with each write instead
-            size = os.fstat(self._fd).st_size  # it may have been extended partially
+            size = os.fstat(self._fd).st_size  # the file may have been extended partially
         self._size = size
 
     def _trim(self) -> None:
@@ -308,13 +310,13 @@ def initial_records(term: int, index: int, last_term: int) -> list[Op]:
 
 
 def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
-    """Replace the contents of `path`. After a crash, it has the old or the new ones, with `fsync` the new ones.
+    """Replace the contents of `path`. A crash leaves the old or the new contents; `fsync` makes the new ones durable.
 
-    Unlike `tiflow.base.files.atomic_writer`, this function also runs on the simulator's disk, and its draft has a
-    fixed name, which recovery relies on."""
+    Unlike `tiflow.base.files.atomic_writer`, this function also runs on the simulator's disk, and its temporary file
+    has a fixed name, which recovery relies on."""
     temporary = path.with_suffix(".tmp")
     temporary.unlink(missing_ok=True)  # an existing file would keep its mode
-    # only for the owner: a backup contains the environment variables of all jobs
+    # readable only by the owner: a backup contains the environment variables of all jobs
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(content)
         file.flush()
@@ -359,7 +361,7 @@ def data_end(data: Bytes, offset: int) -> int:
 
 
 def is_torn(data: Bytes, offset: int) -> bool:
-    """Whether the invalid data at `offset` can be the rest of a write that a crash interrupted.
+    """Whether the invalid data at `offset` could be left over from a write that a crash interrupted.
 
     Such a write ends with the file or contains sectors of zeros, because sectors reach the disk in any order.
     """
@@ -380,8 +382,8 @@ def is_torn(data: Bytes, offset: int) -> bool:
 class Journal:
     """The log, the term and the vote, with pysyncobj's journal interface. Use it only in the event loop's thread.
 
-    `position` is the number of records appended, `durable_position` the number of those on disk. `flush` submits new
-    records to the writer. Entries up to `durable_index` are on disk.
+    `position` counts the records that were appended, and `durable_position` counts the records on disk. `flush`
+    submits new records to the writer. Entries up to `durable_index` are on disk.
     """
 
     def __init__(self, recovered: Recovered, submit: Callable[[list[Op], int], None]) -> None:
@@ -447,8 +449,10 @@ class Journal:
     # ---- snapshots
 
     def rotate(self, keep_from: int) -> None:
-        """Start a new segment with the entries from `keep_from` on. Together with a snapshot of the earlier entries,
-        it makes the older segments redundant."""
+        """Start a new segment with the entries from `keep_from` on.
+
+        The new segment and a snapshot of the earlier entries together make the older segments redundant.
+        """
         state = (
             Record(STATE, self.term, (self.vote or "").encode()),
             Record(COMMIT, 0, INDEX.pack(self._commit)),
@@ -465,8 +469,10 @@ class Journal:
         self._append(DropOlder(keep=1))
 
     def adopt_snapshot(self, index: int, term: int) -> None:
-        """Continue after a snapshot up to `index`, which is on disk. Keep the entries after it if the log contains
-        its last entry, otherwise start with an empty log."""
+        """Continue after a snapshot that ends at `index` and is already on disk.
+
+        If the log contains the snapshot's last entry, the later entries are kept. Otherwise the log starts empty.
+        """
         if self.term_of(index) != term:
             self._entries = [(NO_OP, index, term)]
             self.log_bytes = 1
@@ -522,7 +528,7 @@ class Journal:
         return max(1, min(self._commit, self.last_index))
 
     def onOneSecondTimer(self) -> None:
-        # only a hint, with which a restarted member can apply its log before it has found a leader
+        # only a hint, which lets a restarted member apply its log before it has found a leader
         if self._commit != self._commit_written:
             self._commit_written = self._commit
             self._append(Record(COMMIT, 0, INDEX.pack(self._commit)))

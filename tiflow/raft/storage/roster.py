@@ -1,25 +1,25 @@
-"""The roster: the machines that are the members of a cluster. It lets a dead machine be replaced without a stop.
+"""The roster lists the machines that are members of a cluster. It lets a dead machine be replaced without downtime.
 
 An *entry* names one machine, as the setting `peers` does: NAME=ADDRESS, or only the address if that is also the name.
-The roster gives each entry the *generation* in which its machine joined. Founders have 0, and each replacement begins
-the next generation. Every member keeps the roster in its identity file.
+The roster maps each entry to the *generation* in which its machine joined. The original members have generation 0,
+and each replacement begins the next generation. Every member keeps the roster in its identity file.
 
 A replacement takes three steps:
 
-1. The operator restarts the remaining members with the new entry in place of the old one. That changes no roster, so
-   a typing error is undone by another restart.
-2. Once all of them have the new machine's list of peers, the new machine proposes the next roster in its Hello.
+1. The operator restarts the remaining members with the new entry in place of the old entry. This does not change any
+   roster, so another restart can undo a typo.
+2. Once all members list the same peers as the new machine, the new machine proposes the next roster in its Hello.
 3. Each member saves that roster, and from then on refuses the old machine, whatever its own settings say later. When
-   all have confirmed the roster, the new machine joins as a member that has lost its disk (identity.py).
+   all members have confirmed the roster, the new machine joins like a member that has lost its disk (identity.py).
 
 The old and the new machine are therefore never members at the same time, and the size of a majority never changes.
-That is why this needs no joint consensus and no entry in the log, and works without a leader.
+That is why a replacement needs no joint consensus and no log entry, and works without a leader.
 """
 
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
-Roster: TypeAlias = dict[str, int]  #: by entry: its generation
+Roster: TypeAlias = dict[str, int]  #: maps each entry to its generation
 
 
 def entry_of(name: str, entries: Sequence[str]) -> str:
@@ -37,11 +37,11 @@ def has_replaced(roster: Mapping[str, int], entry: str, own_roster: Mapping[str,
 
 
 def propose(entries: Sequence[str], rosters: Mapping[str, Mapping[str, int]]) -> Roster:
-    """Return the roster with which a new machine can join, or an empty one if there is none.
+    """Return the roster with which a new machine can join, or an empty roster if it cannot join.
 
     Args:
         entries: The peers in the settings of all machines.
-        rosters: By entry: the rosters of those machines that are members already.
+        rosters: The rosters of the machines that are already members, by entry.
     """
     newest = max(rosters.values(), key=generation, default={})
     if not newest:
@@ -53,15 +53,17 @@ def propose(entries: Sequence[str], rosters: Mapping[str, Mapping[str, int]]) ->
 
 
 def accepts(entry: str, roster: Roster, entries: Sequence[str], proposal: Mapping[str, int]) -> bool:
-    """Whether the member with this entry and roster saves a proposal. `entries` are the peers in its settings."""
+    """Whether the member with this entry and roster accepts a proposal. `entries` are its configured peers."""
     if sorted(proposal) != sorted(entries) or not _continues(proposal, entry, roster):
         return False
     return generation(proposal) > generation(roster)
 
 
 def _continues(proposal: Mapping[str, int], entry: str, roster: Mapping[str, int]) -> bool:
-    """Whether a proposal keeps the member with this entry and roster, and brings back no machine that it has
-    excluded. Rosters can contradict each other if a replacement was interrupted, and another was begun."""
+    """Whether a proposal keeps the member with this entry and roster, and restores no machine that it has excluded.
+
+    Rosters can contradict each other if one replacement was interrupted and another one was started.
+    """
     if has_replaced(proposal, entry, roster):
         return False
     added = [number for other, number in proposal.items() if roster.get(other) != number]
@@ -71,5 +73,5 @@ def _continues(proposal: Mapping[str, int], entry: str, roster: Mapping[str, int
 def replaced_message(entry: str, roster: Mapping[str, int]) -> str:
     return (
         f"master {entry} was replaced, and the masters are now {', '.join(sorted(roster))}; leave it stopped, and "
-        "delete its data-dir. To use its machine again, replace a master with it, beginning with an empty data-dir"
+        "delete its data-dir. To reuse its machine, start it with an empty data-dir in place of another master"
     )

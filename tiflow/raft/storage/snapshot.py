@@ -37,7 +37,7 @@ class SnapshotDamaged(FailedPrecondition):
 
 
 class Runner(Protocol):
-    """Runs `work` in a thread, one after the other, then `done(result or exception)` in the event loop."""
+    """Runs each `work` in a thread, one at a time, and then calls `done(result or exception)` in the event loop."""
 
     def __call__(self, work: Callable[[], T], done: Callable[[T | BaseException], None]) -> None: ...
 
@@ -131,15 +131,15 @@ class _SnapshotWriter:
 
 
 class SnapshotStore:
-    """Manages the newest snapshot of a directory, the one being written, the transfers to followers, and the one
-    being received.
+    """Manages the snapshots of a directory: the newest snapshot, the one being written, the one being received, and
+    the transfers to followers.
 
     Call all methods in the event loop's thread; they use `run` for work that blocks.
     """
 
     def __init__(self, directory: Path, *, run: Runner, fsync: bool = True, chunk_bytes: int = CHUNK_BYTES) -> None:
         self.index = 0  #: index of the last entry that the newest snapshot covers; 0: no snapshot
-        self.size = 0  #: of its body, in bytes
+        self.size = 0  #: size of the newest snapshot's body, in bytes
         self.chunk_bytes = chunk_bytes
         self._path = directory / "snapshot"
         self._run = run
@@ -257,8 +257,9 @@ class SnapshotStore:
     def receive(
         self, offset: int, data: bytes, *, last: bool, verified: Callable[[Snapshot | BaseException], None]
     ) -> int | None:
-        """Store a chunk and return the number of bytes received so far. Return None if a chunk is missing before this
-        one; then the sender must start over.
+        """Store a chunk and return the number of bytes received so far.
+
+        Return None if an earlier chunk is missing, in which case the sender must start over.
 
         After the last chunk, `verified(snapshot or exception)` is called.
         """

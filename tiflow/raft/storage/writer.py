@@ -11,14 +11,14 @@ from tiflow.daemon.histogram import Histogram
 from tiflow.raft.storage.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
 from tiflow.raft.storage.journal import JournalFile, Op
 
-#: time for which the event loop may block for a write; on a busy machine, a wakeup from the writer takes longer
+#: how long the event loop may block for a write; on a busy machine, a wakeup from the writer thread takes longer
 WAIT_S: Final = 0.002
 MEASURE_PAUSE_S: Final = 0.01  #: writes within this time share a measurement of the free space
 
 
 class JournalWriter:
-    """Writes batches to the journal in the order of `submit`, in a thread of its own. All waiting batches are written
-    at once.
+    """Writes batches to the journal in a dedicated thread, in the order in which they were submitted. All waiting
+    batches are written at once.
 
     The thread calls `on_durable(position)` after a write and `failed(error)` after an error; after an error it writes
     nothing more. With a `guard`, a full disk is not an error: the thread waits for room.
@@ -40,7 +40,7 @@ class JournalWriter:
         self.quick = False  #: whether the last write took less than WAIT_S
         self.write_seconds = Histogram()
         self._measured_at = float("-inf")
-        self._position = 0  # of the last batch on disk
+        self._position = 0  # position of the last batch on disk
         self._waiter: queue.SimpleQueue[None] | None = None  # wakes the event loop while `wait` blocks
         self._lock = threading.Lock()  # protects `_position` and `_waiter`
         self._stopping = threading.Event()
@@ -52,8 +52,10 @@ class JournalWriter:
         self._queue.put((ops, position))
 
     def wait(self, position: int) -> bool:
-        """Block for at most WAIT_S until `position` is on disk. Return whether it is; if so, `on_durable` may be
-        skipped for it."""
+        """Block for at most WAIT_S until `position` is on disk, and return whether it is.
+
+        If this returns True, `on_durable` may not be called for that position.
+        """
         arrived: queue.SimpleQueue[None] = queue.SimpleQueue()
         with self._lock:
             if self._position >= position:
@@ -66,7 +68,7 @@ class JournalWriter:
             return self._position >= position
 
     def stop(self) -> None:
-        """Write the waiting batches for which there is room, and end the thread."""
+        """Write as many of the waiting batches as fit on the disk, and end the thread."""
         self._stopping.set()
         self._queue.put(None)
         self._thread.join()
@@ -111,9 +113,10 @@ class JournalWriter:
         self._on_durable(position)
 
     def _next_batch(self) -> tuple[list[Op], int] | None:
+        timeout_s = None if self._guard is None else MEASURE_INTERVAL_S
         while True:
             try:
-                return self._queue.get(timeout=None if self._guard is None else MEASURE_INTERVAL_S)
+                return self._queue.get(timeout=timeout_s)
             except queue.Empty:
                 assert self._guard is not None
                 with contextlib.suppress(OSError):  # the next write reports the error
