@@ -84,7 +84,7 @@ def test_a_system_call_in_c_code_is_not_interrupted(library: type[ctypes.CDLL], 
     wait_until_running(job, tmp_path / "began")
 
     if library is ctypes.PyDLL:  # without the GIL, frames cannot be read safely
-        with pytest.raises(FailedPrecondition, match="has not answered within 5 s; an answer needs the GIL"):
+        with pytest.raises(FailedPrecondition, match="did not answer within 5 s; an answer needs the GIL"):
             eventually(lambda: not job.stack(), within_s=60)
     else:
         eventually(lambda: functions(job.stack()) == [["poll"]], within_s=60)
@@ -174,7 +174,7 @@ def test_errors_say_why_there_is_no_stack(client: tiflow.Client, tmp_path: Path)
         command.stack()
     with pytest.raises(NotFound, match="the group has 1 tasks"):
         command.stack(1)
-    with pytest.raises(FailedPrecondition, match="has not answered within 5 s"):
+    with pytest.raises(FailedPrecondition, match="did not answer within 5 s"):
         eventually(lambda: not stopped.stack(), within_s=60)
     command.cancel()
     command.wait()

@@ -5,7 +5,7 @@ and `context.py` holds the components that they share. The guardian process (`gu
 all tasks when the executor's lease expires, even if the agent hangs. Its children are commands, and the Python
 processes whose code is in `worker/`.
 
-An assignment takes this way:
+An assignment goes through these steps:
 
 1. `net/session.py` receives it from the leader, and calls `Runner.assign` in `run/runner.py`.
 2. `prepare/` fetches its files and builds its environment, if it needs any.

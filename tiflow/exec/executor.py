@@ -54,13 +54,13 @@ from tiflow.security.tls import Credentials, Tls, add_port
 from tiflow.spec.model import AMOUNT_MAX, BLOCKED_MAX, CONTAINERS_LABEL
 from tiflow.store.holder import machine
 
-if TYPE_CHECKING:  # only executors that join with a token need its libraries
+if TYPE_CHECKING:  # only executors that join with a token need the libraries that this imports
     from tiflow.exec.net.joining import Enrollment
 
-OTHER_THREADS = 8  #: periodic checks, and connections
+OTHER_THREADS = 8  #: threads for periodic checks and connections
 RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
 HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after `drain-timeout`
-LEADER_WAIT_S_MAX = 300.0  #: the same before `drain-timeout`; the masters may be gone for good
+LEADER_WAIT_S_MAX = 300.0  #: the same wait before `drain-timeout`; limited because the masters may never return
 
 log = structlog.get_logger()
 
@@ -111,7 +111,8 @@ class Executor:
     async def run(self) -> None:
         context = self._context
         context.guardian.attach(self._runner.handle_event, self._restart_without_guardian)
-        await context.guardian.pids()  # on a busy machine, one that is still starting would be killed as unresponsive
+        # on a busy machine, a guardian that is still starting would be killed as unresponsive
+        await context.guardian.pids()
         self._set_up_loop()
         async with self._serve_grpc(), self._serve_http():
             log.info(
@@ -156,7 +157,7 @@ class Executor:
         guarded.add_generic_rpc_handlers((self._blobs.handler(),))
         if not add_port(server, config.addr, tls):
             raise FailedPrecondition(
-                f"addr = {config.addr}: is in use by another process, or is not an address of this machine; use"
+                f"addr = {config.addr}: already in use by another process, or not an address of this machine; use"
                 " another address (--addr)"
             )
         if config.security.insecure:

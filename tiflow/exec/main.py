@@ -1,4 +1,4 @@
-"""The start of an executor: locks the data directory, sets up the sandbox, and starts the guardian.
+"""Starts an executor: locks the data directory, sets up the sandbox, and starts the guardian.
 
 gRPC starts threads and reads variables when it is imported. So this module imports it, and with it `executor.py`,
 only after the guardian has started.
@@ -74,8 +74,8 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
         if is_temporary(data_dir):
             log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
         sandbox = confinement.set_up(config, config_path, data_dir, user, uids)
-        settings = _task_settings(config, data_dir, user)  # first: tasks must not inherit the variables of gRPC
-        # with the location: a copy of the data directory must not clear the cgroup of the original
+        settings = _task_settings(config, data_dir, user)  # must come first: tasks must not inherit gRPC's variables
+        # the name includes the location, so that a copy of the data directory cannot clear the original's cgroup
         groups, cgroup_mode = _cgroups(config, f"{uid}-{location(data_dir)}")
         guardian = GuardianClient.start(lock_fd, groups, sandbox.policy, user.name if user else "", settings.env)
         try:
@@ -133,8 +133,8 @@ def lock(data_dir: str, wait_s: float = LOCK_S_MAX) -> Iterator[int]:
             except BlockingIOError:
                 if time.monotonic() >= until:
                     raise FailedPrecondition(
-                        f"data-dir = {data_dir}: is in use by another executor; stop it, or use another directory"
-                        " (--data-dir)"
+                        f"data-dir = {data_dir}: already in use by another executor; stop it, or use another"
+                        " directory (--data-dir)"
                     ) from None
                 time.sleep(0.05)
         yield fd
@@ -174,8 +174,9 @@ def _create_identity(path: Path) -> str:
 
 
 def _cgroups(config: ExecutorConfig, uid: str) -> tuple[cgroups.Cgroups | None, str]:
-    """Set up the cgroups of attempts, if possible. Return them, and `HostInfo.cgroups`. Raises FailedPrecondition if
-    the configured one is unusable."""
+    """Set up the cgroups of attempts, if possible. Return them and the value of `HostInfo.cgroups`.
+
+    Raises FailedPrecondition if the configured cgroup is unusable."""
     where = config.limits.cgroup
     if where == "off":
         return None, "off"
@@ -242,11 +243,13 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
 
 def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None) -> Settings:
     passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in config.pass_env)}
+    if user:
+        passed |= user.variables
     return Settings(
         data_dir=data_dir,
         log_bytes_max=config.log_bytes_max,
         result_bytes_max=config.result_bytes_max,
-        env=passed | (user.variables if user else {}) | config.env,
+        env=passed | config.env,
         tasks_max=config.worker.tasks_max,
         growth_bytes_max=config.worker.growth_max.bytes,
         results_url=config.results.store,

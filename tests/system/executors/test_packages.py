@@ -354,7 +354,7 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
 
     assert file_of("click", packages="mine") == file_of("click", packages=venv) == f"{venv}/{SITE}/click.py"
     assert "cannot run its bin/python" in client.command(["true"], packages="/none").wait(timeout=60).error
-    assert 'write a list: ["shop"]' in client.command(["true"], packages="shop").wait(timeout=60).error
+    assert 'use a list: ["shop"]' in client.command(["true"], packages="shop").wait(timeout=60).error
 
     monkeypatch.setattr("site.getusersitepackages", lambda: f"{venv}/{SITE}")
     monkeypatch.setattr(sys, "path", [*sys.path, f"{venv}/{SITE}"])

@@ -156,7 +156,9 @@ def test_lost_data_fails_its_tasks_with_a_reason(new_cluster: NewCluster):
     cluster.patch("e3", patch)
     cluster.restart("e3")
 
-    with pytest.raises(tiflow.TaskFailed, match=r"\(3 MiB, SHA-256 \w+\) is on no executor or master .* submit it"):
+    with pytest.raises(
+        tiflow.TaskFailed, match=r"\(3 MiB, SHA-256 \w+\) is not on any running executor .* submit the job"
+    ):
         list(job.results())
 
 

@@ -21,4 +21,4 @@ def test_a_task_does_not_start_if_outputs_are_lost_too_often(new_cluster):
     cluster.add_executor("late", labels={"late": "yes"})
 
     (ended,) = (one for one in job.results(details=True) if one.group == "b")
-    assert re.search(r"output files of group a are incomplete: executor e. has lost those of task 1", ended.error)
+    assert re.search(r"output files of group a are incomplete: executor e. has lost the files of task 1", ended.error)

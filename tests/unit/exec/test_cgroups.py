@@ -130,11 +130,14 @@ def test_attempts_have_cgroups_also_without_the_memory_controller(kernel):
 @pytest.mark.parametrize(
     ("files", "reason"),
     [
-        ({"sys/fs/cgroup/own/cgroup.procs": f"1\n{os.getpid()}"}, "has other processes in it; give this executor a"),
-        ({"run/systemd/system/x": ""}, r"own belongs to systemd; give this executor one of its own \(Delegate=yes\)"),
+        (
+            {"sys/fs/cgroup/own/cgroup.procs": f"1\n{os.getpid()}"},
+            "has other processes in it; give this executor its own cgroup",
+        ),
+        ({"run/systemd/system/x": ""}, r"own belongs to systemd; give this executor its own cgroup \(Delegate=yes\)"),
         (
             {"proc/self/mountinfo": "22 1 8:1 / / rw - ext4 /dev/sda rw\n"},
-            "this machine has no cgroup file system of version",
+            "this machine has no cgroup v2 file system",
         ),
     ],
 )
@@ -152,9 +155,7 @@ def test_a_directory_that_is_not_a_cgroup_is_refused(tmp_path):
     from tiflow.exec.main import _cgroups
 
     config = ExecutorConfig(join=("localhost:1",), limits=LimitsConfig(cgroup=str(tmp_path)))
-    with pytest.raises(
-        FailedPrecondition, match=f"limits.cgroup = {tmp_path}: {tmp_path} is not a cgroup of version"
-    ):
+    with pytest.raises(FailedPrecondition, match=f"limits.cgroup = {tmp_path}: {tmp_path} is not a v2 cgroup"):
         _cgroups(check_executor(config), "u1")
     with pytest.raises(InvalidArgument, match=r'limits.cgroup = "yes": must be "auto", "off", or the path'):
         check_executor(ExecutorConfig(join=("localhost:1",), limits=LimitsConfig(cgroup="yes")))

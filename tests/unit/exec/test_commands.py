@@ -98,7 +98,7 @@ async def test_an_item_that_makes_no_valid_command_fails_only_its_own_task(start
         b"\x91" * 900 + b"\xa1\xff": "its item cannot be written as JSON",
         msgpack.encode("a\0b"): "program 'echo' could not be started: embedded null byte",
         msgpack.encode("x" * 200_000): "program 'echo' could not be started: Argument list too long",
-        msgpack.encode("x" * 4_000_000): "the command must have at most 6291456 characters, got 8000000",
+        msgpack.encode("x" * 4_000_000): "the command must be at most 6291456 characters, got 8000000",
     }
     items = b"\x98" + b"".join(bad) + msgpack.encode("good")
 
@@ -154,7 +154,7 @@ async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
         uid: expected for uid, (_, expected) in commands.items() if expected is not None
     }
     assert (ends[4].error, ends[4].final) == (
-        "stdout must have at most 500000 bytes (result-bytes-max), got 588895",
+        "stdout must be at most 500000 bytes (result-bytes-max), got 588895",
         True,
     )
     assert ends[5].error == "exit code 3"

@@ -252,6 +252,6 @@ async def test_a_data_directory_in_use_is_refused(start, leader, monkeypatch, tm
 
     first = await start(leader)
 
-    message = f"data-dir = {first.data_dir}: is in use by another executor"
+    message = f"data-dir = {first.data_dir}: already in use by another executor"
     with pytest.raises(FailedPrecondition, match=message), main.lock(str(first.data_dir), wait_s=0.2):
         pass

@@ -59,7 +59,7 @@ def test_detection(install, cards, named, count, visible, devices, labels):
 def test_an_executor_never_offers_a_device_twice_or_more_devices_than_it_has(install):
     install([A100])
 
-    with pytest.raises(FailedPrecondition, match="names a device twice"):
+    with pytest.raises(FailedPrecondition, match="lists a device twice"):
         detect("nvidia", ("0", "GPU-0abc"), 0, {})
     with pytest.raises(FailedPrecondition, match=r"resources\.gpu = 2: this executor has only 1"):
         detect("nvidia", None, 2, {})

@@ -70,7 +70,7 @@ async def test_a_bug_in_serving_a_member_fails_that_member(tmp_path: Path, monke
             context.guardian.signal.assert_called_once_with(token, signal.SIGKILL)
             runner.handle_event(Exited(token, signal.SIGKILL))
 
-            assert "has failed to serve this member" in await failure(context)
+            assert "failed to serve this member" in await failure(context)
             await runner.close()
     assert tracebacks(logs) == ["background_task_failed"]
 

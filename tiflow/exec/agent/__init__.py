@@ -8,9 +8,9 @@ can drive it through any order of events.
 
     core         the state machine and its invariants
     actions      its input (`Assignment`) and its output (`Run`, `Skip`, `Terminate`, `Cancel`, `Kill`, `KillAll`)
-    shared       the async calls that share a process: their time limits, and who is to blame for a failure
+    shared       async calls that share a process: their time limits, and which call caused a failure
     devices      which GPUs a process gets
-    outbox       reports about tasks, which stay until the leader has committed them
+    outbox       reports about tasks, kept until the leader has committed them
     batch_size   how many tasks a worker process gets at once, from the measured duration of earlier tasks
     mask         replaces the values of secrets in output and errors
 

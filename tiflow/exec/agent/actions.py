@@ -11,7 +11,7 @@ from tiflow.spec.model import GroupSpec, KeptResult, Result
 
 
 class Mount(Struct, frozen=True):
-    """A file or a directory of the machine that a container sees, unless it is missing or hidden from tasks."""
+    """A file or directory of the host that is mounted in a container, unless it is missing or hidden from tasks."""
 
     source: str
     target: str
@@ -38,7 +38,7 @@ class Assignment(Struct, frozen=True):
     attempt: int
     items: tuple[Raw, ...] = ()  #: items of [start, stop); empty: tasks get their index
     left: bytes = b""  #: little-endian bit mask of the tasks that have not ended; empty: all
-    tentative: bool = False  #: whether it is released if it waits while all slots run long tasks
+    tentative: bool = False  #: whether to release it if it is waiting while all slots run long tasks
     traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
     secrets: dict[str, str] = {}  #: values of `spec.secrets`, by variable
     project: str = ""
@@ -47,10 +47,10 @@ class Assignment(Struct, frozen=True):
     packs: tuple[Pack, ...] = ()  #: the files of the tasks; see `task_files`
     reserve_bytes: int = 0  #: disk space that the copies of these files must leave free
     variables: dict[str, str] = {}  #: environment variables that the preparation has added
-    gid: int = 0  #: further group that the tasks need; see `project_groups`
+    gid: int = 0  #: supplementary group that the tasks need; see `project_groups`
     failures: int = 0  #: earlier attempts that have failed
     job_key: str = ""  #: see `tiflow.spec.keys`
-    losses: int = 0  #: earlier attempts that were lost, or have failed without a known culprit
+    losses: int = 0  #: earlier attempts that were lost, or that failed without a known cause
     worker: str = ""  #: name of the process that the tasks share with other calls; "": each task needs a slot
     container: Container | None = None  #: set by the preparation if `spec` has an image
 
@@ -58,7 +58,7 @@ class Assignment(Struct, frozen=True):
         return Mask(self.spec.secrets, self.secrets)
 
     def base_env(self, of_executor: dict[str, str]) -> dict[str, str]:
-        """Return the variables to which all others are added. `of_executor`: those of tasks without an image."""
+        """Return the base environment of the tasks. `of_executor` is the base for tasks without an image."""
         return of_executor if self.container is None else self.container.env
 
     @property
@@ -67,13 +67,13 @@ class Assignment(Struct, frozen=True):
 
     @property
     def start_in_copy(self) -> str | None:
-        """Where tasks start in their copy of the client's files; None: they have none."""
+        """The start directory of tasks within their copy of the client's files, or None if there is no copy."""
         files = self.spec.files
         return files.start if files is not None and files.has_directory else None
 
 
 class EndedAttempt(Struct, frozen=True):
-    """Adjacent tasks that have run, with the same end."""
+    """Adjacent tasks that ran and ended with the same outcome."""
 
     assignment: Assignment
     assigned_at: float
@@ -89,17 +89,17 @@ class EndedAttempt(Struct, frozen=True):
 
 
 class CallEnd(Struct, frozen=True):
-    """How a call has ended in a shared process."""
+    """The outcome of a call in a shared process."""
 
     call: int  #: see `call_id`
-    result: Result | None  #: None: it has failed or was stopped
+    result: Result | None  #: None if the call failed or was stopped
     run_us: int
     error: str = ""
     final: bool = False
     exception: Result | None = None
     exit_code: int = 0
     stopped: bool = False
-    was_held_up: bool = False  #: whether it has lost much of its time limit, because other calls blocked the loop
+    was_held_up: bool = False  #: whether other calls blocked the event loop for much of its time limit
     cpu_us: int = 0
     memory_bytes: int = 0
 
@@ -112,7 +112,7 @@ def call_id(number: int, index: int) -> int:
 class Run(Struct, frozen=True):
     """Start tasks [start, stop) of a placement in a slot.
 
-    A negative slot is a shared process. It gets further batches while it runs, and begins all their calls at once."""
+    A negative slot is a shared process, which accepts more batches while it runs and starts their calls at once."""
 
     slot: int
     number: int  #: number of the batch; events with another number are stale
@@ -131,7 +131,7 @@ class Skip(Struct, frozen=True):
 
 
 class Terminate(Struct, frozen=True):
-    """Ask the process in the slot to stop: with SIGTERM, or with a message that has the reason, for a member."""
+    """Ask the process in the slot to stop. A member receives a message with the reason, other processes SIGTERM."""
 
     slot: int
     reason: str = ""  #: canceled, paused, drained, timeout
@@ -155,7 +155,7 @@ class KillAll(Struct, frozen=True):
 
 
 class Replicate(Struct, frozen=True):
-    """Bring the result of the only task of a placement to two machines, then call `Agent.replicated`."""
+    """Copy the result of a placement's only task to two machines, then call `Agent.replicated`."""
 
     assignment: Assignment
     result: KeptResult
@@ -167,5 +167,6 @@ def is_only_here(result: Result | None) -> TypeGuard[KeptResult]:
 
 
 Action: TypeAlias = Run | Skip | Terminate | Cancel | Kill | KillAll | Replicate
-#: Performs actions in order: `Runner.perform`. Code that gives events to the agent passes it the agent's answer.
+#: The type of `Runner.perform`, which performs actions in order. Code that sends an event to the agent passes the
+#: returned actions to this function.
 Perform: TypeAlias = Callable[[Iterable[Action]], None]

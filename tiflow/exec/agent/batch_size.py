@@ -1,4 +1,4 @@
-"""Batch sizes: a worker process gets as many tasks of a group at once as take about BATCH_S together."""
+"""Chooses batch sizes, so that a worker process needs about BATCH_S for each batch of a group's tasks."""
 
 from typing import TypeAlias
 
@@ -43,7 +43,7 @@ class Paces:
         if pace is None:
             self._paces[key] = _Pace(run_us / tasks, tasks * BATCH_GROWTH)
         else:
-            # the average with the old value adapts within a few batches when tasks become longer
+            # averaging with the old value adapts within a few batches when tasks become longer
             task_us = (pace.task_us + run_us / tasks) / 2
             self._paces[key] = _Pace(task_us, max(tasks * BATCH_GROWTH, pace.tasks_max))
         if len(self._paces) > PACES_MAX:

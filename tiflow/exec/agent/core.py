@@ -8,8 +8,8 @@ the leader can start them on other executors shortly afterwards.
        │                  └──skipped, worker died──▶ waiting again (not started)
        └──revoked──▶ canceled        └──drained──▶ released
 
-Async calls that share a process skip the batches: they all run at once in the process that the leader has named,
-which takes one slot for as long as it has a call; see `shared`.
+Async calls that share a process are not split into batches. They all run at once in the process that the leader has
+named, and that process occupies one slot as long as it runs any call; see `shared`.
 
 The members of a gang *claim* their slots and devices, all at once, before they tell their peers that they are ready.
 A claim counts like a running batch, so nothing can keep a member from starting with its peers.
@@ -64,11 +64,11 @@ from tiflow.spec.model import (
     Result,
 )
 
-#: A backlog should last 0.1 s. After STALE_S it is released, if it has more than LARGE_BACKLOG tasks per slot, or
-#: would take longer than STALE_S again.
+#: A backlog should last 0.1 s. After STALE_S, the backlog is released if it holds more than LARGE_BACKLOG tasks per
+#: slot, or if it would take more than another STALE_S.
 LARGE_BACKLOG, STALE_S = 512, 3.0
 TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly seen a Skip
-#: worker processes of a placement that may die in a row while no task runs; then the next task fails
+#: how many worker processes of a placement may die in a row while no task runs, before the next task is failed
 DEATHS_BETWEEN_TASKS_MAX = 3
 
 
@@ -84,18 +84,18 @@ class _Placement(Struct):
     waiting: deque[tuple[int, int]]  #: ranges of tasks that are in no slot, ascending
     assigned_at: float
     ending: str = ""  #: canceled, released or forgotten: no further task starts; "": active
-    stop_reason: str = ""  #: reason that a member gets for `ending`: canceled, paused or drained
-    revoked: frozenset[int] = frozenset()  #: single canceled tasks; the others continue
+    stop_reason: str = ""  #: the reason for `ending` that is sent to members: canceled, paused or drained
+    revoked: frozenset[int] = frozenset()  #: individually canceled tasks; the others continue
     unreported: "_Unreported | None" = None  #: the task whose result or exception is being replicated
     is_outdated: bool = False  #: whether its app has a new version, so that only its running tasks stay here
-    calls: int = 0  #: its tasks that run in shared processes
+    calls: int = 0  #: number of its tasks that run in shared processes
 
     @property
     def waiting_indexes(self) -> list[int]:
         return [index for start, stop in self.waiting for index in range(start, stop)]
 
     def code_of(self, kind: str) -> int:
-        """Return the exit code that tells the leader why tasks were stopped; 0 if it need not know."""
+        """Return the exit code that tells the leader why tasks were stopped, or 0 if the leader does not need it."""
         if kind == "canceled" and self.stop_reason == GANG_BROKEN:
             return STOPPED_WITH_GANG
         return 0
@@ -118,8 +118,9 @@ class _Batch(Struct):
     timed_out: int = -1  #: the task that has exceeded its time limit
     kill_at: float | None = None
     run_us: int = 0  #: total run time of the ended tasks
-    truncate_at: float | None = None  #: when the tasks after `current` can be taken back, since they cannot start
-    resumed_at: float = 0.0  #: the end of a wait for room, which restarts the time limit; infinite until then
+    truncate_at: float | None = None  #: when the tasks after `current` can no longer start, and can be taken back
+    #: when a wait for disk space ended, which restarts the time limit; infinite during the wait
+    resumed_at: float = 0.0
     has_time_limit: bool = True  #: see `end_time_limit`
     devices: tuple[str, ...] = ()
 
@@ -129,7 +130,9 @@ class _Batch(Struct):
 
     @property
     def timeout_at(self) -> float:
-        return max(self.since, self.resumed_at) + self.timeout_s if self.has_time_limit else math.inf
+        if not self.has_time_limit:
+            return math.inf
+        return max(self.since, self.resumed_at) + self.timeout_s
 
 
 class Agent:
@@ -149,13 +152,13 @@ class Agent:
         self._shared: dict[int, SharedProcess] = {}  #: by slot, which is negative
         self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
         self._placements: dict[int, _Placement] = {}
-        #: by placement of a gang: the devices of each waiting member. `_fill` removes the claims that are over
+        #: The devices claimed for each waiting member of a gang, by placement. `_fill` removes obsolete claims.
         self._claims: dict[int, list[tuple[str, ...]]] = {}
         self._paces = Paces()
         self._deaths: dict[int, int] = {}  #: placement → worker processes that died in a row while no task ran
         self._number = 0
 
-    # ---- messages of the leader
+    # ---- messages from the leader
 
     def grant(self, until: float, now: float) -> list[Action]:
         """Extend the lease to `until`: one TTL after the acknowledged heartbeat was sent."""
@@ -165,7 +168,7 @@ class Agent:
         return actions + self._fill(now)
 
     def assign(self, assignments: Iterable[Assignment], now: float) -> list[Action]:
-        """Accept placements. Those that are known already are ignored."""
+        """Accept placements, ignoring any that are already known."""
         actions = self._check_lease(now)
         if self.lapsed:
             return actions
@@ -175,7 +178,7 @@ class Agent:
                 waiting = deque(_left(assignment))
                 if waiting:
                     placement = self._placements[assignment.placement] = _Placement(assignment, waiting, now)
-                    if self.draining or self.unhealthy:  # the leader did not know that yet
+                    if self.draining or self.unhealthy:  # the leader did not know this yet when it placed the tasks
                         self._end_waiting(placement, "released")
         return actions + self._fill(now)
 
@@ -185,8 +188,9 @@ class Agent:
             self.outbox.ended(placement_id, start, stop, "failed", error=error, exit_code=EXECUTOR_FAULT)
 
     def revoke(self, placement_ids: Iterable[int], now: float, why: str = "canceled") -> list[Action]:
-        """Cancel the waiting tasks and stop the running ones. `why`, for members: canceled, paused, drained or
-        restarted."""
+        """Cancel the waiting tasks and stop the running ones.
+
+        `why` is the reason that is sent to members: canceled, paused, drained or restarted."""
         actions = self._check_lease(now)
         for placement_id in placement_ids:
             placement = self._placements.get(placement_id)
@@ -212,7 +216,8 @@ class Agent:
     def release_placement(self, placement_id: int, now: float) -> list[Action]:
         """Release the waiting tasks of a placement."""
         actions = self._check_lease(now)
-        if (placement := self._placements.get(placement_id)) is not None:
+        placement = self._placements.get(placement_id)
+        if placement is not None:
             self._end_waiting(placement, "released")
         return actions + self._fill(now)
 
@@ -259,11 +264,12 @@ class Agent:
     def block(self, tasks: Iterable[tuple[int, int]], now: float, stalled: Container[int] = ()) -> list[Action]:
         """Set the blocked tasks, which wait for other jobs, as (placement, index) pairs.
 
-        Each of them lets one more batch run. When a blocked task continues, no batch is stopped, and no new one
-        starts until a slot is free. The tasks after it in its batch are taken back and run in another slot.
+        Each blocked task lets one more batch run. The tasks after it in its batch are taken back and run in another
+        slot. When a blocked task continues, no batch is stopped, but no new batch starts until a slot is free.
 
-        In the placements `stalled`, they wait for room for their values instead. That does not count for their time
-        limits. The waiting tasks of their projects are released, because these would soon occupy all slots."""
+        Tasks of the `stalled` placements are waiting for storage space for their values instead. This wait does not
+        count toward their time limits. The waiting tasks of the same projects are released, because they would soon
+        occupy all slots."""
         actions = self._check_lease(now)
         self._blocked.clear()
         for placement_id, index in tasks:
@@ -283,7 +289,8 @@ class Agent:
         without_room = {(id, index) for id, indexes in self._blocked.items() if id in stalled for index in indexes}
         for process in self._shared.values():
             process.pause_time_limits(without_room, now)
-        if projects := self._stalled_projects():
+        projects = self._stalled_projects()
+        if projects:
             for placement in [one for one in self._placements.values() if one.assignment.project in projects]:
                 self._end_waiting(placement, "released")
         return actions + self._fill(now)
@@ -317,28 +324,33 @@ class Agent:
         return [KillAll()]
 
     def set_health(self, problem: str, now: float) -> list[Action]:
-        """Start no tasks while there is a `problem`, and release those that have not started. Empty: healthy."""
+        """While there is a `problem`, start no tasks and release the waiting ones. An empty string means healthy."""
         actions = self._check_lease(now)
-        is_new, self.unhealthy = bool(problem and not self.unhealthy), problem
-        return actions + (self._release_waiting() if is_new else self._fill(now))
+        is_new = bool(problem and not self.unhealthy)
+        self.unhealthy = problem
+        if is_new:
+            return actions + self._release_waiting()
+        return actions + self._fill(now)
 
     # ---- preparation of assignments that are not ready
 
     def prepared(self, assignment: Assignment, now: float) -> list[Action]:
-        """Replace an assignment by one that is ready."""
+        """Replace an assignment with its prepared version."""
         actions = self._check_lease(now)
-        if (placement := self._placements.get(assignment.placement)) is not None:
+        placement = self._placements.get(assignment.placement)
+        if placement is not None:
             placement.assignment, placement.assigned_at = assignment, now
         return actions + self._fill(now)
 
     def not_prepared(self, placement_id: int, error: str, *, final: bool) -> None:
         """Fail the tasks of an assignment that cannot become ready or, without an `error`, release them."""
-        if (placement := self._placements.pop(placement_id, None)) is not None:
+        placement = self._placements.pop(placement_id, None)
+        if placement is not None:
             kind, code = ("failed", NOT_STARTED) if error else ("released", 0)
             for start, stop in placement.waiting:
                 self.outbox.ended(placement_id, start, stop, kind, error=error, exit_code=code, final=final)
 
-    # ---- events of the slots; `used`: cpu_us of all the tasks together, memory_bytes of the largest
+    # ---- events from the slots. `used` holds the total cpu_us of the tasks, and memory_bytes of the largest task
 
     def succeeded(
         self, slot: int, number: int, results: Sequence[Result], run_us: int, now: float, **used: Unpack[Used]
@@ -365,7 +377,7 @@ class Agent:
         exit_code: int = 0,
         **used: Unpack[Used],
     ) -> list[Action]:
-        """Record that the next task of the batch failed. `exception`: what it has raised."""
+        """Record that the next task of the batch failed. `exception` is the exception that it raised."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is None:
@@ -378,12 +390,16 @@ class Agent:
     def stopped(
         self, slot: int, number: int, run_us: int, now: float, *, leaves: bool = False, **used: Unpack[Used]
     ) -> list[Action]:
-        """Record that the next task of the batch was stopped; its worker process exits, too. `leaves`: it has stopped
-        by itself, to continue in another attempt."""
+        """Record that the next task of the batch was stopped. Its worker process exits, too.
+
+        `leaves` means that the task stopped itself, in order to continue in another attempt."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
-            kind, error = ("released", "") if leaves and not batch.reason else _outcome(batch, "stopped")
+            if leaves and not batch.reason:
+                kind, error = "released", ""
+            else:
+                kind, error = _outcome(batch, "stopped")
             self._report(batch, batch.next, batch.next + 1, kind, error=error, run_us=run_us, **used)
             self._record(batch, 1, kind, run_us, used, error)
             self._advance(batch, 1, run_us, now)
@@ -411,11 +427,13 @@ class Agent:
         final: bool = False,
         **used: Unpack[Used],
     ) -> list[Action]:
-        """Free the slot of a worker process that died during the task `running`; None: between two tasks. The rest
-        of the batch had not started. `step`: the step that a workflow was running in this process.
+        """Free the slot of a worker process that died. The rest of its batch had not started.
 
-        `is_shared`: threads of earlier tasks were running, too. Then the culprit of a crash is unknown, so the crash
-        is reported as a fault of the executor, which the leader does not count. `final`: a retry cannot help."""
+        `running` is the task that was running, or None if the process died between two tasks. `step` is the step
+        that a workflow was running in this process. `final` means that a retry cannot help.
+
+        `is_shared` means that threads of earlier tasks were also running. The cause of the crash is then unknown, so
+        it is reported as a fault of the executor, which the leader does not count as a failure."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
@@ -463,8 +481,9 @@ class Agent:
         last_line: str = "",
         **used: Unpack[Used],
     ) -> list[Action]:
-        """Report the end of a command or member and free its slot. An empty `error` means success. `last_line`:
-        of its stderr."""
+        """Report the end of a command or member and free its slot.
+
+        An empty `error` means success. `last_line` is the last line of its stderr."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
@@ -491,7 +510,7 @@ class Agent:
         return actions + self._fill(now)
 
     def end_time_limit(self, slot: int, number: int) -> None:
-        """Record that the only task of a batch has done its work, and that its durable result waits for room."""
+        """Record that a batch's only task has finished, and that its durable result is waiting for disk space."""
         batch = self._batch_in(slot, number)
         if batch is not None and batch.placement.assignment.spec.has_durable_result:
             batch.has_time_limit = False
@@ -522,18 +541,25 @@ class Agent:
     def calls_ended(
         self, slot: int, ends: Iterable[CallEnd], now: float, *, refused: Sequence[int] = (), is_closed: bool = False
     ) -> list[Action]:
-        """Record the ends of calls. `refused`: calls that have not begun, because they need a new process.
-        `is_closed`: whether the process can take no further calls. Its slot is free once it has no calls."""
+        """Record the outcomes of calls. The slot of the process becomes free once it runs no calls.
+
+        `refused` lists the calls that did not start because they need a new process. `is_closed` means that the
+        process cannot accept more calls."""
         actions = self._check_lease(now)
         process = self._shared.get(slot)
         if process is None:
             return actions
         process.is_closed |= is_closed or bool(refused)
         for end in ends:
-            if (call := process.calls.pop(end.call, None)) is not None:
+            call = process.calls.pop(end.call, None)
+            if call is not None:
                 actions += self._end_call(process, call, end, verdict_of(call, end))
         for id in reversed(refused):
-            if (call := process.calls.pop(id, None)) is not None and (batch := self._take_call(call)) is not None:
+            call = process.calls.pop(id, None)
+            if call is None:
+                continue
+            batch = self._take_call(call)
+            if batch is not None:
                 self._put_back(batch, call.index)
                 self._drop_if_done(call.assignment.placement)
         if process.calls and not refused:
@@ -589,7 +615,7 @@ class Agent:
         return next((process for process in self._processes_of(placement) if not process.is_closed), None)
 
     def _start_calls(self, placement: _Placement, devices: tuple[str, ...], now: float) -> list[Action]:
-        """Start all waiting calls of a placement. Unless their process runs already, they need a free slot."""
+        """Start all waiting calls of a placement. They need a free slot unless their process is already running."""
         assignment, process = placement.assignment, self._open_process(placement)
         if process is None:
             process = SharedProcess(-self._number - 1, assignment.worker, devices)
@@ -704,7 +730,7 @@ class Agent:
         return [batch.placement.assignment for batch in self._batches if batch is not None] + shared
 
     def holders(self) -> dict[int, Holder]:
-        """Return the tasks that have GPUs, by slot. One call stands for a shared process."""
+        """Return the tasks that hold GPUs, by slot. A shared process is represented by one of its calls."""
         holders = {}
         for slot, batch in enumerate(self._batches):
             if batch is not None and batch.devices:
@@ -718,7 +744,7 @@ class Agent:
         return holders
 
     def claimed(self, placement_id: int) -> tuple[str, ...] | None:
-        """Return the GPUs that the waiting members of a gang have claimed; None: they have no claim yet."""
+        """Return the GPUs that the waiting members of a gang have claimed, or None if there is no claim yet."""
         if placement_id not in self._claims:
             return None
         return tuple(chain.from_iterable(self._claims[placement_id]))
@@ -767,7 +793,7 @@ class Agent:
             return []
         actions = self._start_members(now)
         free: int | None = None
-        oldest: _Placement | None = None  # of those that get no slot
+        oldest: _Placement | None = None  # the oldest placement that is left without a slot
         for placement in self._placements.values():
             if not (placement.waiting and (placement.assignment.is_ready or placement.assignment.spec.gang)):
                 continue
@@ -776,23 +802,28 @@ class Agent:
             if placement.assignment.spec.gang:
                 if placement.assignment.placement not in self._claims:
                     self._claim(placement, free)
-                    free -= len(placement.waiting_indexes)  # even without a claim, or later tasks would starve it
+                    # even without a claim, or later tasks would starve the gang
+                    free -= len(placement.waiting_indexes)
                     actions += self._start_members(now)
                 continue
             if placement.assignment.worker:
                 process = self._open_process(placement)
                 needs_slot = process is None or not self._has_slot(process)
-                # a closed process still has the resources that the leader has counted for its name
+                # a closed process still holds the resources that the leader has reserved for its name
                 lacks_resources = (
                     process is None and placement.assignment.spec.resources and self._processes_of(placement)
                 )
                 if (needs_slot and free <= 0) or lacks_resources:
                     continue
-                if (devices := self._devices_for(placement.assignment, process)) is not None:
+                devices = self._devices_for(placement.assignment, process)
+                if devices is not None:
                     actions += self._start_calls(placement, devices, now)
                     free -= needs_slot
                 continue
-            while placement.waiting and free > 0 and (devices := self._devices_for(placement.assignment)) is not None:
+            while placement.waiting and free > 0:
+                devices = self._devices_for(placement.assignment)
+                if devices is None:
+                    break
                 actions.append(self._start(placement, devices, now))
                 free -= 1
             if placement.waiting and free <= 0:
@@ -826,11 +857,13 @@ class Agent:
     def _devices_for(
         self, assignment: Assignment, process: SharedProcess | None = None, count: int = 1
     ) -> tuple[str, ...] | None:
-        """Return the GPUs for the next tasks of an assignment, which may join `process`, or for `count` members of a
-        gang; None: they must wait.
+        """Return the GPUs for the next tasks of an assignment, or None if the tasks must wait.
 
-        No task passes an earlier one that waits for devices, or small tasks would starve a large one. The exception
-        is a task that waits for the devices of blocked tasks, because these may need the later ones to end."""
+        The tasks may join `process`, or may be `count` members of a gang.
+
+        A task never overtakes an earlier task that is waiting for devices, or small tasks would starve a large one.
+        The exception is when the earlier task is waiting for devices held by blocked tasks, because the blocked
+        tasks may depend on the later ones."""
         need = assignment.spec.resources.get("gpu")
         if not need:
             return ()
@@ -838,9 +871,10 @@ class Agent:
         if all(earlier.is_blocked for earlier in self.shortages.values()):
             if process is not None:
                 return process.devices
-            if devices := choose(self._devices, need * count, holders, self.warm_for(assignment)):
+            devices = choose(self._devices, need * count, holders, self.warm_for(assignment))
+            if devices:
                 return devices
-        if assignment.spec.gang:  # its members in other placements do not end before these, so they need room, too
+        if assignment.spec.gang:  # its members in other placements run at the same time, so they need devices, too
             key = assignment.job_uid, assignment.group
             peers = {one.placement for one in self.assignments() if (one.job_uid, one.group) == key}
             count = sum(len(self._placements[peer].waiting_indexes) for peer in peers)
@@ -862,10 +896,10 @@ class Agent:
         return self._slots - batches - claims - sum(map(self._has_slot, self._shared.values()))
 
     def _release_backlog(self, oldest: _Placement, now: float) -> None:
-        """Return the tasks that the leader has queued here by a wrong estimate: another slot may be free sooner."""
+        """Release tasks that the leader queued here based on a wrong estimate. Another slot may be free sooner."""
         if now - oldest.assigned_at > STALE_S and self._is_backlog_large(oldest):
             for placement in [one for one in self._placements.values() if one.assignment.attempt == 1]:
-                if not placement.assignment.spec.gang:  # it only waits for its peers
+                if not placement.assignment.spec.gang:  # a gang is only waiting for its peers
                     self._end_waiting(placement, "released")
         elif all(batch is None or batch.reported_index == batch.current for batch in self._batches):
             for placement in [one for one in self._placements.values() if one.assignment.tentative]:
@@ -924,7 +958,7 @@ class Agent:
         self._drop_if_done(batch.placement.assignment.placement)
 
     def _put_back(self, batch: _Batch, start: int) -> None:
-        """Take the tasks of a batch from `start` on back: they wait again, or are released."""
+        """Take back the tasks of a batch from `start` on. They wait again, or are released."""
         placement = batch.placement
         ending = placement.ending
         if not ending and (self.draining or self.unhealthy or placement.is_outdated or batch.resumed_at == math.inf):
@@ -952,8 +986,9 @@ class Agent:
         self._drop_if_done(placement.assignment.placement)
 
     def _stop(self, placement: _Placement, grace_s: float, now: float, *, at_once: bool = False) -> list[Action]:
-        """Stop the running tasks of a placement; after the grace period they are killed. `at_once`: whether even a
-        shared process is killed without a grace period."""
+        """Stop the running tasks of a placement, and kill them after the grace period.
+
+        With `at_once`, even a shared process is killed without a grace period."""
         actions: list[Action] = []
         for process in self._processes_of(placement):
             calls = process.calls_of(placement.assignment.placement)
@@ -1014,7 +1049,8 @@ class Agent:
     def _record(
         self, batch: _Batch, tasks: int, kind: str, run_us: int, used: Used, error: str = "", code: int | None = None
     ) -> None:
-        if (placement := batch.placement).ending != "forgotten":
+        placement = batch.placement
+        if placement.ending != "forgotten":
             assigned = placement.assignment, placement.assigned_at
             ended = EndedAttempt(
                 *assigned, batch.next, tasks, kind, run_us, error, code, devices=batch.devices, **used
@@ -1094,7 +1130,7 @@ def _outcome(batch: _Batch, error: str) -> tuple[str, str]:
     match batch.reason:
         case "canceled" | "released" | "forgotten":
             return batch.reason, ""
-        case "timeout" if batch.next != batch.timed_out:  # that task has ended just before it was stopped
+        case "timeout" if batch.next != batch.timed_out:  # that task ended just before it was stopped
             return "released", ""
         case "timeout":
             return "failed", f"timed out after {batch.timeout_s:g} s"

@@ -9,10 +9,10 @@ from tiflow.spec.model import DEVICE
 
 
 class Share(NamedTuple):
-    """What one process has: some whole devices, or a part of one."""
+    """The GPUs that one process holds: several whole devices, or a fraction of one device."""
 
     devices: tuple[str, ...]
-    amount: int  #: thousandths of each of them
+    amount: int  #: thousandths of each device
 
     @classmethod
     def of(cls, assignment: Assignment, devices: tuple[str, ...]) -> "Share":
@@ -20,7 +20,7 @@ class Share(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """A task that has devices. It keeps them while it is blocked, because its data is still on them."""
+    """A task that holds devices. It keeps them while it is blocked, because its data is still on them."""
 
     share: Share
     placement: int
@@ -29,17 +29,18 @@ class Holder(NamedTuple):
 
 
 class Warm(NamedTuple):
-    """The shares of the idle worker processes, as an assignment sees them."""
+    """The shares of the idle worker processes, split by whether these processes can run a given assignment."""
 
-    own: Sequence[Share] = ()  #: of the processes that can run its tasks, the best one first
+    own: Sequence[Share] = ()  #: shares of the processes that can run the assignment, best first
     others: Sequence[Share] = ()
 
 
 class Shortage(NamedTuple):
     """Why the waiting tasks of a placement get no devices."""
 
-    holders: tuple[tuple[int, int], ...]  #: placement and index of the tasks of which at least one must end first
-    #: Whether these are all blocked. They may wait for the very tasks that need their devices, so these must leave.
+    holders: tuple[tuple[int, int], ...]  #: placement and index of some tasks, at least one of which must end first
+    #: Whether all holders are blocked. They may be waiting for the very tasks that need their devices, so those tasks
+    #: must move to another executor.
     is_blocked: bool
     room: int  #: how many members of a gang fit beside these blocked tasks; otherwise 0
 
@@ -54,10 +55,10 @@ def load_of(shares: Iterable[Share]) -> Counter[str]:
 
 
 def choose(devices: Sequence[str], need: int, holders: Iterable[Holder], warm: Warm) -> tuple[str, ...]:
-    """Return the devices for a process that needs `need` thousandths; none if they are not free.
+    """Return the devices for a process that needs `need` thousandths, or an empty tuple if too few are free.
 
-    A warm process of the same program comes first. Otherwise parts go to the fullest device on which they fit, which
-    keeps other devices whole. Among equal devices, those are preferred on which no warm process has to end."""
+    The devices of a warm process of the same program are the first choice. Otherwise a fraction goes to the fullest
+    device on which it fits, which keeps other devices whole. Ties go to devices on which no warm process must end."""
     amount, count = min(need, DEVICE), max(1, need // DEVICE)
     load = load_of(holder.share for holder in holders)
     fitting = [device for device in devices if load[device] + amount <= DEVICE]

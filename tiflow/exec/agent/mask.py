@@ -12,7 +12,7 @@ LINE_BYTES_MIN = 4  #: shorter lines of a secret would match too much other text
 
 
 class Mask:
-    """Masks one stream. `names` and `values` are those of the secrets, by variable."""
+    """Masks one stream. `names` and `values` map each variable to the name and the value of its secret."""
 
     def __init__(self, names: Mapping[str, str], values: Mapping[str, str]) -> None:
         self._names = {
@@ -30,10 +30,13 @@ class Mask:
         if not self._names:
             return data
         data = self._held + data
-        safe = len(data) if is_last else max(data.rfind(b"\n") + 1, len(data) - self._longest + 1)
+        safe = len(data)
+        if not is_last:
+            safe = max(data.rfind(b"\n") + 1, len(data) - self._longest + 1)
         parts: list[bytes] = []
         at = 0
-        if present := sorted((line for line in self._names if line in data), key=len, reverse=True):
+        present = sorted((line for line in self._names if line in data), key=len, reverse=True)
+        if present:
             for found in re.finditer(b"|".join(map(re.escape, present)), data):
                 if found.start() < safe:
                     parts += data[at : found.start()], self._names[found[0]]
@@ -45,4 +48,6 @@ class Mask:
         return self.feed(b"", is_last=True)
 
     def text(self, text: str) -> str:
-        return self.feed(text.encode(errors="replace"), is_last=True).decode() if self._names else text
+        if not self._names:
+            return text
+        return self.feed(text.encode(errors="replace"), is_last=True).decode()

@@ -1,4 +1,4 @@
-"""Reports about tasks, in order, that the leader has not acknowledged as committed.
+"""The ordered queue of task reports that the leader has not yet acknowledged as committed.
 
 Reports are merged (consecutive tasks with the same outcome are one report) until they are taken into a batch. A batch
 has a sequence number and is immutable: the leader accepts a report with results only as a whole, so after a
@@ -39,7 +39,7 @@ class Report(Struct, array_like=True):
     cpu_us: int = 0
     memory_bytes: int = 0  #: peak memory of the largest task
     bytes: int = 64  #: approximate size on the wire
-    exception: Result | None = None  #: what each of the failed tasks has raised
+    exception: Result | None = None  #: the exception that each of the failed tasks raised
     step: int = 0
 
 
@@ -120,7 +120,7 @@ class Outbox:
         self._end(report)
 
     def take(self) -> Batch:
-        """Return the next batch, with the oldest reports. Only if `sendable`."""
+        """Return the next batch, with the oldest reports. Call this only if `sendable` is true."""
         assert self.sendable
         self._seq += 1
         taken: list[Report] = []
@@ -155,7 +155,7 @@ class Outbox:
             del self.in_flight[sent]
 
     def forget(self, placements: Sequence[int]) -> None:
-        """Drop the pending reports of placements. Batches in flight do not change; the leader ignores theirs."""
+        """Drop the pending reports of placements. Batches in flight stay; the leader ignores such reports in them."""
         unwanted = set(placements)
         self._pending = {n: r for n, r in self._pending.items() if r.placement not in unwanted}
         self._open = {k: n for k, n in self._open.items() if k[0] not in unwanted}

@@ -1,8 +1,8 @@
-"""The async calls that share one worker process (`calls_per_worker`): their time limits, and who is to blame.
+"""Tracks the async calls that share one worker process (`calls_per_worker`): their time limits and their failures.
 
-A call is stopped by canceling its coroutine. If it has not ended after its grace period, the process is killed with
-all of its calls. Only a call that has caused a failure is charged for it. The others are released, so they run again
-uncounted, and they run alone from then on if the culprit is unknown.
+A call is stopped by canceling its coroutine. If the call has not ended after its grace period, the process is killed
+with all of its calls. A failure counts only against the call that caused it. The other calls are released, so they
+run again without using up a retry. If the cause is unknown, each of them runs alone from then on.
 """
 
 import math
@@ -18,7 +18,7 @@ from tiflow.spec.model import RUN_ALONE
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 TICK_S = 0.02  #: minimum interval between two checks of the times, because each check visits all calls
-GRACE_S_MIN = 0.5  #: even with `grace=0`, a call gets the time to be canceled, which spares the other calls
+GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which saves the other calls
 
 
 class Call(Struct):
@@ -44,7 +44,7 @@ class Call(Struct):
 
 
 class Verdict(NamedTuple):
-    """How a call is reported, if not with its own result or exception."""
+    """How to report a call whose own result or exception does not apply."""
 
     kind: str
     error: str = ""
@@ -97,7 +97,7 @@ class SharedProcess:
         return actions
 
     def pause_time_limits(self, stalled: Container[tuple[int, int]], now: float) -> None:
-        """Lift the time limits of the calls that wait for room, and restart those of the calls that no longer do."""
+        """Suspend the time limit of each call that waits for storage space, and restart it when the wait is over."""
         for call in self.calls.values():
             if (call.assignment.placement, call.index) in stalled:
                 call.timeout_at = math.inf
@@ -122,7 +122,7 @@ class SharedProcess:
         return actions
 
     def verdicts(self, death: Death) -> Iterator[tuple[Call, Verdict]]:
-        """Judge all calls after the death of the process."""
+        """Decide how to report each call after the process has died."""
         was_free = any(death.responsive_at > call.stopped_at for call in self.calls.values())
         was_blocked = any(death.responsive_at <= call.stopped_at < math.inf for call in self.calls.values())
         is_explained = self._is_killed and (death.running in self.calls or (was_free and not was_blocked))
@@ -137,11 +137,11 @@ class SharedProcess:
             elif is_only_call:
                 yield call, Verdict("failed", death.error)
             elif has_blocked:
-                yield call, _run_alone("it has blocked the event loop")
+                yield call, _run_alone("it blocked the event loop")
             elif is_explained:
                 yield call, Verdict("released", "its process was killed to stop another call")
             elif self._is_killed:
-                yield call, _run_alone("one of the calls in its process has blocked the event loop")
+                yield call, _run_alone("one of the calls in its process blocked the event loop")
             else:
                 yield call, _run_alone(f"it shared its process with other calls, and the {death.error}")
 
@@ -153,7 +153,7 @@ class SharedProcess:
 
 
 def verdict_of(call: Call, end: CallEnd) -> Verdict | None:
-    """Judge a call that has ended in its process. Return None if its own result or exception counts."""
+    """Decide how to report a call that has ended. Return None if its own result or exception applies."""
     if call.reason != "timeout":
         if end.stopped:
             return Verdict(call.reason or "released")

@@ -4,7 +4,7 @@ The agent never forks a task itself. It takes a box, which is a directory and a 
 and asks the guardian to start a child in that box. The guardian later reports the end of the child and of all its
 descendants. The caller then moves the results out of the box and releases it.
 
-    confinement       at the start: turns the `[sandbox]` settings into a policy and a range of uids
+    confinement       at startup: turns the `[sandbox]` settings into a policy and a range of uids
     pool              creates, reuses and removes boxes
     guardian_client   starts the guardian, sends it requests, and receives its events
 

@@ -24,13 +24,13 @@ from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide, mea
 from tiflow.security.files import check_trusted, config_dir
 from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL
 
-DEFAULT_USER = "nobody"  #: lends its group to tasks with their own uids
+DEFAULT_USER = "nobody"  #: tasks with their own uids run with the group of this user
 _DOCKER_SOCKET = "/var/run/docker.sock"
 _NAMESPACES = "allow the executor to create namespaces (CAP_SYS_ADMIN, or user namespaces)"
-#: what tasks can do if a promise is not kept, and the remedy
+#: for each guarantee that cannot be met: what tasks can do as a result, and the remedy
 _GAPS = {
-    "files": "tasks can use {exposed}: move that to a place of its own, such as /var/lib/tiflow, on Linux 5.19 or "
-    f"newer with Landlock, or {_NAMESPACES}",
+    "files": "tasks can use {exposed}: move these files to a dedicated directory, such as /var/lib/tiflow, on Linux "
+    f"5.19 or newer with Landlock, or {_NAMESPACES}",
     "truncation": f"tasks can empty hidden files: use Linux 6.2 or newer with Landlock, or {_NAMESPACES}",
     "processes": "tasks can read the memory of other processes: use Linux 5.19 or newer with Landlock",
     "signals": f"tasks can signal other processes: use Linux 6.12 or newer, set sandbox.task-uids, or {_NAMESPACES}",
@@ -46,7 +46,7 @@ log = structlog.get_logger()
 
 class Confinement(NamedTuple):
     policy: Policy
-    uids: range  #: of tasks
+    uids: range  #: the uids of tasks
     labels: dict[str, str]
 
     @property
@@ -55,8 +55,9 @@ class Confinement(NamedTuple):
 
 
 def task_user_of(config: ExecutorConfig) -> tuple[TaskUser | None, range]:
-    """Prepare this process for the user of tasks. Return that (None: the user of the executor), and their uids.
-    Raises FailedPrecondition."""
+    """Prepare this process to run tasks as the configured user. Raises FailedPrecondition.
+
+    Return that user (None for the executor's own user) and the uids of tasks."""
     sandbox = config.sandbox
     name, uids = sandbox.user, sandbox.task_uids
     if not (name or uids) and sandbox.chosen_level in ("user", "strict") and not task_user.missing_capabilities():
@@ -78,8 +79,9 @@ def task_user_of(config: ExecutorConfig) -> tuple[TaskUser | None, range]:
 def set_up(
     config: ExecutorConfig, config_path: str, data_dir: str, user: TaskUser | None, uids: range
 ) -> Confinement:
-    """Measure the kernel and decide. This process must have no other threads that hold locks. Raises
-    FailedPrecondition if `require` is not met."""
+    """Probe the kernel and choose the sandbox policy. Raises FailedPrecondition if `require` is not met.
+
+    This process must have no other threads that hold locks."""
     level = config.sandbox.chosen_level
     kernel = measure(changes_user=user is not None) if level != "off" else Kernel()
     needed = private_paths.needed_by_tasks(user.home if user else os.path.expanduser("~"))
@@ -87,11 +89,11 @@ def set_up(
     masters = private_paths.of_running_masters() if kernel.mounts else []
     listed = hide_from_tasks([data_dir, *keys, config_path, *_in_reach(masters, user)])
     others = [path for path in listed if os.path.exists(path) and path != os.path.realpath(config_path or "/")]
-    if kernel.mounts:  # each task covers the list as it is then, so only the paths that cannot be covered matter
+    if kernel.mounts:  # each task hides the listed paths when it starts, so only paths that cannot be hidden matter
         others = [path for path in others if private_paths.contains_any(path, needed)]
     user_settings = [str(config_dir())] if os.path.exists(config_dir()) else []
     hidden = _real(data_dir, *_in_reach([*keys, *user_settings, *others], user), *config.sandbox.hide)
-    # in a container, the user's settings may be in the data directory. Then no other process has them
+    # in a container, the user's settings may be in the data directory, where no other process uses them
     is_alone = private_paths.contains_any(data_dir, [private_paths.directory()])
     wanted = Requirements(
         level,
@@ -106,7 +108,8 @@ def set_up(
         listing=private_paths.directory() if listed else "",
     )
     policy = decide(wanted, kernel)
-    if policy.has_own_tmp and f"{(store := config.results.store)}/".startswith("file:///tmp/"):
+    store = config.results.store
+    if policy.has_own_tmp and f"{store}/".startswith("file:///tmp/"):
         raise FailedPrecondition(
             f"results.store = {store}: at level {level}, each task has its own /tmp; use another directory"
         )
@@ -124,7 +127,9 @@ def set_up(
     _warn_of_unreadable_python(policy)
     if user is None and os.geteuid() == 0:
         log.warning("tasks_run_as_root", remedy="set sandbox.user, or level user (docs/sandbox.md)")
-    labels = {"sandbox": policy.label} | ({} if level == "off" else {"sandbox.kernel": kernel.label})
+    labels = {"sandbox": policy.label}
+    if level != "off":
+        labels["sandbox.kernel"] = kernel.label
     engine = _image_engine(config.images)
     if engine:
         if _can_enter_containers(policy, data_dir, user):
@@ -151,7 +156,7 @@ def _image_engine(images: ImagesConfig) -> str:
 
 
 def _can_enter_containers(policy: Policy, data_dir: str, user: TaskUser | None) -> bool:
-    """Let a child enter an empty image, in the same way as a task."""
+    """Test whether a child can enter an empty image in the same way as a task."""
     is_privileged = syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1
     needs_privileges = user is not None or os.geteuid() == 0  # see `measure`
     if not container.is_supported() or (needs_privileges and not is_privileged):
@@ -178,13 +183,15 @@ def hide_from_tasks(paths: Iterable[str]) -> list[str]:
         log.info("private_paths_not_listed", directory=private_paths.directory(), reason=error.strerror)
         return []
     if exposed:
-        reason = "tasks of this user on this machine may read them; move them to a place of their own"
+        reason = "tasks of this user on this machine may read them; move them to a dedicated directory"
         log.warning("paths_not_hidden", paths=exposed, reason=reason)
     return private_paths.listed()
 
 
 def _warn_of_unreadable_python(policy: Policy) -> None:
-    """Workers are forks, so simple functions work all the same. The first new import fails, in a puzzling way."""
+    """Warn if tasks cannot read the Python installation.
+
+    Workers are forks, so simple functions still work, but the first new import fails with a confusing error."""
     for directory in _real(*(os.path.dirname(module.__file__ or "") for module in (os, structlog, tiflow))):
         if policy.has_own_tmp and directory.startswith("/tmp/"):
             reason = f"at level {policy.level}, each task has its own /tmp"
@@ -209,7 +216,7 @@ def _in_reach(paths: Iterable[str], user: TaskUser | None) -> list[str]:
 
 
 def _busy(user: TaskUser | None) -> tuple[str, ...]:
-    """Return the directories in which jobs make files, or the system replaces them."""
+    """Return the directories in which jobs create files, or in which the system replaces files."""
     own = (user.home,) if user else (os.path.expanduser("~"), os.getcwd())
     return tuple(path for path in _real("/etc", "/tmp", "/dev", tempfile.gettempdir(), *own) if path != "/")
 

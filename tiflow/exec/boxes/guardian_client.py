@@ -23,9 +23,9 @@ from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.worker.main import Settings
 
-SILENCE_S_MAX = 3.0  #: a guardian that does not reply to leases for this long hangs
-UNANSWERED_MAX = 4  #: leases; if the agent itself was stopped for a while, only one is unanswered
-KILL_S_MAX = 0.5  #: less than the time that the leader waits in addition to a TTL
+SILENCE_S_MAX = 3.0  #: a guardian that does not answer lease renewals for this long is considered hung
+UNANSWERED_MAX = 4  #: lease renewals; if the agent itself was stopped for a while, only one is unanswered
+KILL_S_MAX = 0.5  #: shorter than the margin that the leader adds to a TTL
 NEEDED_VARIABLES = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "GRPC_")  #: prefixes; read by Python or the reporter
 
 log = structlog.get_logger()
@@ -53,8 +53,10 @@ class GuardianClient:
     def start(
         cls, lock_fd: int, cgroups: Cgroups | None, policy: Policy, user: str, passed: Collection[str]
     ) -> "GuardianClient":
-        """Start the guardian. It keeps `lock_fd` open while children may be alive. `user`: name of the user of tasks;
-        "": the user of this process. `passed`: the variables that tasks may know."""
+        """Start the guardian, which keeps `lock_fd` open while children may be alive.
+
+        `user` names the user that runs tasks ("" for this process's user). `passed` holds the environment variables
+        that tasks may see."""
         options = ["", "", ""]
         if cgroups is not None:
             options = [cgroups.path, "memory" if cgroups.memory else "", str(cgroups.threads_max)]
@@ -66,10 +68,11 @@ class GuardianClient:
         agent_end, guardian_end = socket.socketpair()
         with guardian_end:
             process = subprocess.Popen(
-                # a new program, not a fork: it must not have the modules and threads of the agent
+                # a new program, not a fork: the guardian must not inherit the agent's modules and threads
                 procs.tiflow_program("guardian.main", str(guardian_end.fileno()), str(lock_fd), *options),
                 pass_fds=[guardian_end.fileno(), lock_fd],
-                # worker processes inherit it: hash(key) is the same on all executors, for example for partitioning
+                # worker processes inherit the seed, so hash(key) is the same on all executors, as partitioning
+                # requires
                 env={"PYTHONHASHSEED": "0"} | env,
                 start_new_session=True,  # Ctrl-C must reach the agent only, which shuts the guardian down
             )
@@ -95,7 +98,8 @@ class GuardianClient:
                 self._unanswered_since_s = now_s
             self._unanswered += 1
             if self._unanswered > UNANSWERED_MAX and now_s - self._unanswered_since_s > SILENCE_S_MAX:
-                # it cannot kill tasks in time any longer. Its children die with it, and that is reported
+                # the guardian can no longer kill tasks in time. Its children die with it, and their deaths are
+                # reported
                 log.error("guardian_unresponsive", silent_s=round(now_s - self._unanswered_since_s, 1))
                 self._kill()
                 return

@@ -1,7 +1,7 @@
-"""Each process of a task runs in a box: a directory, which is all that it can use of the data directory, and a uid.
+"""Each process of a task runs in a box, which consists of a uid and a directory inside the data directory.
 
-A box has one process at a time. If that leaves it as it was, and tasks share their uid, it is used again, which saves
-building its sandbox.
+The process cannot use any other part of the data directory. A box holds one process at a time. If that process leaves
+the box unchanged, and all tasks share a uid, the box is reused, which saves building its sandbox again.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ if TYPE_CHECKING:  # an executor imports this module before it may import gRPC
 
 FREE_MAX = 48
 PUBLISH_S = 1.0  #: interval at which the tasks' copy of the CA is compared with the original
-#: removes files that nothing waits for; there may be millions, which must not delay other work
+#: removes files in the background; there may be millions, and removing them must not delay other work
 REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
 _OF_ANOTHER_USER = re.compile(
     "Permission denied|not permitted|uid not found|No user exists|name for user ID|safe.directory"
@@ -43,8 +43,8 @@ class Box:
 
     def __init__(self, path: str, uid: int, variables: dict[str, str], key: bytes, *, has_tmp: bool) -> None:
         self.path, self.uid, self.variables = path, uid, variables
-        self.work_dir = ""  #: of the current process
-        self.gid = 0  #: further group of the current process; 0: none
+        self.work_dir = ""  #: working directory of the current process
+        self.gid = 0  #: supplementary group of the current process; 0: none
         self.is_reused = False
         self._key = key
         self._token_fd = -1
@@ -69,13 +69,13 @@ class Box:
         return BoxSpec(self.path, self.uid, self.gid, self.is_reused)
 
     def explain(self, error: str, directory: str) -> str:
-        """Add to the error of a task how its box may have caused it. `directory`: where it should have started."""
+        """Extend a task's error with how its box may have caused it. `directory` is the intended start directory."""
         if self.has_own_tmp and f"{directory}/".startswith("/tmp/"):
             reason = "the directory of the job is in /tmp, but each task has its own /tmp"
         elif self.has_own_tmp and re.search(r"(?<![\w./-])/tmp/", error):
             reason = "each task has its own /tmp"
         elif task_user.is_set_up() and _OF_ANOTHER_USER.search(error):
-            reason = "tasks run as another user than their executor"
+            reason = "tasks run as a different user than their executor"
         else:
             return error
         return f"{error} (sandbox: {reason})"
@@ -95,7 +95,7 @@ class Box:
             task_user.give(self._token_fd, self.uid)
 
     def close(self) -> bool:
-        """Remove what `open` and the process have made, if that is little. Return whether the box is as new."""
+        """Remove what `open` and the process created, if it is not much. Return whether the box is clean again."""
         fd, self._token_fd = self._token_fd, -1
         if fd < 0:
             return False
@@ -128,9 +128,9 @@ class Boxes:
 
     Args:
         key: Signs the tokens of tasks.
-        tls: Has the CAs that tasks need to reach the cluster; None: the cluster has no TLS.
-        uids: From which each box gets its own; or the single one of all.
-        fixed: Variables that the settings of the executor have set.
+        tls: Holds the CAs that tasks need to reach the cluster, or None if the cluster does not use TLS.
+        uids: The range from which each box is assigned a uid. If it holds a single uid, all boxes share it.
+        fixed: The variables that are set in the executor's settings.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class Boxes:
         self._free: list[Box] = []
         self._numbers = itertools.count(1)
         self._used_uids: set[int] = set()
-        # the range is used in a circle, from a point that another executor on this machine is unlikely to have
+        # uids are assigned round-robin, from a start that another executor on this machine is unlikely to choose
         self._turn = SystemRandom().randrange(len(uids))
         self._ca = b""
         for old in (*Path(layout.boxes_dir(data_dir)).glob("*"), layout.boxes_dir(data_dir)):
@@ -152,15 +152,15 @@ class Boxes:
                 os.chmod(directory, 0o711)
 
     def take(self, name: str, gid: int = 0) -> Box:
-        """Return a box for a new process. `name`: of its working directory, which the caller or the process makes."""
+        """Return a box for a new process. `name` is its working directory, which the caller or process creates."""
         box = self._free.pop() if self._free else self._new_box()
         box.open(name)
         box.gid = gid
         return box
 
     def release(self, box: Box, *, may_run: bool = False) -> None:
-        """Take a box back. `may_run`: whether a killed process may still hang in it."""
-        # with its uid, the next task would get the files that this one has left elsewhere
+        """Take a box back. `may_run` means that a killed process may still be hanging in it."""
+        # with the same uid, the next task would own the files that this task left outside the box
         if box.close() and not may_run and len(self.uids) == 1 and len(self._free) < FREE_MAX:
             box.is_reused = True
             self._free.append(box)
@@ -210,7 +210,7 @@ class Boxes:
         return self._tls is None or self._ca == self._tls.trusted_pem()
 
     def _publish_ca(self) -> dict[str, str]:
-        """Copy the certificate, again when it has changed: it often lies beside a key, which tasks cannot reach."""
+        """Copy the CA certificate whenever it changes. The original is often next to a key, hidden from tasks."""
         if self._tls is None:
             return {}
         copy = f"{layout.public_dir(self._data_dir)}/ca.pem"
@@ -218,7 +218,7 @@ class Boxes:
             current = self._tls.trusted_pem()
             if current != self._ca:
                 write_file(Path(copy), current, mode=0o644)
-                os.chmod(copy, 0o644)  # whatever the umask
+                os.chmod(copy, 0o644)  # regardless of the umask
                 self._ca = current
         return {"TIFLOW_CA_PATH": copy}
 
@@ -230,7 +230,7 @@ def clear(path: str) -> None:
         if owner != os.geteuid():
             with task_user.file_access(owner):
                 remove_tree(path)
-            os.rmdir(path)  # the task cannot, and `remove_tree` cannot if it must not list it
+            os.rmdir(path)  # the task cannot remove it, and `remove_tree` fails if it may not list it
     remove_tree(path)
 
 
@@ -241,8 +241,8 @@ def _remove_box(path: str) -> None:
 
 
 def _attributes(path: str) -> list[str]:
-    """Extended attributes include access control lists, by which a task could let others in."""
+    """Return the extended attributes. They include ACLs, with which a task could grant access to other users."""
     try:
         return os.listxattr(path)
-    except OSError:  # the file system has none
+    except OSError:  # the file system does not support them
         return []

@@ -12,9 +12,9 @@ the directory of its job, where no task can reach them, and only then reports th
     recent_output   the newest output of submitted calls, in memory
     attempts        times and outcomes of ended attempts, in SQLite
     disk            prunes logs, and reports a full disk
-    shares          finds the projects whose files take too much of the disk
+    shares          finds the projects whose files use too much of the disk
     lineage         sets aside the data of jobs that belong to another cluster, or to another history of this cluster
-    location        tells a restart of an executor from the start of a copy of its directory
+    location        distinguishes a restarted executor from one that was started on a copy of its directory
 
 Tasks control the content of their boxes, so the code that reads a box expects links, pipes and concurrent changes.
 """

@@ -1,4 +1,4 @@
-"""The ended attempts of this executor: a SQLite file of limited size, from which the oldest are dropped.
+"""Records this executor's ended attempts in a SQLite file of limited size. The oldest rows are dropped.
 
 Short tasks whose ends are read together share a row, and a thread writes the rows once a second. Tasks never wait for
 this file or fail because of it.
@@ -125,7 +125,7 @@ class AttemptStore:
         except (sqlite3.Error, OSError, OverflowError, UnicodeError) as error:
             log.warning("attempts_unavailable", throttle="attempts", path=self._path, error=str(error))
             self._disconnect()
-            if _is_damage(error):  # for example by a power failure
+            if _is_damage(error):  # for example after a power failure
                 with suppress(OSError):
                     os.unlink(self._path)
             raise Unavailable(f"{self._path}: {error}") from None
@@ -142,8 +142,8 @@ class AttemptStore:
 
 
 def _is_damage(error: Exception) -> bool:
-    """Whether the content of the file is the cause, and not the disk or the request."""
-    code = getattr(error, "sqlite_errorname", "")  # of a damaged schema or header
+    """Whether the error was caused by a corrupt file, and not by the disk or the request."""
+    code = getattr(error, "sqlite_errorname", "")  # the error code of a damaged schema or header
     return type(error) in (sqlite3.DatabaseError, UnicodeDecodeError) or code in ("SQLITE_ERROR", "SQLITE_READONLY")
 
 

@@ -20,15 +20,19 @@ log = structlog.get_logger()
 
 
 def disk_problem(data_dir: str, reserve_bytes: int, *, unhealthy: bool) -> str:
-    """Return why the disk cannot take more data; "": healthy. `unhealthy`: the result of the last check."""
+    """Return why the disk cannot take more data, or "" if it can. `unhealthy` is the result of the last check."""
     try:
         disk = os.statvfs(data_dir)
     except OSError as error:
         return f"disk: {error.strerror}"
     free = disk.f_bavail * disk.f_frsize
-    if free < reserve_bytes * (RECOVERED if unhealthy else 1):
+    bytes_min: float = reserve_bytes
+    files_min = 1_000
+    if unhealthy:
+        bytes_min, files_min = reserve_bytes * RECOVERED, 2_000
+    if free < bytes_min:
         return "disk full"
-    if disk.f_files and disk.f_favail < (2_000 if unhealthy else 1_000):
+    if disk.f_files and disk.f_favail < files_min:
         return "disk full: no more files"
     return ""
 
@@ -84,7 +88,7 @@ class DiskMonitor:
         self._running = running
         self._on_change = on_change
         self._problem = ""
-        self.logs_bytes: int | None = None  #: after the last pruning
+        self.logs_bytes: int | None = None  #: total size of the logs after the last pruning
 
     async def run(self) -> None:
         """Check the disk and prune logs periodically, until canceled."""

@@ -8,12 +8,13 @@
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `lineage`
     histories.json                                       see `lineage`
     projects.msgpack                                     the project of each job; see `shares`
-    work/<box>/                                          all that one process of a task can use; see `boxes`
+    work/<box>/                                          the only directory that a task's process can use; see `boxes`
     work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
     work/<box>/progress                                  see `tiflow.python.progress`
     work/<box>/stack.…                                   see `tiflow.exec.worker.stacks`
     work/<box>/<process>.unpacked, .tick                 see `unpacking`
-    work/<box>/result.…, files.…                         what it has made, until it is moved; see `persist`
+    work/<box>/result.…, files.…                         its result and output files, until they are moved; see
+    `persist`
     work/<box>/container/                                its changes to its image; see `sandbox.container`
     work/<box>.batch                                     see `salvage`
     public/ca.pem                                        the certificate by which tasks recognize the masters
@@ -83,7 +84,7 @@ def batch_path(box: str) -> str:
 
 
 def new_result(box: str, index: int, attempt: int, placement: int = 0) -> str:
-    """`placement` is only given for calls that share their box with those of other groups."""
+    """Return the path of a new result. `placement` is only for calls that share a box with other groups' calls."""
     if placement:
         return f"{box}/result.{index}.{attempt}.{placement}"
     return f"{box}/result.{index}.{attempt}"
@@ -94,8 +95,10 @@ def new_files(box: str, index: int, attempt: int) -> str:
 
 
 def result_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int, exception: str = "") -> str:
-    """`exception` is the SHA-256 of what the task has raised. The masters do not tell it to viewers, so viewers
-    cannot name that file. It is hashed again, because it comes from outside and must not contain a slash."""
+    """Return the path of a stored result or exception.
+
+    `exception` is the SHA-256 of the exception that the task raised. The masters do not reveal it to viewers, so
+    viewers cannot request that file. It is hashed again, because it is untrusted and must not contain a slash."""
     path = f"{data_dir}/results/{job_uid}/{group}/{index}.{attempt}"
     if exception:
         path += f".{hashlib.sha256(exception.encode()).hexdigest()}"
@@ -127,7 +130,7 @@ def job_uids(data_dir: str) -> list[int]:
 
 
 def store_dir(data_dir: str) -> str:
-    """Return the directory of the shared store that gets new results; "": its top."""
+    """Return the directory of the shared store that receives new results, or "" for the store's root."""
     try:
         return os.readlink(f"{public_dir(data_dir)}/store-dir")
     except FileNotFoundError:
@@ -135,7 +138,7 @@ def store_dir(data_dir: str) -> str:
 
 
 def set_store_dir(data_dir: str, directory: str) -> None:
-    """Tell the processes of tasks the directory. Every user can read a link, and a short one needs no disk space."""
+    """Publish the directory to tasks as a symlink, which every user can read and which needs no space if short."""
     if directory != store_dir(data_dir):
         with suppress(FileNotFoundError):
             os.unlink(f"{public_dir(data_dir)}/store-dir")

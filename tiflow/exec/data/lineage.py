@@ -1,8 +1,9 @@
-"""Keeps the data of clusters apart, and that of the histories of one cluster (`sched.state.model.History`).
+"""Keeps apart the data of different clusters, and of different histories of a cluster (`sched.state.model.History`).
 
-Each history numbers its jobs on its own, so one uid can name different jobs. The executor records the histories to
-which its data belongs. If a leader has other ones, the directories of jobs that it cannot know are renamed from
-`<uid>` to `<uid>.<history>`, where they are neither served nor deleted. They return when their cluster returns.
+Each history numbers its jobs independently, so one uid can refer to different jobs. The executor records the
+histories to which its data belongs. If a leader has different histories, the directories of jobs that it cannot know
+are renamed from `<uid>` to `<uid>.<history>`, and are then neither served nor deleted. They are renamed back when the
+executor rejoins their cluster.
 
 Blobs are shared by jobs, so their directories always have the history in their name (`store.files`).
 """
@@ -29,15 +30,17 @@ log = structlog.get_logger()
 
 
 class _Record(Struct):
-    cluster_id: str  #: of the cluster whose data is in use
+    cluster_id: str  #: the cluster whose data is in use
     lineages: dict[str, Lineage]  #: by the id of each cluster that this executor has joined
 
 
 class LineageStore:
-    """Methods block, and raise OSError and FailedPrecondition."""
+    """Sets data aside when the cluster or its history changes.
+
+    Methods block, and raise OSError and FailedPrecondition."""
 
     def __init__(self, data_dir: str) -> None:
-        self.lineage: Lineage = ()  #: of the cluster that was joined last, as far back as this executor knows it
+        self.lineage: Lineage = ()  #: lineage of the last joined cluster, as far back as this executor knows it
         self._data_dir = data_dir
         self._path = Path(data_dir, "histories.json")
         self._joined: tuple[str, Lineage] | None = None
@@ -53,7 +56,7 @@ class LineageStore:
         if lineage[0][0] == replaces and replaces in known:  # the database does not have the lineage
             lineage = known[replaces] + lineage[1:]
         new = _Record(cluster_id, known | {cluster_id: lineage})
-        # in this order, a crash leaves no data in use that the record assigns to the wrong history
+        # this order ensures that, after a crash, the record never assigns data in use to the wrong history
         uids = self._set_aside(known[record.cluster_id], lineage) if record else []
         if record is None:  # data without a record belongs to the first cluster that the executor joins
             with suppress(OSError):  # with a full disk, the executor must join so that jobs can be deleted
@@ -73,8 +76,8 @@ class LineageStore:
             return None
         except msgspec.MsgspecError as error:
             raise FailedPrecondition(
-                f"{self._path} is damaged ({error}); remove it if join names the cluster that this executor has "
-                "served last; otherwise use an empty data-dir"
+                f"{self._path} is damaged ({error}); remove it if `join` points to the cluster that this executor "
+                "last served; otherwise use an empty data-dir"
             ) from None
         return record
 
@@ -120,6 +123,7 @@ def _owner(lineage: Lineage, uid: int) -> str:
 
 
 def _rename(directory: str, old: str, new: str) -> None:
-    if os.path.lexists(target := f"{directory}/{new}"):  # possible after the record was removed
+    target = f"{directory}/{new}"
+    if os.path.lexists(target):  # possible after the record was removed
         os.rename(target, f"{target}.{os.urandom(4).hex()}")
     os.rename(f"{directory}/{old}", target)

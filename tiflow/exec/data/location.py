@@ -1,4 +1,4 @@
-"""Tells a restart of an executor from the start of a copy of its data directory."""
+"""Distinguishes a restarted executor from one that was started on a copy of its data directory."""
 
 import os
 from contextlib import suppress
@@ -12,7 +12,7 @@ def location(data_dir: str) -> str:
     """Return a digest of the machine, the boot of its kernel, and the lock file of a data directory.
 
     Two processes with the same location cannot hold the lock at the same time, so the start of one proves that the
-    other has exited. The file counts because containers share a kernel, and often a machine id.
+    other has exited. The lock file is included because containers share a kernel, and often a machine id.
     """
     lock = os.stat(f"{data_dir}/lock")
     digest = sha256(f"{lock.st_dev}:{lock.st_ino}".encode())

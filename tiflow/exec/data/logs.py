@@ -27,7 +27,7 @@ _STAMP = struct.Struct("<QQ")
 _STAMP_S_MIN = 1.0  #: minimum interval between two time stamps of a log
 _STAMP_AGES = 1_000  #: the interval grows to the age of the log divided by this number, which limits the stamps
 _BLOCK_BYTES = 64 << 10
-TAIL_BYTES = 4_096  #: the end of stderr in which `LastLine` looks
+TAIL_BYTES = 4_096  #: how much of the end of stderr `LastLine` searches
 LINE_CHARS_MAX = 200
 _COLORS = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
@@ -55,8 +55,9 @@ def newest_attempt(data_dir: str, job_uid: int, group: str, index: int) -> int:
 
 
 class BoundedLog:
-    """A log of at most `bytes_max` bytes, with at least the newest half of that. The first write creates it,
-    and a write after `close` opens it again."""
+    """A log of at most `bytes_max` bytes, which always keeps at least the newest `bytes_max / 2` bytes.
+
+    The first write creates the file, and a write after `close` opens it again."""
 
     def __init__(self, path: str, bytes_max: int) -> None:
         self._path = path
@@ -67,7 +68,7 @@ class BoundedLog:
         self._previous_path = ""
         self._began_s = 0.0
         self._stamp_at_s = 0.0
-        self._first_stamp = b""  #: written with the second one, so that a short attempt needs no file for it
+        self._first_stamp = b""  #: written together with the second stamp, so short attempts need no stamp file
         self._lost = False
 
     def write(self, data: bytes) -> None:
@@ -77,7 +78,7 @@ class BoundedLog:
             self._append(data)
         except OSError as error:  # a full disk: the task must not fail because of its log
             self._lost = True
-            # not to descriptor 2, which may block: the agent's sys.stderr is the queue of its log
+            # do not write to descriptor 2, which may block; the agent's sys.stderr is the queue of its log
             sys.stderr.write(f"tiflow: {self._path}: {error.strerror}; the rest of this log is lost\n")
 
     def _append(self, data: bytes) -> None:
@@ -140,14 +141,14 @@ class LogReader:
         self._at: int | None = None  #: offset of the next byte; None: the oldest available
         self._base: int | None = None  #: offset of the current segment
         self._note = b""  #: message for the user, returned by the next `read`
-        self._read_from = 0  #: offset of what `read` has returned last; of a message: the offset after it
+        self._read_from = 0  #: offset of the data that `read` last returned; for a message, the offset after it
 
     def exists(self) -> bool:
         return os.path.exists(self._path) or bool(self._segments())
 
     @property
     def offset(self) -> int:
-        """The offset of the next byte, which counts the output that was removed, too."""
+        """The offset of the next byte. Offsets also count output that has been removed."""
         return self._at or 0
 
     def begin_at(self, offset: int) -> None:
@@ -214,13 +215,15 @@ class LogReader:
             self._base = self._at
 
     def with_times(self, data: bytes) -> list[tuple[bytes, int, int]]:
-        """Split what `read` has just returned by the times of writing. Return the parts, the offsets after them, and
-        their times in ms since 1970 (0: unknown), which are as precise as the interval of the stamps."""
+        """Split the data that `read` just returned by the time at which it was written.
+
+        Return each part with the offset after it and its time in ms since 1970 (0 if unknown). The times are only as
+        precise as the interval between stamps."""
         at_ms = 0
         with contextlib.suppress(FileNotFoundError, IndexError):
             at_ms = max(0, os.stat(self._segments()[-1][1]).st_mtime_ns // 1_000_000)
         stamps = self._stamps()
-        if stamps:  # without any, all output was written within one interval
+        if stamps:  # without stamps, all output was written within one interval
             at_ms = 0
         parts, start = [], self._read_from
         for stamp_ms, offset in stamps:
@@ -234,7 +237,8 @@ class LogReader:
 
     def _find_segment(self) -> bool:
         """Find the segment with the next byte, or the oldest one. Return whether there is any."""
-        segments = [(0, self._path)] if not self._at and os.path.exists(self._path) else self._segments()
+        is_at_first = not self._at and os.path.exists(self._path)
+        segments = [(0, self._path)] if is_at_first else self._segments()
         if not segments:
             return False
         oldest = segments[0][0]
@@ -329,4 +333,6 @@ class LastLine:
         """Return the last line that is not empty, shortened, without colors and control characters."""
         lines = _COLORS.sub("", self._tail.decode(errors="replace")).strip().splitlines() or [""]
         line = "".join(char if char.isprintable() else " " for char in lines[-1]).strip()
-        return line if len(line) <= LINE_CHARS_MAX else f"{line[: LINE_CHARS_MAX - 1]}…"
+        if len(line) > LINE_CHARS_MAX:
+            return f"{line[: LINE_CHARS_MAX - 1]}…"
+        return line

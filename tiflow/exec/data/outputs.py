@@ -31,13 +31,13 @@ def collect(
     spared: Container[str] = (),
     is_attached: bool = False,
 ) -> list[str]:
-    """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
-    they may point anywhere. The caller removes the remaining files. A process that died may have begun this.
+    """Move the matching files from `directory` to the new directory `kept`. The caller removes the remaining files.
 
-    The files are synced to disk, because nothing could tell after a power cut that one is empty or missing.
+    Symbolic links are not moved, because they may point anywhere. A process that died may already have moved some of
+    the files. The files are synced to disk, because an empty or missing file could not be detected after a power cut.
 
-    `start`: if the directory has files that the client has sent, where the task started in it. Patterns are relative
-    to this, and unchanged files are skipped. `spared`: files that the caller does not remove.
+    If the directory holds files that the client sent, `start` is the subdirectory in which the task started. Patterns
+    are then relative to `start`, and unchanged files are skipped. `spared` lists files that the caller will keep.
 
     Return lines for the task's log. Raises OSError if a file cannot be moved.
     """
@@ -79,7 +79,9 @@ def collect(
             f"not kept: {_named(beyond)}: at most {FILES_MAX} files and {BYTES_MAX >> 30} GiB are kept per task"
         )
     if left:
-        remedy = "return their content, or use `start` with `outputs`" if is_attached else "`outputs` keeps files"
+        remedy = "`outputs` keeps files"
+        if is_attached:
+            remedy = "return their content, or use `start` with `outputs`"
         lines.append(f"removed with the task's directory: {_named(left)} ({left_size} bytes); {remedy}")
     return [f"tiflow: {line}" for line in lines]
 
@@ -111,8 +113,9 @@ def kept(data_dir: str, job_uid: int) -> Iterator[KeptFile]:
 
 
 def open_kept(path: str, name: str) -> BinaryIO:
-    """Open a file in a directory of results or output files. Raises FileNotFoundError, also for paths that leave
-    it, or another OSError."""
+    """Open a file in a directory of results or output files.
+
+    Raises FileNotFoundError if the file is missing or the path leads out of the directory, or another OSError."""
     wanted = f"{os.path.realpath(os.path.dirname(path))}/{os.path.basename(path)}/{name}"
     if not os.path.isfile(wanted) or os.path.realpath(wanted) != wanted:
         raise FileNotFoundError(name)
@@ -138,7 +141,7 @@ def _files(directory: str) -> Iterator[str]:
 
 
 def _split(pattern: str) -> tuple[str, ...]:
-    """Return the parts of a pattern, with one `**` for several in a row."""
+    """Split a pattern into its parts, and collapse consecutive `**` parts into one."""
     parts = [part for part in pattern.split("/") if part not in ("", ".")]
     return tuple(part for before, part in pairwise(["", *parts]) if not before == part == "**")
 

@@ -1,7 +1,7 @@
-"""Moves the results and output files of a task from its box to where they are kept, and where no task can reach them.
+"""Moves a task's results and output files from its box to permanent storage, where no task can reach them.
 
-A worker process still runs meanwhile, and can put anything in its box at any time. So things are moved first, and
-checked afterwards. Functions block, can be repeated, and raise OSError.
+A worker process keeps running meanwhile, and can put anything in its box at any time. So files are moved first and
+checked afterwards. The functions block, are idempotent, and raise OSError.
 """
 
 import errno
@@ -28,7 +28,7 @@ ENTRIES_MAX = 3 * outputs.FILES_MAX  #: files and directories of one attempt
 class Task(NamedTuple):
     job_uid: int
     group: str
-    number: int  #: its index
+    number: int  #: the task's index
     attempt: int
 
 
@@ -54,19 +54,20 @@ def store_result(
 
 
 def store_files(box: str, task: Task) -> None:
-    """Also sync the directories: nothing could tell after a power cut that the files are missing."""
+    """Move a task's output files and sync their directories: a loss could not be detected after a power cut."""
     target = layout.files_path(layout.data_dir_of(box), *task)
     try:
         _move(layout.new_files(box, task.number, task.attempt), target, ENTRIES_MAX)
-        for parent in PurePath(target).parents[:3]:  # those that may be new
+        for parent in PurePath(target).parents[:3]:  # the directories that may be new
             sync_directory(parent)
     except OSError as error:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
 
 
 def store_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool, placement: int = 0) -> list[End]:
-    """Keep what the consecutive tasks of a worker process have left. Return their Ends; a task whose result or files
-    cannot be kept has failed."""
+    """Store the results and files of a worker process's consecutive tasks, and return their Ends.
+
+    A task whose result or files cannot be stored is returned as failed."""
     kept = list(ends)
     for at, end in enumerate(ends):
         outcome = end.result or end.exception
@@ -86,7 +87,7 @@ def _move(source: str, target: str, entries_max: int) -> None:
     try:
         status = os.lstat(source)
     except FileNotFoundError:
-        if os.lstat(target).st_uid != os.geteuid():  # the agent has died after it had moved it
+        if os.lstat(target).st_uid != os.geteuid():  # the agent died after moving it
             task_user.take(target, entries_max)
         return
     os.makedirs(os.path.dirname(target), exist_ok=True)
@@ -98,7 +99,7 @@ def _move(source: str, target: str, entries_max: int) -> None:
     except OSError as error:
         if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EISDIR, errno.ENOTDIR):
             raise
-        remove_tree(target)  # a restored cluster repeats the numbers of attempts
+        remove_tree(target)  # a restored cluster reuses attempt numbers
         with suppress(FileNotFoundError):
             os.unlink(target)
         os.rename(source, target)

@@ -21,7 +21,7 @@ class Piece(Struct, frozen=True, gc=False):
     index: int
     stream: str  #: stdout or stderr
     data: bytes
-    end: int  #: position after this piece, which grows with each byte for the reader on this executor
+    end: int  #: position after this piece; positions count the bytes for one reader on this executor
 
 
 class _Output:

@@ -26,7 +26,7 @@ from tiflow.spec.model import (
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
 
-NO_ROOM_PAUSE_S = 1.0  #: between two tries to write a durable result to a full disk
+NO_ROOM_PAUSE_S = 1.0  #: pause between attempts to write a durable result to a full disk
 
 
 class End(Struct, array_like=True, frozen=True):
@@ -40,7 +40,7 @@ class End(Struct, array_like=True, frozen=True):
     cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
     memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
     leaves: bool = False  #: whether a workflow has stopped itself, see `Worker.leave`
-    exception: Result | None = None  #: what the task has raised
+    exception: Result | None = None  #: the exception that the task raised
     trace: Annotated[str, Meta(max_length=TRACEBACK_CHARS_MAX)] = ""  #: the agent adds it to the task's log
     is_fault: bool = False  #: whether the executor has caused the failure, for example by a full disk
 
@@ -90,7 +90,7 @@ class ResultWriter(Struct, frozen=True):
         """
         if len(data) > self.result_bytes_max:
             raise ResultTooLarge(
-                f"the result must have at most {self.result_bytes_max} bytes (result-bytes-max), got {len(data)}"
+                f"the result must be at most {self.result_bytes_max} bytes (result-bytes-max), got {len(data)}"
             )
         if len(data) <= (DURABLE_INLINE_BYTES_MAX if is_durable else RESULT_INLINE_BYTES_MAX):
             return data

@@ -23,7 +23,8 @@ from tiflow.exec.data import disk, layout
 SHARE = 4
 CHECK_S = 0.5
 SAVE_S = 60.0
-#: The files are read again when the free space has changed by this part, or after SAVE_S. Many disks are always low.
+#: The files are measured again when the free space has changed by this fraction, or after SAVE_S. This limits the
+#: work on the many disks that are always low on space.
 CHANGE_MIN = 1 / 16
 PAUSE_FACTOR = 4  #: a check is followed by a pause of this many times its duration
 
@@ -35,7 +36,7 @@ class DiskShares:
         self._reserve_bytes = reserve_bytes
         self._path = Path(data_dir, "projects.msgpack")
         self._recent: dict[int, str] = {}  #: by job uid: the projects of the assignments since the last check
-        self._projects: dict[int, str] = {}  #: the same for all jobs with files; only the thread of a check uses it
+        self._projects: dict[int, str] = {}  #: the same for all jobs with files; used only by the checking thread
         self._saved: dict[int, str] = {}
         self._save_at_s = 0.0
         self._free_bytes = 0  #: when `full_projects` was determined
@@ -46,7 +47,7 @@ class DiskShares:
 
     async def run(self, running: Callable[[], Iterable[Assignment]]) -> None:
         """Keep `full_projects` up to date, until canceled."""
-        with suppress(OSError, ValueError):  # then the files of earlier jobs count for no project
+        with suppress(OSError, ValueError):  # on an error, the files of earlier jobs count toward no project
             self._saved = msgpack.decode(await asyncio.to_thread(self._path.read_bytes), type=dict[int, str])
         self._projects = dict(self._saved)
         while True:
@@ -83,7 +84,7 @@ class DiskShares:
         return [project for project, size_bytes in sizes.items() if size_bytes > limit_bytes]
 
     def _save(self) -> None:
-        """Forget the jobs without files, and write the projects of the others. A running job is noted again."""
+        """Forget the jobs without files, and save the projects of the others. Running jobs are added again later."""
         self._save_at_s = time.monotonic() + SAVE_S
         uids = layout.job_uids(self._data_dir)
         self._projects = {uid: self._projects[uid] for uid in uids if uid in self._projects}

@@ -24,7 +24,7 @@ Packed: TypeAlias = tuple[str, Entry]  #: the path of a pack, and one of its ent
 _SECOND_NS = 1_000_000_000
 _CHUNK_BYTES = 1 << 20
 _BLOCK_BYTES = 4096
-_COPIES_AT_ONCE = 64  #: if the disk has no room for so many copies, they are made one after the other
+_COPIES_AT_ONCE = 64  #: if this many copies do not fit on the disk, they are made one at a time
 _TICK_S_MAX = 0.05
 
 
@@ -36,7 +36,7 @@ def read(paths: Sequence[str]) -> list[Packed]:
 def unpack_for_command(
     paths: Sequence[str], task: int, directory: str, reserve_bytes: int = 0, has_outputs: bool = False
 ) -> None:
-    """Give this process the files and the stdin of a task. Raises OSError."""
+    """Set up a task's files and stdin for this process. Raises OSError."""
     wanted = [(path, entry) for path, entry in read(paths) if entry.task in (packs.ALL, task)]
     unpack([one for one in wanted if one[1].kind != packs.STDIN], directory, reserve_bytes)
     if has_outputs:
@@ -49,8 +49,9 @@ def unpack_for_command(
 
 
 def unpack(files: Sequence[Packed], directory: str, reserve_bytes: int) -> None:
-    """Create files in a directory. They replace those with the same names. Raises OSError, also if less than
-    `reserve_bytes` would stay free."""
+    """Create files in a directory, replacing existing files with the same names.
+
+    Raises OSError on failure, or if less than `reserve_bytes` would remain free."""
     if files:
         room = _Room(directory, sum(map(_disk_bytes, files)), reserve_bytes)
         with room.claimed(files[0][0]):
@@ -58,7 +59,7 @@ def unpack(files: Sequence[Packed], directory: str, reserve_bytes: int) -> None:
 
 
 def lack_of_room(needed_bytes: int, free_bytes: int) -> str:
-    """Return the error for a copy that does not fit. `free_bytes`: beyond the reserve."""
+    """Return the error for a copy that does not fit. `free_bytes` excludes the reserve."""
     return (
         f"the copy of working_dir and inputs needs {-(-needed_bytes >> 20)} MiB of disk space, and this executor can "
         f"spare {max(free_bytes, 0) >> 20} MiB; free disk space there, send fewer files, or run fewer tasks at once"
@@ -66,7 +67,7 @@ def lack_of_room(needed_bytes: int, free_bytes: int) -> str:
 
 
 class _Room:
-    """Keeps a copy out of the space that running tasks need. Other processes fill the disk at the same time."""
+    """Stops a copy from using the space that running tasks need. Other processes fill the disk at the same time."""
 
     def __init__(self, directory: str, needed_bytes: int, reserve_bytes: int) -> None:
         self._directory, self._needed_bytes, self._reserve_bytes = directory, needed_bytes, reserve_bytes
@@ -75,7 +76,7 @@ class _Room:
     @contextmanager
     def claimed(self, pack: str) -> Iterator[None]:
         with open(pack, "rb", buffering=0) as lock:
-            if self._check() < _COPIES_AT_ONCE * self._needed_bytes:  # else all may fail when they are half done
+            if self._check() < _COPIES_AT_ONCE * self._needed_bytes:  # without a lock, all copies might fail halfway
                 with suppress(OSError):  # NFS locks only files that are open for writing
                     fcntl.flock(lock, fcntl.LOCK_EX)
                 self._check()
@@ -95,7 +96,9 @@ class _Room:
 
 
 def _disk_bytes(file: Packed) -> int:
-    return _BLOCK_BYTES + (0 if _is_linked(*file) else file[1].size_bytes)
+    if _is_linked(*file):
+        return _BLOCK_BYTES
+    return _BLOCK_BYTES + file[1].size_bytes
 
 
 def _unpack(files: Sequence[Packed], directory: str, room: _Room) -> None:
@@ -135,7 +138,7 @@ def _unpack(files: Sequence[Packed], directory: str, room: _Room) -> None:
 
 
 def mark_end(directory: str) -> None:
-    """Record that all later changes in a directory are those of a task. Raises OSError."""
+    """Record that unpacking is over, so any later change in the directory comes from a task. Raises OSError."""
     _touch_at_next_tick(f"{directory}.unpacked")
 
 
@@ -148,12 +151,12 @@ def end_ns(directory: str) -> int | None:
 
 
 def await_tick(directory: str) -> None:
-    """Wait until a change gives a file another time than it has now. Raises OSError."""
+    """Wait until a change would give a file a newer timestamp than it has now. Raises OSError."""
     _touch_at_next_tick(f"{directory}.tick")
 
 
 def _touch_at_next_tick(path: str) -> None:
-    """The clock of files advances only every few milliseconds."""
+    """Touch a file once the file system's clock has advanced, which happens only every few milliseconds."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     try:
         os.utime(fd)
@@ -169,8 +172,9 @@ def _touch_at_next_tick(path: str) -> None:
 
 
 def is_unchanged(name: str, status: os.stat_result, unpacked_ns: int | None) -> bool:
-    """Whether `unpack` has made the file under this name, and nothing has changed it since. `unpacked_ns`: from
-    `end_ns`; without it, a change that restores the modification time is missed."""
+    """Whether `unpack` created the file under this name, and nothing has changed it since.
+
+    `unpacked_ns` comes from `end_ns`. Without it, a change that restores the modification time is missed."""
     is_marked = status.st_mtime_ns % _SECOND_NS == _mark(name) and status.st_mtime_ns < status.st_ctime_ns
     return is_marked and (unpacked_ns is None or status.st_ctime_ns < unpacked_ns)
 

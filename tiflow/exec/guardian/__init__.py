@@ -12,7 +12,7 @@ When the agent has died and all children are gone, the guardian becomes the repo
     server      the loop: starts children, signals and reaps them, and watches the lease
     program     in a new child: enters the box and executes a command
     launchers   children that are forked in advance while commands follow each other quickly
-    helpers     in a new child: file work whose amount a job determines, such as matching its patterns
+    helpers     in a new child: file operations whose cost depends on the job, such as matching its patterns
 
 The agent's side is `tiflow.exec.boxes.guardian_client`. Worker processes are forks of the guardian and can read its
 memory, so the guardian must never hold a secret.

@@ -1,4 +1,4 @@
-"""Helper processes do the file work whose amount a job determines: they match its patterns.
+"""Helper processes run file operations whose cost depends on the job, such as matching its patterns.
 
 A thread of the agent could not be stopped, and would compete with the event loop. The guardian forks a helper, which
 runs in the box of a task, writes its reply to a file in memory, and exits.
@@ -24,7 +24,8 @@ def _call(call: protocol.HelperCall) -> list[str]:
     match call:
         case protocol.CollectOutputs(directory, patterns, target, start):
             lines = outputs.collect(directory, patterns, target, start)
-            if start is not None:  # here, because the agent could not remove copies as fast as its slots make them
+            # remove the copy here: the agent could not remove copies as fast as its slots create them
+            if start is not None:
                 remove_tree(directory)
             return lines
         case protocol.ReadItems(pattern, file):
@@ -47,7 +48,7 @@ def run(call: protocol.HelperCall, fd: int) -> None:
 
 
 def read_reply(fd: int) -> list[str]:
-    """Return the value of the function of a helper that has exited. Raises InvalidArgument, OSError."""
+    """Return the result that an exited helper has written. Raises InvalidArgument, OSError."""
     try:
         reply = json.loads(os.pread(fd, min(os.fstat(fd).st_size, REPLY_BYTES_MAX), 0))
     except (ValueError, RecursionError):

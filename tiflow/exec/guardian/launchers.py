@@ -3,8 +3,8 @@
 Forking and entering a cgroup take several times as long as a short program. A launcher has done both, and waits for
 the message of a command.
 
-Launchers are forked in batches. After a fork, the guardian has a page fault on each page that it writes to, and these
-faults cost more than the fork. Forks in a row share them.
+Launchers are forked in batches. After a fork, the guardian takes a page fault on each page that it writes to, and
+these faults cost more than the fork. Consecutive forks pay for the faults only once.
 """
 
 import os
@@ -29,7 +29,7 @@ class Launcher(NamedTuple):
 
 
 class Launchers:
-    """The launchers that wait."""
+    """The launchers that are waiting for a command."""
 
     def __init__(self) -> None:
         self.ready: dict[int, Launcher] = {}  #: by pid, oldest first
@@ -42,7 +42,7 @@ class Launchers:
         return len(self._recent_s) // COMMANDS_PER_LAUNCHER
 
     def launch(self, command: StartCommand, fds: list[int]) -> Launcher | None:
-        """Pass a command to a launcher and return it; None: the command needs a new process."""
+        """Pass a command to a launcher and return the launcher, or None if the command needs a new process."""
         self._recent_s.append(time.monotonic())
         if not self.ready:
             return None

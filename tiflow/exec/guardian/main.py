@@ -1,4 +1,4 @@
-"""The start and the end of the guardian's process.
+"""Startup and shutdown of the guardian process.
 
 The reaper is forked first, while only the standard library is loaded, because it lives as long as the executor and
 should use little memory. Then the guardian imports everything that worker processes need, so that they share it.
@@ -17,14 +17,15 @@ import traceback
 from tiflow.base import stderr
 from tiflow.exec.linux import cgroups, procs
 
-WARM_UPS = 10  #: Python specializes code that has run this often, which worker processes then need not do
+WARM_UPS = 10  #: Python specializes code after this many runs, which saves worker processes that work
 
 
 def _fork_reaper(agent: socket.socket, lock: int, cgroup: str) -> None:
     """Fork: the child returns and becomes the guardian, the parent becomes the reaper.
 
     If guardian and agent are killed together, their tasks become children of the reaper, which kills them. Until then
-    it keeps the data directory locked, and continues the guardian if that is stopped. Finally it removes `cgroup`."""
+    the reaper keeps the data directory locked, and resumes the guardian if it is stopped. Finally the reaper removes
+    `cgroup`."""
     procs.become_subreaper()
     guardian = os.fork()
     if guardian == 0:
@@ -34,7 +35,7 @@ def _fork_reaper(agent: socket.socket, lock: int, cgroup: str) -> None:
     while os.WIFSTOPPED(os.waitpid(guardian, os.WUNTRACED)[1]):
         procs.kill(guardian, signal.SIGCONT)  # a task may have stopped it; tasks would not be killed in time
     if procs.kill_children():
-        fcntl.flock(lock, fcntl.LOCK_UN)  # explicitly: a process that hangs in the kernel has it open, too
+        fcntl.flock(lock, fcntl.LOCK_UN)  # explicitly, because a process that hangs in the kernel also has it open
     elif cgroup:
         cgroups.clear(cgroup)
     os._exit(0)
@@ -43,16 +44,17 @@ def _fork_reaper(agent: socket.socket, lock: int, cgroup: str) -> None:
 def main() -> None:
     """Run the guardian and its reaper.
 
-    Arguments: descriptors of the agent's socket and of the data directory's lock; the directory of the cgroups,
-    whether they limit memory, and their limit on threads (each empty without cgroups); the `Policy` as JSON; the
-    user of tasks (empty: the same)."""
+    The command-line arguments are the descriptors of the agent's socket and of the data directory's lock; the
+    directory of the cgroups, whether they limit memory, and their limit on threads (each empty without cgroups); the
+    `Policy` as JSON; and the user that runs tasks (empty for the guardian's own user)."""
     agent = socket.socket(fileno=int(sys.argv[1]))
     environ = dict(os.environ)
     lock = int(sys.argv[2])
     path, memory, threads_max, policy, user = sys.argv[3:]
     for fd in (agent.fileno(), lock):
         os.set_inheritable(fd, False)  # not for programs; worker processes do not exec, and keep the lock
-    # the guardian exits with the agent. Signals are blocked, not ignored, so that a starting child gets its own
+    # the guardian exits with the agent. Signals are blocked, not ignored, so that a starting child still receives the
+    # signals sent to it
     signal.pthread_sigmask(signal.SIG_BLOCK, procs.EXIT_SIGNALS)
     executor = [os.getppid(), os.getpid()]
     _fork_reaper(agent, lock, path)
@@ -65,13 +67,15 @@ def main() -> None:
     from tiflow.exec.worker import main as worker
 
     importlib.import_module("tiflow.exec.worker.calls")
-    importlib.import_module(functions.DURABLE.partition(":")[0])  # also has the decorators of tasks
+    importlib.import_module(functions.DURABLE.partition(":")[0])  # this module also defines the task decorators
     for _ in range(WARM_UPS):
         worker.warm_up()
     gc.collect()
     gc.disable()  # a collection would copy pages shared with worker processes; the main loop creates no cycles
     gc.freeze()
-    found = cgroups.Cgroups(path, memory=bool(memory), threads_max=int(threads_max)) if path else None
+    found = None
+    if path:
+        found = cgroups.Cgroups(path, memory=bool(memory), threads_max=int(threads_max))
     sandbox = Sandbox(Policy(*json.loads(policy)), TaskUser.named(user) if user else None, executor)
     if user:  # its tasks could release the lock, or fill its file
         sandbox.private.append(lock)
@@ -84,7 +88,7 @@ def main() -> None:
     if final_report:
         memories, ended = guardian.memories(), salvage_file(guardian.ended())
         for fd in (lock, ended, *(fd for fd, _ in memories)):
-            os.set_inheritable(fd, True)  # with the lock: the next executor waits for the report
+            os.set_inheritable(fd, True)  # including the lock, so the next executor waits for the report
         arguments = (final_report, str(ended), *(f"{fd}:{box}" for fd, box in memories))
         os.execve(sys.executable, procs.tiflow_program("reports.reporter", *arguments), environ)
 

@@ -17,12 +17,12 @@ from tiflow.exec.data import unpacking
 from tiflow.exec.guardian.protocol import StartCommand, Unpack
 from tiflow.exec.linux import procs
 
-#: the machine or this process lacks resources temporarily
+#: errors that mean that the machine or this process is temporarily short of resources
 TRANSIENT = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
 
 
 class CannotStart(Exception):
-    """The program cannot be executed. `str` has the reason; `final`: a retry would not help."""
+    """The program cannot be executed. The message is the reason, and `final` means that a retry would not help."""
 
     def __init__(self, reason: str, *, final: bool = True) -> None:
         super().__init__(reason)
@@ -35,7 +35,7 @@ def become(
     """Replace this process by the program of a command.
 
     Args:
-        fds: Descriptors of stdout and stderr, for a member of its socket to the agent, and of its secrets.
+        fds: The descriptors of stdout, stderr, the socket to the agent (members only), and the file with secrets.
         usual_files: The soft limit on open files, unless `command` has a limit.
         enter_box: Restricts this process. Raises OSError.
         bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
@@ -106,7 +106,9 @@ def execute(argv: list[str], env: dict[str, str]) -> Never:
     """Execute a program like execvp(3), with the PATH of `env`. Text files without "#!" are run by /bin/sh."""
     program, missing = argv[0], FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
     directories = env.get("PATH", os.defpath).split(":")
-    paths = [program] if "/" in program else [f"{directory or '.'}/{program}" for directory in directories]
+    paths = [program]
+    if "/" not in program:
+        paths = [f"{directory or '.'}/{program}" for directory in directories]
     refused: Exception = missing
     for path in paths:
         if len(paths) > 1 and not os.access(path, os.F_OK):  # cheaper than an execve that fails
@@ -118,7 +120,7 @@ def execute(argv: list[str], env: dict[str, str]) -> Never:
             if line:
                 refused = CannotStart(f"program {program!r} begins with {line!r}, but that program is missing")
         except PermissionError as error:
-            refused = error  # another directory may have one that can be executed
+            refused = error  # another directory may hold an executable with this name
         except OSError as error:
             if error.errno != errno.ENOEXEC or not _is_text(path):
                 raise
@@ -127,7 +129,7 @@ def execute(argv: list[str], env: dict[str, str]) -> Never:
 
 
 def _interpreter_line(path: str) -> str:
-    """Return the line of a script that begins with "#!", with the carriage return that Windows adds; "" if none."""
+    """Return a script's "#!" line, including any Windows carriage return, or "" if there is no such line."""
     with contextlib.suppress(OSError), open(path, "rb") as file:
         line = file.readline(256)
         if line.startswith(b"#!"):

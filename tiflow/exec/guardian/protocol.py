@@ -48,11 +48,12 @@ class StartWorker(Message, frozen=True):
     token: str
     box: BoxSpec
     container: Container | None = None
-    ulimits: Ulimits = Ulimits()  #: of a container. Other worker processes get theirs with their first batch
+    #: only for a container; other worker processes receive their limits with the first batch
+    ulimits: Ulimits = Ulimits()
 
 
 class Unpack(Struct, frozen=True):
-    """The files that a command gets before it starts. See `unpacking.unpack_for_command`."""
+    """The files to unpack before a command starts. See `unpacking.unpack_for_command`."""
 
     paths: list[str]
     index: int
@@ -173,7 +174,7 @@ class Exited(Message, frozen=True):
     status: int  #: as returned by wait(2)
     cpu_us: int = 0
     memory_bytes: int = 0
-    is_cut: bool = False  #: whether other processes of a command still ran at the end of its grace period
+    is_cut: bool = False  #: whether other processes of a command were still running when its grace period ended
     oom: bool = False  #: whether the kernel killed it because its cgroup ran out of memory
     limit_bytes: int = 0  #: the memory limit of that cgroup, or 0
 
@@ -203,7 +204,7 @@ class StartFailed(Message, frozen=True):
 
 
 class Stuck(Message, frozen=True):
-    """A child was killed, but these processes of it hang in the kernel."""
+    """A child was killed, but some of its processes are hanging in the kernel."""
 
     token: str
     processes: list[str]

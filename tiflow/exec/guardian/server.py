@@ -40,7 +40,7 @@ from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker
 
-CHECK_S = 0.01  #: interval of checks whether killed processes are gone
+CHECK_S = 0.01  #: how often to check whether killed processes are gone
 KILL_TREE_S = 0.1  #: descendants of a killed process are killed, too, if it is not gone after this time
 CLEAN_S_MAX = 0.2  #: `KillChildren` is answered at the latest this long after the last process was found and killed
 STUCK_S = 1.0  #: a process that is not gone this long after it was killed hangs in the kernel
@@ -57,7 +57,7 @@ class Guardian:
         self._usual_files, _ = procs.raise_open_files()  # it keeps one file open per worker process
         self._reader = protocol.Reader[protocol.Request](agent)
         self._unsent = bytearray()
-        self._settings: worker.Settings | None = None  #: of all worker processes
+        self._settings: worker.Settings | None = None  #: shared by all worker processes
         self._final_report = ""  #: report to send when the agent has died; "": none
         self._until_ns = 0  #: end of the lease, CLOCK_BOOTTIME
         self._timer = procs.BootTimer()
@@ -67,14 +67,15 @@ class Guardian:
         self._launchers = Launchers()
         self._launcher_numbers = itertools.count(1)
         self._cgroup_names: dict[int, str] = {}  #: by pid, of processes that were forked as launchers
-        self._memories: dict[str, tuple[int, str]] = {}  #: of worker processes: shared memory (descriptor), box
+        #: descriptor of the shared memory, and box, of each worker process
+        self._memories: dict[str, tuple[int, str]] = {}
         self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
         self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
         self._ended: dict[str, protocol.EndedCommand] = {}  #: ended commands that the agent may not know of
         self._graces: dict[int, tuple[int, int]] = {}  #: commands that were not signaled: grace (ms), timeout (ns)
-        #: exited commands whose process groups still run: end of the wait (ns, CLOCK_BOOTTIME), status, usage
+        #: exited commands whose process groups are still running: deadline (ns, CLOCK_BOOTTIME), status, usage
         self._draining: dict[int, tuple[int, int, resource.struct_rusage]] = {}
-        self._killed: dict[int, float] = {}  #: pid → kill time, of killed processes that are not gone
+        self._killed: dict[int, float] = {}  #: pid → time of the kill, for killed processes that still exist
         self._exits: dict[
             str, tuple[protocol.ChildEnded, set[int]]
         ] = {}  #: messages to send when these pids are gone
@@ -113,7 +114,7 @@ class Guardian:
         return self._final_report
 
     def memories(self) -> list[tuple[int, str]]:
-        """Return the shared memory (a descriptor) and the box of each worker process, which may have results."""
+        """Return the shared memory descriptor and the box of each worker process. Both may hold results."""
         return list(self._memories.values())
 
     def ended(self) -> list[protocol.EndedCommand]:
@@ -135,7 +136,7 @@ class Guardian:
             os.read(self._wake_r, 4_096)
         return ended
 
-    # ---- messages of the agent
+    # ---- messages from the agent
 
     def _handle(self, request: protocol.Request, fds: list[int]) -> None:
         match request:
@@ -236,8 +237,10 @@ class Guardian:
         return pid
 
     def _keep_output_open(self, token: str, write_ends: list[int]) -> None:
-        """Open a second read end of the pipes of stdout and stderr. Without it, the death of the agent would break
-        them, and a task could fail for that reason before it is killed and counted as lost."""
+        """Open a second read end of the stdout and stderr pipes.
+
+        Otherwise the agent's death would break the pipes, and a task could fail for that reason before it is killed
+        and counted as lost."""
         ends = self._outputs[token] = []
         with suppress(OSError):
             ends.extend(os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_NONBLOCK) for fd in write_ends)
@@ -338,10 +341,10 @@ class Guardian:
         if self._cgroups is not None and self._cgroups.memory:
             if request.container is not None:
                 if self._cgroups.enter(token, limits.memory_bytes):
-                    limits = replace(limits, memory_bytes=0)  # no limit for each process is needed
+                    limits = replace(limits, memory_bytes=0)  # a per-process limit is not needed
             elif self._sandbox.changes_user:
                 lent = self._cgroups.lend(token)
-            else:  # to enter a cgroup takes time, and most jobs have no limit
+            else:  # entering a cgroup takes time, and most jobs have no limit
                 cgroup = f"{self._cgroups.path}/{token}"
         self._sandbox.enter(request.box, request.container)
         self._sandbox.close()
@@ -434,7 +437,7 @@ class Guardian:
                 self._note_exit(pid, status, used, is_cut=is_running and until_ns > 0)
 
     def _note_exit(self, pid: int, status: int, used: resource.struct_rusage, *, is_cut: bool = False) -> None:
-        """`is_cut`: whether other processes of a command still ran at the end of its grace period."""
+        """Record a child's exit. `is_cut` means that some processes of a command outlasted its grace period."""
         token = self._tokens.pop(pid)
         del self._pids[token]
         self._close_output(token)
@@ -450,7 +453,7 @@ class Guardian:
     def _measure(
         self, pid: int, token: str, status: int, used: resource.struct_rusage, *, is_cut: bool
     ) -> protocol.Exited:
-        """End the cgroup of an exited child, and return the child's exit with the resources that it has used."""
+        """Remove the cgroup of an exited child, and return the child's exit status with its resource usage."""
         cpu_us = int((used.ru_utime + used.ru_stime) * 1e6)
         memory_bytes = used.ru_maxrss << 10
         is_worker = pid in self._worker_pids
@@ -473,7 +476,7 @@ class Guardian:
         return self._failed.pop(token, None)
 
     def _check_killed(self) -> None:
-        """Kill the processes that exited children have left, and report children that have none left.
+        """Kill the processes that exited children left behind, and report each child whose processes are all gone.
 
         /proc may omit a child while another one exits; that exit triggers another check."""
         self._check_draining()

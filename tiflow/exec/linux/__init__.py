@@ -5,7 +5,7 @@
     usage       the CPU time and the memory of running processes and their descendants
     capacity    the processors, memory and threads that this machine or container offers
     task_user   runs tasks as another user, and lets the agent access their files
-    trees       removes and opens files that a task may have made hostile
+    trees       safely removes and opens files that a task may have tampered with
     syscalls    system calls that Python lacks
 
 The reaper imports `procs` and `cgroups` and lives as long as the executor, so these modules use only the standard

@@ -1,7 +1,7 @@
-"""Resources of this machine or container: processors by affinity and cgroup quota, memory by cgroup and RAM.
+"""Detects the resources of this machine or container: CPUs from affinity and quota, memory from cgroup and RAM.
 
-`root`: the directory with /proc and /sys. Cgroups of versions 1 and 2 are supported, also mixed. A limit holds for
-all cgroups below it, so the lowest limit of a cgroup and its ancestors counts.
+The argument `root` is the directory that contains /proc and /sys. Cgroups v1, v2 and mixed setups are supported. The
+limit of a cgroup applies to all cgroups below it, so the lowest limit among a cgroup and its ancestors counts.
 """
 
 import os
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from tiflow.exec.linux import procs
 
 PID_MAX = 1 << 22  #: highest process id of Linux
-FREE_MEMORY_MIN = 0.1  #: share of the memory below which it is short
+FREE_MEMORY_MIN = 0.1  #: memory counts as short when less than this fraction is free
 #: for cgroups of versions 2 and 1: the limit, the usage, and the prefix of the counters in memory.stat
 _MEMORY_FILES = ("memory.max", "memory.current", ""), ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
 _CACHES = "active_file", "inactive_file"
@@ -68,7 +68,7 @@ def is_memory_short(root: str | Path = "/") -> bool:
 
 @cache
 def _memory_cgroups(root: str | Path) -> tuple[str, ...]:
-    """An executor changes its cgroup only at its start, before it has worker processes."""
+    """Return the memory cgroups. They can be cached, because an executor changes its cgroup only at startup."""
     return tuple(map(str, _cgroups(Path(root), "memory")))
 
 
@@ -102,7 +102,7 @@ def threads_max(root: str | Path = "/") -> int:
 
 
 def own_cgroup(root: str | Path = "/") -> Path | None:
-    """Return the directory of this process's cgroup of version 2; None if the machine has no such cgroups."""
+    """Return the directory of this process's v2 cgroup, or None if the machine does not use cgroups v2."""
     return next(_cgroups(Path(root), ""), None)
 
 
@@ -116,12 +116,13 @@ def _cpu_quota_milli(directory: Path) -> int | None:
 
 
 def _cgroups(root: Path, controller: str) -> Iterator[Path]:
-    """Yield the directories of this process's cgroups and their ancestors: of version 2, and, if `controller` is not
-    empty, of that controller in version 1."""
+    """Yield the directories of this process's cgroups and their ancestors.
+
+    This covers the v2 hierarchy and, if `controller` is not empty, the v1 hierarchy of that controller."""
     paths = {}
     for line in procs.text(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
-        for name in controllers.split(",") if controllers else ("",):
+        for name in controllers.split(","):  # the only name is "" for version 2
             paths[name] = path
     for line in procs.text(root / "proc/self/mountinfo").splitlines():
         fields, _, filesystem = line.partition(" - ")

@@ -23,7 +23,7 @@ REMOVE_S_MAX = 2.0  #: time that killed processes get to exit, on a busy machine
 
 
 class Unusable(Exception):
-    """Attempts cannot have cgroups; `str` has the reason and a remedy."""
+    """Cgroups cannot be used for attempts. The message gives the reason and a remedy."""
 
 
 class Usage(NamedTuple):
@@ -50,21 +50,21 @@ def set_up(where: str, uid: str, root: str | Path = "/", threads_max: int = 0) -
     parent = _parent_cgroup(Path(root)) if where == "auto" else Path(where)
     try:
         if not (parent / "cgroup.controllers").exists():
-            raise Unusable(f"{parent} is not a cgroup of version 2")
+            raise Unusable(f"{parent} is not a v2 cgroup")
         controllers = _enable_controllers(parent)
         own = parent / f"tiflow-{uid}"
         own.mkdir(exist_ok=True)
         clear(str(own), itself=False)
         if not (own / "cgroup.kill").exists():
-            raise Unusable("this kernel has no cgroup.kill; it came with Linux 5.14")
+            raise Unusable("this kernel has no cgroup.kill, which requires Linux 5.14 or newer")
         if controllers:
             _write(own / "cgroup.subtree_control", " ".join(f"+{name}" for name in controllers))
         found = Cgroups(str(own), memory=bool(controllers), threads_max=threads_max)
         _check_access(found)
     except OSError as error:
         raise Unusable(
-            f"{error.filename or parent}: {error.strerror}; give this executor a cgroup of its own (systemd: "
-            "Delegate=yes), or name one in limits.cgroup"
+            f"{error.filename or parent}: {error.strerror}; give this executor its own cgroup (systemd: "
+            "Delegate=yes), or specify one in limits.cgroup"
         ) from None
     return found
 
@@ -72,12 +72,12 @@ def set_up(where: str, uid: str, root: str | Path = "/", threads_max: int = 0) -
 def _parent_cgroup(root: Path) -> Path:
     parent = capacity.own_cgroup(root)
     if parent is None:
-        raise Unusable("this machine has no cgroup file system of version 2")
+        raise Unusable("this machine has no cgroup v2 file system")
     if parent.name == _AGENT:  # the executor has replaced itself
         parent = parent.parent
     is_top = not (parent / "cgroup.type").exists()
     if not is_top and (root / "run/systemd/system").exists() and not _is_delegated(parent):
-        raise Unusable(f"{parent} belongs to systemd; give this executor one of its own (Delegate=yes)")
+        raise Unusable(f"{parent} belongs to systemd; give this executor its own cgroup (Delegate=yes)")
     return parent
 
 
@@ -91,8 +91,9 @@ def _is_delegated(cgroup: Path) -> bool:
 
 
 def _enable_controllers(parent: Path) -> list[str]:
-    """Enable limits on memory, and on processes if possible, for the cgroups below `parent`. Return the enabled
-    controllers; none if there is no memory controller."""
+    """Enable limits on memory, and on processes if possible, for the cgroups below `parent`.
+
+    Return the enabled controllers, or an empty list if there is no memory controller."""
     available = procs.text(parent / "cgroup.controllers").split()
     if "memory" not in available:
         return []
@@ -103,8 +104,8 @@ def _enable_controllers(parent: Path) -> list[str]:
     if pids and (parent / "cgroup.type").exists():
         if pids != [str(os.getpid())]:
             raise Unusable(
-                f"{parent} has other processes in it; give this executor a cgroup of its own (systemd: "
-                "Delegate=yes), or name one in limits.cgroup"
+                f"{parent} has other processes in it; give this executor its own cgroup (systemd: "
+                "Delegate=yes), or specify one in limits.cgroup"
             )
         leaf = parent / _AGENT
         leaf.mkdir(exist_ok=True)
@@ -127,8 +128,10 @@ def _check_access(cgroups: "Cgroups") -> None:
 
 
 class Cgroups:
-    """The cgroups of the guardian's children. `memory`: whether they can limit memory. `threads_max`: limit on
-    threads and processes of each; 0: unlimited."""
+    """The cgroups of the guardian's children.
+
+    `memory` says whether they can limit memory. `threads_max` limits the threads and processes in each cgroup, and 0
+    means unlimited."""
 
     def __init__(self, path: str, *, memory: bool, threads_max: int = 0) -> None:
         self.path = path
@@ -142,7 +145,7 @@ class Cgroups:
         return bool(self._remaining)
 
     def make(self, token: str, memory_bytes: int) -> str:
-        """Create the cgroup of a child and return its path. `memory_bytes`: 0: unlimited. Raises OSError."""
+        """Create a child's cgroup and return its path. A `memory_bytes` of 0 means unlimited. Raises OSError."""
         path = f"{self.path}/{token}"
         make(path, memory_bytes, bounds=self.memory)
         if self.threads_max:
@@ -158,16 +161,19 @@ class Cgroups:
             return False
 
     def lend(self, token: str) -> tuple[int, ...]:
-        """Like `enter`, for a process that learns its memory limit after it has lost its access to the cgroup. Return
-        descriptors for `limit_lent`; none if the memory cannot be limited."""
+        """Like `enter`, for a process that learns its memory limit only after it has lost access to the cgroup.
+
+        Return descriptors for `limit_lent`, or an empty tuple if memory cannot be limited."""
+        if not self.enter(token, 0):
+            return ()
         fds = []
-        for name in ("memory.max", "memory.swap.max") if self.enter(token, 0) else ():
+        for name in ("memory.max", "memory.swap.max"):
             with contextlib.suppress(FileNotFoundError):
                 fds.append(os.open(f"{self.path}/{token}/{name}", os.O_WRONLY))
         return tuple(fds)
 
     def end(self, token: str) -> Usage | None:
-        """Kill what an exited child has left in its cgroup, and remove the cgroup. Return None if there is none."""
+        """Kill the processes left in an exited child's cgroup, and remove it. Return None if there is no cgroup."""
         path = f"{self.path}/{token}"
         if not os.path.isdir(path):
             return None
@@ -187,7 +193,7 @@ class Cgroups:
 
 
 def make(path: str, memory_bytes: int, *, bounds: bool) -> None:
-    """Create a cgroup. `bounds`: whether it can limit memory, to `memory_bytes` (0: unlimited). Raises OSError."""
+    """Create a cgroup. If `bounds` is true, limit its memory to `memory_bytes` (0: unlimited). Raises OSError."""
     os.mkdir(path)
     if bounds:
         try:
@@ -215,10 +221,11 @@ def limit_memory(path: str, memory_bytes: int) -> None:
 
 
 def limit_lent(fds: tuple[int, ...], memory_bytes: int) -> bool:
-    """Like `limit_memory`, with the descriptors of `Cgroups.lend`, which are closed. Return whether it is limited."""
+    """Like `limit_memory`, using and closing the descriptors from `Cgroups.lend`. Return whether a limit is set."""
     try:
-        for fd, value in zip(fds, (memory_bytes, 0), strict=False) if memory_bytes else ():
-            os.write(fd, b"%d" % value)
+        if memory_bytes:
+            for fd, value in zip(fds, (memory_bytes, 0), strict=False):
+                os.write(fd, b"%d" % value)
     except OSError:
         return False
     finally:

@@ -1,4 +1,4 @@
-"""Finds the GPUs that an executor offers, and names them to its tasks.
+"""Finds the GPUs that an executor offers, and makes them visible to its tasks.
 
 Only the agent process calls NVML. Worker processes are forks of the guardian, and could not use a driver that was
 initialized before the fork.
@@ -37,7 +37,7 @@ class Card(NamedTuple):
 
 
 class Measured(NamedTuple):
-    """What all processes use of a device. None: NVML does not tell it."""
+    """The total usage of a device by all processes. A field is None if NVML does not report it."""
 
     memory_bytes: int | None = None
     busy_percent: int | None = None
@@ -48,7 +48,7 @@ class Gpus(NamedTuple):
 
     vendor: str = "nvidia"
     devices: tuple[str, ...] = ()  #: numbers or UUIDs, as the vendor's libraries accept them
-    cards: tuple[Card, ...] = ()  #: those of them that NVML knows
+    cards: tuple[Card, ...] = ()  #: the devices that NVML knows
 
     @property
     def resources(self) -> dict[str, int]:
@@ -82,7 +82,7 @@ class Gpus(NamedTuple):
             }
         if not devices:
             return {"CUDA_VISIBLE_DEVICES": ""}
-        # by default, CUDA numbers devices in another order than NVML
+        # by default, CUDA numbers devices in a different order than NVML
         return {"CUDA_VISIBLE_DEVICES": named, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
 
 
@@ -90,11 +90,11 @@ def detect(vendor: str, named: tuple[str, ...] | None, count: int, environ: Mapp
     """Return the devices to offer.
 
     Args:
-        named: The devices that the settings name; None: those that are visible to this process.
+        named: The devices listed in the settings, or None for all devices that are visible to this process.
         count: How many devices the settings offer; 0: all.
 
     Raises:
-        FailedPrecondition: There are fewer devices than `count`, or two names stand for the same device.
+        FailedPrecondition: There are fewer devices than `count`, or two names refer to the same device.
     """
     cards: list[Card] = []
     if vendor == "nvidia" and named != ():
@@ -104,18 +104,20 @@ def detect(vendor: str, named: tuple[str, ...] | None, count: int, environ: Mapp
         devices = _visible(vendor, cards, count, environ)
     if count > len(devices):
         raise FailedPrecondition(
-            f"resources.gpu = {count}: this executor has only {len(devices)} of them; lower it, or name the devices "
+            f"resources.gpu = {count}: this executor has only {len(devices)} of them; lower it, or list the devices "
             "in gpus.devices"
         )
     if count:
         devices = devices[:count]
-    known = {device: card for device in devices if (card := _card_named(device, cards))}
+    known = {}
+    for device in devices:
+        card = _card_named(device, cards)
+        if card:
+            known[device] = card
     if len(set(known.values())) < len(known):
-        raise FailedPrecondition(
-            f'gpus.devices = "{",".join(devices)}": names a device twice; remove one of the names'
-        )
+        raise FailedPrecondition(f'gpus.devices = "{",".join(devices)}": lists a device twice; remove the duplicate')
     if any(card.number != str(position) for position, card in enumerate(cards)):
-        # CUDA skips a device that it cannot open, so its numbers of the later devices differ from those of NVML
+        # CUDA skips a device that it cannot open, so CUDA and NVML number the later devices differently
         devices = tuple(known[device].uuid if device in known else device for device in devices)
     return Gpus(vendor, devices, tuple(known.values()))
 
@@ -149,7 +151,7 @@ def _card_named(name: str, cards: Sequence[Card]) -> Card | None:
 
 
 def _ask_nvml() -> list[Card]:
-    import pynvml  # only now, because it is large
+    import pynvml  # imported late, because it is large
 
     try:
         pynvml.nvmlInit()
@@ -174,7 +176,7 @@ def _ask_nvml() -> list[Card]:
 
 
 def measure(cards: Sequence[Card]) -> dict[Card, Measured]:
-    """Return the use of each card. This may block."""
+    """Return the usage of each card. This may block."""
     import pynvml
 
     found = dict.fromkeys(cards, Measured())

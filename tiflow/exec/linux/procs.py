@@ -40,7 +40,7 @@ def tiflow_program(module: str, *args: str) -> list[str]:
 
 
 class Restart:
-    """Replaces this process by a new one with the same arguments, environment and limits as at its start."""
+    """Replaces this process with a new one that has the original arguments, environment and limits."""
 
     def __init__(self) -> None:
         self._environ = dict(os.environ)
@@ -103,8 +103,10 @@ def fork_for_exec() -> int:
 
 
 def socket_to_task() -> tuple[socket.socket, socket.socket]:
-    """Return the ends of a socket for the agent and for a task. Since Linux 6.16 the task cannot send descriptors
-    through it: to close a lingering connection would block the agent."""
+    """Return a socket pair for the agent and a task.
+
+    On Linux 6.16 and newer, the task cannot send descriptors through it. Closing a lingering connection that a task
+    has sent would block the agent."""
     ours, theirs = socket.socketpair()
     with contextlib.suppress(OSError):
         ours.setsockopt(socket.SOL_SOCKET, SO_PASSRIGHTS, 0)
@@ -226,13 +228,16 @@ def kill_tree(pid: int) -> set[int]:
 
 
 def kill_children() -> list[int]:
-    """Kill all descendants of this subreaper and wait until they are gone. Return the pids of those that hang in the
-    kernel, GONE_S_MAX after the last new process was found: they were killed, too, and cannot continue."""
+    """Kill all descendants of this subreaper and wait until they are gone.
+
+    Return the pids that still exist GONE_S_MAX after the last new process was found. These processes hang in the
+    kernel, but they were killed, too, and cannot continue."""
     killed: set[int] = set()
     found_s = time.monotonic()
     while True:
         for pid in children():
-            if not killed.issuperset(tree := kill_tree(pid)):
+            tree = kill_tree(pid)
+            if not killed.issuperset(tree):
                 killed |= tree
                 found_s = time.monotonic()
         try:

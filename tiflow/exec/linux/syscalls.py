@@ -9,7 +9,7 @@ from tiflow.exec.linux import procs
 _PR_SET_NO_NEW_PRIVS = 38
 _CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)  #: version 3, this process
 CAP_SYS_ADMIN = 21
-#: capabilities that lead around the sandbox: DAC_READ_SEARCH, SYS_MODULE, SYS_RAWIO, SYS_PTRACE, SYS_ADMIN, SYS_BOOT,
+#: capabilities that can bypass the sandbox: DAC_READ_SEARCH, SYS_MODULE, SYS_RAWIO, SYS_PTRACE, SYS_ADMIN, SYS_BOOT,
 #: MKNOD, MAC_OVERRIDE, MAC_ADMIN, PERFMON, BPF, CHECKPOINT_RESTORE
 ESCAPING = sum(1 << bit for bit in (2, 16, 17, 19, CAP_SYS_ADMIN, 22, 27, 32, 33, 38, 39, 40))
 
@@ -19,7 +19,7 @@ syscall, capset, prctl, setns, unshare = libc.syscall, libc.capset, libc.prctl, 
 
 
 def checked(result: int, what: str) -> int:
-    """Return the result of a function of libc, unless it has failed."""
+    """Return the result of a libc function, or raise OSError if it failed."""
     if result < 0:
         raise OSError(ctypes.get_errno(), f"{what}: {os.strerror(ctypes.get_errno())}")
     return result

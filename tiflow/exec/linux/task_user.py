@@ -1,8 +1,8 @@
-"""Runs tasks as another user than their executor (`sandbox.user`), or with a uid of their own and its groups.
+"""Runs tasks as a different user (`sandbox.user`), or with their own uids and the groups of that user.
 
-Each child of the guardian takes its uid before it runs code of a task, and owns only its box. Where the agent follows
-paths that a running task controls, it does so with the permissions of that task (`file_access`). Otherwise a symbolic
-link could make it read or remove its own files.
+Each child of the guardian switches to its uid before it runs any task code, and owns only its box. When the agent
+follows paths that a running task controls, it uses the permissions of that task (`file_access`). Otherwise a symbolic
+link could trick the agent into reading or removing its own files.
 
 Standard library only: the guardian imports this.
 """
@@ -26,7 +26,7 @@ _OF_EXECUTOR = ("results", "files", "logs", "journal", "lock", "executor.json", 
 
 
 class Unusable(Exception):
-    """Tasks cannot run as this user. `str` has the reason and the remedy."""
+    """Tasks cannot run as this user. The message gives the reason and the remedy."""
 
 
 class TaskUser(NamedTuple):
@@ -37,7 +37,7 @@ class TaskUser(NamedTuple):
 
     @classmethod
     def named(cls, name: str) -> "TaskUser":
-        """Raises Unusable."""
+        """Look up a user by name. Raises Unusable."""
         try:
             entry = pwd.getpwnam(name)
         except (KeyError, ValueError):
@@ -55,7 +55,7 @@ class TaskUser(NamedTuple):
         for fd in (1, 2):
             os.fchown(fd, uid, self.gid)  # programs open /dev/stdout
         if uid != self.uid:
-            os.umask(0o002)  # later tasks have other uids, and must be able to continue with its files
+            os.umask(0o002)  # later tasks have other uids, and must be able to modify this task's files
         if further_gid:
             os.setgroups([*os.getgroups(), further_gid])
         os.setresgid(self.gid, self.gid, self.gid)
@@ -71,8 +71,10 @@ _user: TaskUser | None = None  #: set in the agent only; global, like the creden
 
 
 def set_up(name: str, uids: range, data_dir: str, private: dict[str, str]) -> TaskUser:
-    """Prepare the agent and its data directory for tasks of this user. `uids`: those of the tasks, if they have their
-    own. `private`: files that they must not be able to read, by their settings. Raises Unusable, OSError."""
+    """Prepare the agent and its data directory for tasks of this user. Raises Unusable, OSError.
+
+    `uids` is the range for tasks that run with their own uids. `private` maps the names of settings to the files that
+    tasks must not be able to read."""
     global _user
     user = TaskUser.named(name)
     if user.uid in (0, os.geteuid()):
@@ -112,26 +114,30 @@ def _check_uids(uids: range, user: TaskUser) -> None:
     if os.geteuid() in uids:
         taken.append("this executor")
     if taken:
-        raise Unusable(f"task-uids has the uid of {taken[0]}; choose an unused range")
+        raise Unusable(f"task-uids includes the uid of {taken[0]}; choose an unused range")
     groups = [one.gr_name for one in grp.getgrall() if one.gr_gid in uids]
     if groups:  # see `project_groups`
-        raise Unusable(f"task-uids has the gid of the group {groups[0]}; choose an unused range")
+        raise Unusable(f"task-uids includes the gid of the group {groups[0]}; choose an unused range")
     for kind in ("uid", "gid"):
         mapped = [[*map(int, line.split())] for line in procs.read(f"/proc/self/{kind}_map").splitlines()]
         if not any(first <= uids.start and uids.stop <= first + count for first, _, count in mapped):
             raise Unusable(
-                f"task-uids has {kind}s that this container lacks; choose a range in /proc/self/{kind}_map"
+                f"task-uids includes {kind}s that this container lacks; choose a range in /proc/self/{kind}_map"
             )
 
 
 @contextlib.contextmanager
 def file_access(uid: int | None = None) -> Iterator[None]:
-    """Access files with the permissions of the tasks with this uid; None: of their user. This affects the calling
-    thread, so the block must not await."""
+    """Access files with the permissions of tasks that have this uid, or of the task user if `uid` is None.
+
+    This affects the calling thread, so the block must not await."""
     if _user is None:
         yield
         return
-    own_gid, own_uid = syscalls.libc.setfsgid(_user.gid), syscalls.libc.setfsuid(_user.uid if uid is None else uid)
+    if uid is None:
+        uid = _user.uid
+    own_gid = syscalls.libc.setfsgid(_user.gid)
+    own_uid = syscalls.libc.setfsuid(uid)
     try:
         yield
     finally:
@@ -163,11 +169,13 @@ def can_read(path: str) -> bool:
 
 
 def take(top: str, entries_max: float = math.inf) -> None:
-    """Make a tree of tasks private to the agent, which must own its parent. A directory is taken before it is listed,
-    so that a running task cannot change it meanwhile. Raises OSError."""
+    """Make a tree that tasks created private to the agent, which must own the tree's parent. Raises OSError.
+
+    The agent takes ownership of each directory before listing it, so a running task cannot change it meanwhile."""
     pending, own = [top], os.geteuid()
     while pending:
-        status = os.lstat(path := pending.pop())
+        path = pending.pop()
+        status = os.lstat(path)
         if stat.S_ISDIR(status.st_mode):
             os.lchown(path, own, -1)
             os.chmod(path, 0o700)
@@ -175,12 +183,12 @@ def take(top: str, entries_max: float = math.inf) -> None:
                 for entry in entries:
                     entries_max = entries_max - 1
                     if entries_max < 0:
-                        raise OSError(errno.E2BIG, "there are too many")
+                        raise OSError(errno.E2BIG, "there are too many files")
                     pending.append(entry.path)
         elif stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
             os.lchown(path, own, -1)
             os.chmod(path, status.st_mode & 0o700 | 0o400)
-        elif status.st_uid == own:  # a hard link to one of its files
+        elif status.st_uid == own:  # a hard link to one of the agent's files
             os.unlink(path)
 
 

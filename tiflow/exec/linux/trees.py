@@ -1,4 +1,4 @@
-"""Directories that tasks have made or changed. Standard library only: worker processes import this."""
+"""Safe access to directories that tasks created or changed. Standard library only: worker processes import this."""
 
 import errno
 import os
@@ -22,7 +22,8 @@ def remove_tree(path: str) -> None:
 def make_writable(directory: str) -> None:
     """Give the owner of a directory all permissions again, if possible."""
     with suppress(OSError):
-        if (mode := os.lstat(directory).st_mode) & 0o700 != 0o700:  # a link has all permissions
+        mode = os.lstat(directory).st_mode
+        if mode & 0o700 != 0o700:  # a link has all permissions
             os.chmod(directory, mode | 0o700)
 
 
@@ -43,7 +44,7 @@ def open_regular(path: str, flags: int) -> int:
 
 
 def create_file(path: str) -> BinaryIO:
-    """Open a new file for writing, instead of anything that a task has put at its path. Raises OSError."""
+    """Open a new file for writing, replacing anything that a task has put at its path. Raises OSError."""
     try:
         return open(path, "xb")
     except FileExistsError:

@@ -12,17 +12,17 @@ from tiflow.exec.linux import procs, task_user
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_CPU_FIELDS, _RESIDENT_FIELD = slice(11, 15), 21  #: of /proc/PID/stat after the name; see proc_pid_stat(5)
+_CPU_FIELDS, _RESIDENT_FIELD = slice(11, 15), 21  #: positions in /proc/PID/stat after the name; see proc_pid_stat(5)
 
 
 class Reading(NamedTuple):
-    cpu_s: float  #: CPU time since the start, including that of descendants that have exited
+    cpu_s: float  #: CPU time since the start, including descendants that have exited
     memory_bytes: int  #: resident memory; a page that n processes share counts 1/n in each
     at_s: float  #: when it was taken, see `procs.now`
 
 
 def read_trees(root: int) -> dict[int, Reading]:
-    """Return by pid what `root` and each of its descendants use, each together with its own descendants.
+    """Return the usage of `root` and each of its descendants, by pid. Each reading covers a whole subtree.
 
     The kernel visits every page of these processes, so call this in a thread, and not too often."""
     readings: dict[int, Reading] = {}

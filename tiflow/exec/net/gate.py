@@ -1,4 +1,4 @@
-"""The gate of an executor's gRPC port. It knows no users: a caller is a master, or has a ticket from the leader."""
+"""Access control for an executor's gRPC port. A caller must be a master, or present a ticket from the leader."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -16,11 +16,11 @@ from tiflow.security.principal import EXECUTOR, MASTER, USER, VIEWER, Principal
 from tiflow.security.signed import Ticket, read_ticket
 
 _READER, _MEMBER = Principal(USER, "with a ticket", VIEWER), Principal(EXECUTOR, "with a ticket")
-_ENDED = "the ticket has ended; get a new one from the leader"
+_ENDED = "the ticket is no longer valid; get a new one from the leader"
 
 
 class Gate:
-    """`key` signs tickets and the tokens of tasks."""
+    """Admits or refuses each call. `key` signs tickets and the tokens of tasks."""
 
     def __init__(self, uid: str, key: bytes, connections: Connections, *, is_insecure: bool) -> None:
         self.key = key
@@ -29,22 +29,23 @@ class Gate:
         self._is_insecure = is_insecure
         self._revoked_revision = 0
         self._leader_ms = 0
-        self._uploads = Uploads(), Uploads()  #: of readers, who can also read through a master, and of members
+        #: one for readers, which can also read through a master, and one for members
+        self._uploads = Uploads(), Uploads()
         self._following: dict[asyncio.Timeout, Ticket] = {}
 
     def take_access(self, access: pb.Access) -> None:
-        """End the tickets that the leader issued before its last revocation."""
+        """Invalidate the tickets that the leader issued before its last revocation."""
         self._revoked_revision = access.revoked_revision
         self._end_invalid()
 
     def take_time(self, leader_ms: int) -> None:
-        """Tickets expire by the leader's clock, so a wrong clock here does no harm."""
+        """Record the leader's time. Tickets expire by the leader's clock, so a wrong local clock does no harm."""
         self._leader_ms = leader_ms
         self._end_invalid()
 
     @asynccontextmanager
     async def admit(self, method: str, context: Any) -> AsyncIterator[Any]:
-        """Guard a call; see `GuardedServer`. A stream that follows output ends with its ticket."""
+        """Guard a call; see `GuardedServer`. A stream that follows output ends when its ticket expires."""
         ticket = self._identify(context)
         if ticket is None:
             yield None
@@ -70,7 +71,8 @@ class Gate:
             raise Unavailable("the address leads to another executor; check advertise-addr")
         if self._is_trusted(context, metadata):
             return None
-        if (ticket := read_ticket(self.key, metadata.get(TICKET, b""))) is None:
+        ticket = read_ticket(self.key, metadata.get(TICKET, b""))
+        if ticket is None:
             raise Unauthenticated("an executor serves only masters, and callers with a ticket from the leader")
         if not self._is_valid(ticket):
             raise Unauthenticated(_ENDED)
@@ -105,7 +107,7 @@ class Gate:
 
 
 def _ticket_right(method: str) -> rights.Right:
-    """Return who may call a method with a ticket. Raises PermissionDenied if the method has no right."""
+    """Return the right that a ticket needs for a method. Raises PermissionDenied if no right is defined for it."""
     service, _, name = method.partition("/")
     kind = api.METHODS.get(name)
     if service == "Store" and kind is not None and issubclass(kind, api.HolderRequest):

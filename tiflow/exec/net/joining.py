@@ -1,4 +1,4 @@
-"""The certificate of an executor that the masters sign. Its key never leaves its data directory."""
+"""Obtains the executor's certificate from the masters. The private key never leaves the data directory."""
 
 import asyncio
 import hashlib
@@ -25,15 +25,15 @@ from tiflow.security.principal import EXECUTOR
 from tiflow.security.tls import Tls, covers, trust_on_first_use
 
 CALL_S = 3.0
-CHECK_S = 2.0  #: interval at which the need of a new certificate is checked
+CHECK_S = 2.0  #: how often to check whether a new certificate is needed
 RETRY_S_MAX = 60.0
-RENEWALS = 24  #: per validity, so that an executor can be down for nearly all of it
+RENEWALS = 24  #: renewals per validity period, so that an executor can be down for nearly the whole period
 
 log = structlog.get_logger()
 
 
 class _NeedsToken(Unauthenticated):
-    """The masters would accept this executor only with a token, and it has none."""
+    """The masters require a join token, but this executor does not have one."""
 
 
 class Enrollment:
@@ -83,7 +83,7 @@ class Enrollment:
         return self._tls
 
     async def renew(self, context: ExecutorContext, is_connected: Callable[[], bool]) -> None:
-        """Keep the certificate valid. Without a session it may be revoked, so a new token is tried, too."""
+        """Keep the certificate valid. Without a session, also try a new token, as the certificate may be revoked."""
         pause_s, was_connected = CHECK_S, True
         while True:
             await asyncio.sleep(pause_s)
@@ -115,7 +115,7 @@ class Enrollment:
         )
 
     def _name(self) -> str:
-        """Return the name under which this executor would join. A token may have another one."""
+        """Return the name under which this executor would join. A token may specify a different name."""
         if self._config.name:
             return self._config.name
         with suppress(InvalidArgument):
@@ -123,7 +123,7 @@ class Enrollment:
         return self._config.address_name
 
     def _adopt_host(self) -> None:
-        """Follow the masters if they have signed for another host, because the advertised one is a master's."""
+        """Switch to the host in the certificate. The masters replace an advertised host that belongs to a master."""
         hosts = hosts_of(Path(self._tls.cert_path))
         if not any(covers(host, self._host) for host in hosts):
             self._host = hosts[0]
@@ -131,13 +131,13 @@ class Enrollment:
             log.warning("advertise_addr_replaced", reason=reason, advertise_addr=self.address)
 
     def _check_authority(self, masters: list[str]) -> None:
-        """Warn if the masters have another CA than the one that this executor has joined with."""
+        """Warn if the masters' CA differs from the CA that this executor joined with."""
         with suppress(Unavailable):
             shown = trust_on_first_use(masters).ca_pem
             if not is_signed_by(Path(self._tls.cert_path).read_bytes(), shown):
                 reason = (
-                    "the masters have another CA than when this executor joined; if the CA was rotated, "
-                    f"{self._remedy_after_rotation()}; if the cluster was created anew, stop this executor, delete "
+                    "the masters have a different CA than when this executor joined; if the CA was rotated, "
+                    f"{self._remedy_after_rotation()}; if the cluster was recreated, stop this executor, delete "
                     f"{self._config.data_dir}, and start it again"
                 )
                 log.warning("other_cluster", throttle="other_cluster", reason=reason)
@@ -180,7 +180,7 @@ class Enrollment:
         return was_interrupted or announced != hashlib.sha256(self._ca.read_bytes()).digest()
 
     def _obtain(self, masters: list[str]) -> None:
-        """Ask with the current certificate, or else with the token, or else without a proof."""
+        """Request a certificate. Authenticate with the current certificate, else with the token, else not at all."""
         try:
             self._renew(masters)
         except TiflowError as error:
@@ -190,7 +190,7 @@ class Enrollment:
                 if isinstance(error, InvalidArgument | Unauthenticated):
                     raise _NeedsToken(str(error)) from None
                 raise
-            elif self._security.token_file:  # whoever names a token does not want to trust the first certificate
+            elif self._security.token_file:  # a configured token rules out trust on first use
                 raise _NeedsToken(f"token-file = {self._token_file}: is missing or empty") from None
             elif self._security.open_join:
                 self._join_without_token(masters)
@@ -198,7 +198,7 @@ class Enrollment:
                 raise _NeedsToken("an executor that is reachable from other machines needs a token") from None
 
     def _renew(self, masters: list[str]) -> None:
-        """The certificate is not used for the handshake, because it may have expired while the masters were down."""
+        """Renew the certificate. The handshake does not use it, as it may have expired while masters were down."""
         self._tls.own()  # raises InvalidArgument if the executor has no certificate yet
         proof = prove_renewal(Path(self._tls.cert_path), Path(self._tls.key_path))
         channel = MasterChannel(masters, CALL_S, tls=Tls(self._tls.ca_path), anonymous=True, renewal=proof)
@@ -212,7 +212,7 @@ class Enrollment:
             tls = Tls(self._security.ca_path)
         elif not tokens.authority_of(token):
             raise InvalidArgument(
-                f"token-file = {self._token_file}: does not name the CA of the cluster; use a token from "
+                f"token-file = {self._token_file}: does not identify the CA of the cluster; use a token from "
                 "`tiflow token create --role executor`, or set ca-path"
             )
         self._request(MasterChannel(masters, CALL_S, tls=tls, token=token), self._config.name, "executor_joined")
@@ -230,8 +230,8 @@ class Enrollment:
             authorities, certificate = channel.call(request)
         is_own = is_key_of(Path(self._tls.key_path).read_bytes(), certificate)
         if not (is_own and is_signed_by(certificate, authorities)):
-            raise Unavailable(f"{channel.preferred} has not answered with a valid certificate")
+            raise Unavailable(f"{channel.preferred} did not return a valid certificate")
         write_file(self._ca, authorities, mode=0o644)
         write_file(Path(self._tls.cert_path), certificate, mode=0o644)
-        name = replace(self._tls).own()[1].name  # of the new file, which may not be in use yet
+        name = replace(self._tls).own()[1].name  # read from the new file, which may not be in use yet
         log.info(event, name=name)

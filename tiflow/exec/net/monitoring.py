@@ -68,7 +68,7 @@ class Monitoring:
         page, agent, outbox = MetricsPage(), self._agent, self._agent.outbox
         used = min(agent.busy_slots, agent.slots)
         page.gauge("tiflow_build_info", "The release", {__version__: 1}, "version")
-        page.gauge("tiflow_executor_connected", "1 with a session and a lease", self._connected)
+        page.gauge("tiflow_executor_connected", "1 if it has a session and a lease", self._connected)
         page.gauge("tiflow_executor_slots", "Slots", {"free": agent.slots - used, "used": used}, "state")
         page.counter("tiflow_executor_tasks_ended_total", "Attempts that have ended", outbox.totals, "outcome")
         page.counter("tiflow_executor_worker_starts_total", "Worker processes started", self._runner.workers.forked)

@@ -13,7 +13,7 @@ GUESS_S, GUESS_S_MAX = 2.0, 10.0  #: see `Pace.take_timeout`
 
 
 class Pace(Struct):
-    """The durations that the leader has sent last. The defaults apply before the first session."""
+    """The durations that the leader sent most recently. The defaults apply before the first session."""
 
     ttl_s: float = 5.0
     keepalive_s: float = 0.5
@@ -25,12 +25,12 @@ class Pace(Struct):
         return cls(welcome.ttl_ms / 1_000, welcome.keepalive_ms / 1_000, welcome.stretch_ms / 1_000, from_leader=True)
 
     def take_grant(self, grant: pb.LeaseGrant) -> float:
-        """Adopt the stretch of a grant, and return the TTL of its lease."""
+        """Adopt the stretch factor of a grant, and return the TTL of its lease."""
         self.stretch_s = grant.stretch_ms / 1_000
         return max(self.ttl_s + TTL_PER_STRETCH * self.stretch_s, grant.hold.ttl_ms / 1_000)
 
     def take_timeout(self) -> None:
-        """Guess a longer stretch while it is unknown: the masters may be busy with many executors that join."""
+        """Guess a larger stretch factor while it is unknown. The masters may be busy with many joining executors."""
         if not self.from_leader:
             self.stretch_s = min(self.stretch_s + GUESS_S, GUESS_S_MAX)
 

@@ -86,7 +86,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         try:
             stack = await read_stack(process.box, run.assignment.mask(), call)
         finally:
-            self._running(request)  # if the task has ended meanwhile, the stack may be that of another one
+            self._running(request)  # if the task has ended meanwhile, the stack may belong to another task
         return pb.Chunk(data=msgpack.encode(stack))
 
     def _running(self, request: pb.StackRequest) -> RunningTasks:
@@ -229,7 +229,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
                 return max(newest, running)
         raise NotFound(
             f"log of task {request.index} of group {request.group} of the job with uid {request.job_uid} not found on"
-            " this executor: the task ran on another one, or wrote nothing"
+            " this executor: the task ran on another executor, or wrote nothing"
         )
 
 

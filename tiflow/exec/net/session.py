@@ -4,7 +4,7 @@ The lease lasts one TTL from the time when the acknowledged heartbeat was *sent*
 so it always waits longer than the executor. No task restarts when the stream breaks, as long as a new one is open
 before the lease expires: the executor then sends the placements that it has.
 
-If the executor cannot reach the leader, another master relays the stream until it can again.
+If the executor cannot reach the leader, another master relays the stream until the leader is reachable again.
 """
 
 import asyncio
@@ -43,16 +43,16 @@ from tiflow.spec.rules import check_id
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
 PROBE_S = 5.0  #: how often a relayed session tries to reach the leader directly
 UNREACHABLE_S = 10.0  #: for how long a master counts as unreachable after a failed connection
-STABLE_S = 1.0  #: a stream that ends sooner counts as a failed connection, so that reconnecting is no busy loop
+STABLE_S = 1.0  #: a stream that ends sooner counts as a failed connection, which prevents a busy loop
 GOODBYE_S_MAX = 0.5
 HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
-KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leader replies with the deleted ones
+KEPT_S = 60.0  #: how often to list the jobs with files here; the leader replies with the deleted jobs
 KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_limits`
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
-BUSY_FLUSH_S = 0.02  #: the same while each slot has a next task
+BUSY_FLUSH_S = 0.02  #: the same interval while every slot has a next task waiting
 STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
 PROGRESS_S = 0.25  #: interval at which the progress of running tasks is read
-#: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name is taken
+#: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name stays in use
 GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
 
 _Stream: TypeAlias = Any  #: grpc.aio.StreamStreamCall[pb.ExecutorMessage, pb.LeaderMessage]; gRPC has no types
@@ -75,7 +75,7 @@ _REFUSALS: dict[str, type[errors.TiflowError]] = {
 
 
 class _Redirect(Exception):
-    """This master is not the leader; `str` is the address of the leader, or empty."""
+    """This master is not the leader. The message is the leader's address, or empty."""
 
 
 class _Disconnect(Exception):
@@ -104,7 +104,8 @@ class Session:
         self._secret_files = context.config.secrets.files
         self._identity = identity  #: the fields of each hello that never change
         self._journal = context.journal
-        self._old_journal = journal.read(self._journal.path)  #: of a previous incarnation whose end was not reported
+        #: left by a previous incarnation whose end was not reported
+        self._old_journal = journal.read(self._journal.path)
         author = self._old_journal[0]
         if author is not None and author.location != identity.location:
             self._old_journal = None, []  # its author may be alive, and this report would end its lease
@@ -115,7 +116,7 @@ class Session:
         self._credentials = context.credentials
         self._masters = list(context.config.join)
         self._announced: set[str] = set()  #: masters according to the last welcome
-        self._hold = pb.Hold()  #: of the last grant
+        self._hold = pb.Hold()  #: from the last grant
         self._search = LeaderSearch(self._masters, BACKOFF, rng)
         self._unreachable: dict[str, float] = {}  #: master → time of the last failed connection
         self._clock_offset_ms = 0
@@ -161,7 +162,7 @@ class Session:
                 await asyncio.sleep(self._search.failed(address, leader, spread_s=spread_s))
 
     def _log_failure(self, address: str, reason: str) -> None:
-        """Log a failed connection; after FAILURES_USUAL, which an election can cause, as a warning."""
+        """Log a failed connection. An election can cause up to FAILURES_USUAL failures, so warn only after that."""
         is_new = self._search.failures >= FAILURES_USUAL and self._logged.get(address) != reason
         if is_new:
             self._logged[address] = reason
@@ -250,7 +251,7 @@ class Session:
     async def _send_old_journal(
         self, address: str, stream: _Stream, hello: pb.Hello, batches: list[pb.Events]
     ) -> None:
-        """Send the journal of a previous incarnation, before registering a new one ends its unreported tasks."""
+        """Send the journal of a previous incarnation. Registering a new one would end the unreported tasks."""
         hello.unreachable[:] = self._hello().unreachable
         for message in reporter.final_report(hello, batches):
             await stream.write(message)
@@ -333,7 +334,7 @@ class Session:
         self._check_term(welcome.term)
         if self._cluster_id not in ("", welcome.cluster_id, welcome.replaces):
             raise errors.FailedPrecondition(
-                f"{address} belongs to cluster {welcome.cluster_id}, but this executor to {self._cluster_id};"
+                f"{address} belongs to cluster {welcome.cluster_id}, but this executor belongs to {self._cluster_id};"
                 " join must list masters of one cluster only"
             )
         self._job_data.join_cluster(welcome)
@@ -348,7 +349,7 @@ class Session:
         self._incarnation = welcome.incarnation
         self._pace = Pace.of(welcome)
         self._take_access(welcome.access)
-        # after a move of the cluster, attempts to reach its former masters would use up the lease in each election
+        # if the cluster has moved, attempts to reach its former masters would use up the lease in each election
         former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
         self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
         self._received_at = now()
@@ -377,11 +378,11 @@ class Session:
             self._wake.set()
 
     async def _send(self, stream: _Stream) -> None:
-        """Send heartbeats and reports, first the unacknowledged batches of the previous stream."""
+        """Send heartbeats and reports, starting with the unacknowledged batches of the previous stream."""
         for batch in list(self._agent.outbox.in_flight.values()):
             await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
         kept_at = status_at = progress_at = now()
-        held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has them
+        held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the placements
         last_beat_at = float("-inf")
         sent_draining = False
         members, steps, asked_at = self._runner.members, self._runner.workers.step_calls, float("-inf")
@@ -418,7 +419,9 @@ class Session:
                 for report in members.take_reports():
                     await stream.write(pb.ExecutorMessage(report=report))
             beat_at = last_beat_at + self._pace.interval_s
-            wait_s = min(beat_at, status_at if members.has_unsent else beat_at) - now()
+            wait_s = beat_at - now()
+            if members.has_unsent:
+                wait_s = min(wait_s, status_at - now())
             if self._agent.busy_slots:
                 wait_s = min(wait_s, progress_at - now())
             if steps.has_unsent:
@@ -470,7 +473,8 @@ class Session:
         preparing = self._runner.preparer.activities() | self._runner.shortages.activities()
         if preparing:
             beat.preparing.update(preparing)
-        if usage := self._context.usage.take():
+        usage = self._context.usage.take()
+        if usage:
             beat.usage.CopyFrom(usage)
         await stream.write(pb.ExecutorMessage(heartbeat=beat))
 
@@ -492,7 +496,7 @@ class Session:
                 if channel.get_state() is grpc.ChannelConnectivity.READY:
                     raise _Redirect(leader)
 
-    # ---- messages of the leader
+    # ---- messages from the leader
 
     async def _receive(self, stream: _Stream) -> None:
         while True:
@@ -568,7 +572,7 @@ class Session:
                 raise _Disconnect("unexpected message")
 
     def _compare_clock(self, leader_ms: int, sent: float) -> None:
-        """`leader_ms` is the leader's clock at some time since `sent`."""
+        """Compare this machine's clock with `leader_ms`, which the leader read at some time after `sent`."""
         ahead_ms = SystemClock().now_ms() - leader_ms
         self._clock_offset_ms = proven_offset_ms(ahead_ms - (now() - sent) * 1_000, ahead_ms)
 
@@ -581,7 +585,7 @@ class Session:
                 log.error("assignment_rejected", job=message.job_id, reason=str(error))
                 text = f"the executor cannot accept this assignment: {error}"
                 self._agent.refuse(message.placement, message.start, message.stop, text)
-        # reports that wait already must not wait longer
+        # do not delay reports that are already waiting
         if not self._agent.outbox.sendable and any(one.tentative for one in assignments):
             self._collect_until = now() + BUSY_FLUSH_S
         self._runner.assign(assignments)

@@ -2,7 +2,7 @@
 
 An assignment with attachments, files, packages or an image is not ready when it arrives. The leader counts its
 placement, but the agent gives it no slot until `Preparer` in `pipeline.py` has run these steps in order. Each step
-returns the assignment with what it has added:
+returns the assignment with its own additions:
 
     blobs            fetches the attachments into the executor's blob store
     task_files       lists the packs of files, and downloads the outputs of earlier groups (with `earlier_outputs`)

@@ -31,7 +31,7 @@ from tiflow.store.local import Store
 WAIT_S_MAX = 60.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 1.0
 INLINE_CHECKS_MAX = 8  #: files that are checked in the event loop, because a thread costs more than a short call
-ITEMS_BYTES_MAX = 64 << 20  #: of the commands of one assignment
+ITEMS_BYTES_MAX = 64 << 20  #: total size of the items of one assignment's commands
 
 
 class Blobs:
@@ -53,8 +53,9 @@ class Blobs:
             self._in_use,
             self._open_result,
         )
-        self._fetching: dict[Key, asyncio.Event] = {}  #: set when the fetch has ended, in whatever way
-        self._given_up: dict[Key, float] = {}  #: when; further tasks do not wait for these blobs
+        self._fetching: dict[Key, asyncio.Event] = {}  #: set when the fetch has ended, successfully or not
+        #: when each fetch was given up; later tasks do not wait for these blobs
+        self._given_up: dict[Key, float] = {}
 
     def handler(self) -> Any:
         """Return the gRPC service of the store."""
@@ -101,8 +102,7 @@ class Blobs:
         return assignment
 
     async def fetch(self, keys: Sequence[Key]) -> None:
-        """Get blobs of one project into the store. Each is fetched once, however many callers want it. Raises
-        TiflowError."""
+        """Fetch blobs of one project into the store. Concurrent callers share each fetch. Raises TiflowError."""
         await self.holder.open()
         if len(keys) <= INLINE_CHECKS_MAX and all(map(self.store.is_unchanged, keys)):
             return
@@ -140,11 +140,11 @@ class Blobs:
                 self._given_up |= dict.fromkeys(keys, time.monotonic())
                 blob = keys[0].blob
                 what = f"the data of this task ({terminal.size(blob.size_bytes)}, SHA-256 {blob.sha256:.12})"
+                if reason:
+                    raise Unavailable(f"{what} cannot be fetched: {reason}")
                 raise Unavailable(
-                    f"{what} cannot be fetched: {reason}"
-                    if reason
-                    else f"{what} is on no executor or master that is running; start those that had it and retry the "
-                    "job, or submit it again"
+                    f"{what} is not on any running executor or master; start the ones that had it and retry the "
+                    "job, or submit the job again"
                 )
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
@@ -172,7 +172,7 @@ class Blobs:
 
 
 def _items_of_commands(assignment: Assignment) -> tuple[Raw, ...]:
-    """The agent decodes these in its event loop, so they get the checks that masters apply to items in the log."""
+    """Return the items of commands. The agent decodes them in its event loop, so it checks them as masters do."""
     pages, items, size_bytes = Pages(), [], 0
     for index in range(assignment.start, assignment.stop):
         item = pages.item(assignment.spec, assignment.blob_dir, index)

@@ -3,7 +3,7 @@
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Any, NamedTuple
 
 import grpc.aio
@@ -16,8 +16,8 @@ from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET, read_error
 from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.spec.model import SOURCE_FILES_MAX, TASKS_PER_JOB_MAX
 
-SILENCE_S_MAX = 30.0  #: time that an executor gets for the next part of its reply
-FRESH_S = 60.0  #: time after which tickets and addresses are asked for again
+SILENCE_S_MAX = 30.0  #: how long to wait for the next part of an executor's reply
+FRESH_S = 60.0  #: tickets and addresses are requested again after this time
 
 
 class Output(NamedTuple):
@@ -29,7 +29,7 @@ class Output(NamedTuple):
 
 
 class Lost(NotFound):
-    """The files of some tasks of an executor are missing. `is_gone`: because it is not running."""
+    """The files of some tasks are missing from an executor. `is_gone` means that the executor is not running."""
 
     def __init__(self, reason: str, executor: str, task: int | None = None, *, is_gone: bool = False) -> None:
         super().__init__(reason)
@@ -37,15 +37,17 @@ class Lost(NotFound):
 
 
 class EarlierGroup:
-    """The output files of a group of a job. Methods raise Lost, NotYet while some are computed again, and
-    otherwise TiflowError or OSError."""
+    """The output files of one group of a job.
+
+    Methods raise Lost if files are missing, NotYet while files are being recomputed, and otherwise TiflowError or
+    OSError."""
 
     def __init__(self, job_uid: int, name: str, masters: Masters, channels: Channels) -> None:
         self._job_uid, self.name = job_uid, name
         self._masters, self._channels = masters, channels
         self._found = api.FoundOutputs(0)
         self._fresh_until_s = 0.0
-        self._tasks: dict[int, tuple[int, str]] = {}  #: attempt and executor of those that have succeeded
+        self._tasks: dict[int, tuple[int, str]] = {}  #: attempt and executor of each task that has succeeded
         self._listed: dict[str, dict[tuple[int, int], list[Output]]] = {}  #: by executor, task and attempt
         self._lock = asyncio.Lock()
 
@@ -64,17 +66,21 @@ class EarlierGroup:
             return found.revision
 
     async def compute_again(self, placement: int, revision: int, lost: Lost, tasks: range | None) -> bool:
-        """Ask the leader to run tasks again, of `tasks` or with None of all. Return whether anything has changed."""
+        """Ask the leader to rerun lost tasks among `tasks` (None: all). Return whether anything has changed."""
         tasks = range(lost.task, lost.task + 1) if lost.task is not None else tasks or range(TASKS_PER_JOB_MAX)
         named = lost.executor, tasks.start, tasks.stop
         found = await self._masters.call(api.FindOutputs(self._job_uid, self.name, placement, revision, named))
         return found.revision != revision
 
     async def outputs(self, tasks: range | None) -> list[Output]:
-        """Return the files of those of the tasks that have succeeded; None: of all."""
+        """Return the files of the successful tasks among `tasks`, or among all tasks if it is None."""
         files: list[Output] = []
         async with self._lock:
-            for task in sorted(self._tasks) if tasks is None else filter(self._tasks.__contains__, tasks):
+            if tasks is None:
+                succeeded: Iterable[int] = sorted(self._tasks)
+            else:
+                succeeded = filter(self._tasks.__contains__, tasks)
+            for task in succeeded:
                 attempt, executor = self._tasks[task]
                 if executor not in self._listed:
                     self._listed[executor] = await self._list(executor)
@@ -82,7 +88,7 @@ class EarlierGroup:
                 if own is None:
                     name = self._found.executors[executor][0]
                     only = task if self._listed[executor] else None
-                    raise Lost(f"executor {name} has lost those of task {task}", executor, only)
+                    raise Lost(f"executor {name} has lost the files of task {task}", executor, only)
                 files += own
                 if not task % 1_000:
                     await asyncio.sleep(0)
@@ -102,7 +108,7 @@ class EarlierGroup:
         return listed
 
     async def download(self, output: Output, path: str) -> None:
-        """Copy a file to a new, read-only one."""
+        """Copy an output file to a new, read-only file."""
         request = pb.FetchRequest(
             job_uid=self._job_uid, group=self.name, index=output.task, attempt=output.attempt, file=output.name
         )
@@ -113,7 +119,7 @@ class EarlierGroup:
                 break
             await asyncio.to_thread(_append, path, chunk.data, is_last=size_bytes == output.size_bytes)
         if size_bytes != output.size_bytes:
-            reason = f"{output.name} of task {output.task} has changed since the task has ended"
+            reason = f"{output.name} of task {output.task} has changed since the task ended"
             raise Lost(reason, output.executor, output.task)
 
     async def _read(self, executor: str, method: str, request: Any) -> AsyncIterator[Any]:

@@ -58,10 +58,11 @@ class Gangs:
             self._claims.pop(placement).close()
 
     async def _join(self, request: api.JoinGang) -> tuple[str, int]:
-        """Ask until the round starts. If it breaks first, the leader revokes the placement, which cancels this."""
+        """Poll the leader until the round starts. If the round fails first, a revocation cancels this call."""
         while True:
             with suppress(Unavailable, OutcomeUnknown, NoSpace):
-                if address := await self._context.masters.call(request):
+                address = await self._context.masters.call(request)
+                if address:
                     return address
             await asyncio.sleep(PAUSE_S)
 

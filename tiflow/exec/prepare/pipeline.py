@@ -1,4 +1,4 @@
-"""Gets all that the tasks of an assignment need before they start. Meanwhile their slots run other tasks."""
+"""Runs the steps that prepare an assignment. Meanwhile, the slots run other tasks."""
 
 import asyncio
 from collections.abc import Callable
@@ -26,7 +26,7 @@ from tiflow.spec.model import Python
 ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
 
 NO_LEADER_S = 1.0
-NO_ROOM_S = 5.0  #: between two tries to prepare the tasks of a workflow
+NO_ROOM_S = 5.0  #: pause between attempts to prepare the tasks of a workflow
 
 log = structlog.get_logger()
 
@@ -53,7 +53,8 @@ class Preparer:
         self._project_groups = ProjectGroups(context.data_dir, context.boxes.uids)
         self._gangs = Gangs(context, secure)
         self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
-        self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}  #: job uid, and see `doing`
+        #: job uid and current activities; see `doing`
+        self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}
 
     def activities(self) -> dict[int, str]:
         """Return what the steps are doing, by job uid."""
@@ -86,7 +87,7 @@ class Preparer:
             is_released = await self._is_better_elsewhere(assignment, error)
             if is_released or not getattr(assignment.spec.work, "durable", False):
                 break
-            await asyncio.sleep(NO_ROOM_S)  # a failure would be the outcome of a step for good
+            await asyncio.sleep(NO_ROOM_S)  # a failure would become the step's permanent outcome
         if self._running.get(assignment.placement) is not asyncio.current_task():
             return
         del self._running[assignment.placement]

@@ -1,7 +1,7 @@
-"""Keeps tasks with their own uids from the data and the environments of other projects.
+"""Stops tasks with their own uids from reading the data and the environments of other projects.
 
-The secret names of these directories are not enough: command lines show them. So each project has a gid from
-`sandbox.task-uids`, which owns its directories. Only tasks that need one of them get it.
+Secret directory names are not enough, because command lines reveal them. So each project is assigned a gid from
+`sandbox.task-uids`, which owns the project's directories. Only tasks that need one of these directories get the gid.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from tiflow.exec.data import layout
 
 
 class ProjectGroups:
-    """`prepare` follows the steps that create directories. `uids`: as in `Boxes`."""
+    """`prepare` runs after the steps that create directories. See `Boxes` for `uids`."""
 
     def __init__(self, data_dir: str, uids: range) -> None:
         self._public, self._range = layout.public_dir(data_dir), uids
@@ -40,12 +40,12 @@ class ProjectGroups:
         return replace(assignment, gid=gid)
 
     def _is_prebuilt(self, path: str, assignment: Assignment) -> bool:
-        """A job can name any path as its environment, also one of another project."""
+        """Whether `path` is the job's prebuilt environment. A job can specify any path, even another project's."""
         packages = assignment.spec.packages
         return packages is not None and bool(packages.prebuilt) and path == assignment.variables["VIRTUAL_ENV"]
 
     def _gid_of(self, project: str) -> int:
-        """The executors of a machine may have the same range, so they choose alike."""
+        """Return a project's gid. It is based on a hash, so executors that share a range choose the same gid."""
         if project not in self._gids:
             first, used, count = zlib.crc32(project.encode()), set(self._gids.values()), len(self._range)
             gids = (self._range[(first + step) % count] for step in range(count))
@@ -57,7 +57,7 @@ class ProjectGroups:
 
 
 def _give(directory: str, gid: int, *, is_open: bool) -> None:
-    """`gid`: 0 means the group of this process. `is_open`: whether all users get what the group has."""
+    """Give a directory to `gid` (0: this process's group). With `is_open`, all users get the group's permissions."""
     status, gid = os.lstat(directory), gid or os.getegid()
     mode = stat.S_IMODE(status.st_mode) & 0o770
     if is_open:

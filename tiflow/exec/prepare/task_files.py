@@ -1,7 +1,7 @@
 """The step of the preparation that lists the packs of an assignment, and fetches the outputs of earlier groups.
 
-These are kept in `public/outputs/<secret>/` while tasks need them. A start of the executor removes them all, so
-nothing incomplete is ever used.
+The outputs are kept in `public/outputs/<secret>/` while tasks need them. The executor removes them all at startup, so
+an incomplete download is never used.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf
 WAIT_S_MAX = 20.0  #: time without progress after which files count as lost: an executor may be restarting
 RETRY_S = 0.5
 SWEEP_S = 1.0
-IDLE_S_MAX = 30.0  #: time for which the files that all tasks of a group need wait for further tasks
+IDLE_S_MAX = 30.0  #: how long files that all tasks of a group need are kept for later tasks
 PARALLEL_FILES = 4
 
 
@@ -68,7 +68,8 @@ class TaskFiles:
         self._groups: dict[tuple[str, int, str], EarlierGroup] = {}  #: by id and uid of the job, and name
         self._downloads: dict[_Key, _Download] = {}
         self._preparing = 0
-        self._gone: dict[str, tuple[float, float]] = {}  #: by uid: when it was found gone first, and last
+        #: by executor uid: when it was first and last found to be gone
+        self._gone: dict[str, tuple[float, float]] = {}
         remove_tree(self._root)
 
     async def prepare(self, assignment: Assignment) -> Assignment:
@@ -87,12 +88,13 @@ class TaskFiles:
         return replace(assignment, packs=tuple(found), reserve_bytes=2 * self._reserve_bytes)
 
     def _check_room_for_copy(self, assignment: Assignment) -> None:
-        """Refuse tasks if not even one copy of what all of them get would fit. `unpacking` knows the exact size, and
-        checks it again, but by then the attempt has begun."""
+        """Refuse tasks if not even one copy of their common files would fit.
+
+        `unpacking` knows the exact size and checks it again, but by then the attempt has begun."""
         group = assignment.job_uid, assignment.group
         copies_now = isinstance(assignment.spec.work, Command) and self._agent.busy_slots < self._agent.slots
         if not copies_now and any(one.packs and (one.job_uid, one.group) == group for one in self._in_use()):
-            return  # they may get a copy that exists, or its space
+            return  # the tasks may reuse an existing copy, or the space that it frees
         needed = sum(
             one.blob.size_bytes for one in assignment.spec.attachments if one.role == "pack" and not one.stop
         )
@@ -153,7 +155,7 @@ class TaskFiles:
                 if lost.is_gone and self._may_return(lost.executor):
                     await asyncio.sleep(RETRY_S)
                 elif not await group.compute_again(assignment.placement, revision, lost, tasks):
-                    if lost.is_gone:  # the job can be retried when it is back
+                    if lost.is_gone:  # the job can be retried when the executor is back
                         raise OSError(f"{lost}; start it and retry the job, or submit the job again") from None
                     raise
 
@@ -225,12 +227,14 @@ class TaskFiles:
 
 def _write_pack(directory: str, top: str, outputs: list[Output], tasks: range | None) -> None:
     """Write the pack whose entries name the files by their positions. Tasks get them in the directory `top`."""
-    entries = [Entry(task, packs.DIRECTORY, top) for task in ((packs.ALL,) if tasks is None else tasks)]
+    owners = (packs.ALL,) if tasks is None else tasks
+    entries = [Entry(task, packs.DIRECTORY, top) for task in owners]
     for task, grouped in groupby(enumerate(outputs), lambda one: packs.ALL if tasks is None else one[1].task):
         own = list(grouped)
         large = packs.choose_large([output.size_bytes for _, output in own])
         for at, (number, output) in enumerate(own):
-            kind, target = packs.LARGE if at in large else packs.FILE, str(number) if output.size_bytes else ""
+            kind = packs.LARGE if at in large else packs.FILE
+            target = str(number) if output.size_bytes else ""
             entries.append(Entry(task, kind, f"{top}/{output.task}/{output.name}", 0, output.size_bytes, target))
     for path in (os.path.dirname(directory), directory):
         os.makedirs(path, exist_ok=True)

@@ -11,7 +11,7 @@ for the lease. If that fails, too, the next agent on the same data directory sen
     reporter       the process that sends the final report
     salvage        in the reporter: recovers outcomes from the guardian and from the memory of worker processes
     convert        converts assignments and reports from and to protobuf
-    progress       reads how far running tasks are, and keeps what they use; unlike outcomes, both may be lost
-    stacks         asks a Python process where its code is
+    progress       collects the progress and resource usage of running tasks; unlike outcomes, both may be lost
+    stacks         asks a Python process for its stack traces
     secret_files   reads the secrets of an assignment that are files on this machine
 """

@@ -19,8 +19,9 @@ _decode_items = msgpack.Decoder(tuple[Raw, ...]).decode
 
 
 def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assignment:
-    """Decode an assignment, and read those of its secrets that are among `secret_files`. Raises InvalidArgument, for
-    example if a newer master uses unknown fields."""
+    """Decode an assignment, and read the secret files that it needs if `secret_files` allows them.
+
+    Raises InvalidArgument, for example if a newer master uses unknown fields."""
     try:
         spec = _decode_group(message.group)
         items = _decode_items(message.items) if message.items else ()
@@ -31,6 +32,9 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
     check_id("group", spec.name)  # it becomes part of a path
     if items and len(items) != message.stop - message.start:
         raise InvalidArgument(f"items: {len(items)} for {message.stop - message.start} tasks")
+    secrets = {}
+    if spec.secrets:
+        secrets = dict(message.secrets) | read_files(spec.secrets, message.project, secret_files)
     return Assignment(
         placement=message.placement,
         job_id=message.job_id,
@@ -47,9 +51,7 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
         left=message.left,
         tentative=message.tentative,
         traceparents=dict(message.traceparents),
-        secrets=dict(message.secrets) | read_files(spec.secrets, message.project, secret_files)
-        if spec.secrets
-        else {},
+        secrets=secrets,
         project=message.project,
         is_ready=not _needs_preparation(spec),
     )

@@ -1,4 +1,4 @@
-"""Reports of ended tasks on disk, until the leader has acknowledged them as committed.
+"""Keeps the reports of ended tasks on disk until the leader has acknowledged them as committed.
 
 Ended tasks do not run again after a crash of the agent: the reporter, or the next agent on the same data directory,
 sends the reports from the journal before it ends the incarnation. Sending a report twice is harmless: the leader
@@ -24,7 +24,7 @@ from tiflow.exec.agent.outbox import BATCH_BYTES_MAX, BATCH_REPORTS_MAX, Outbox,
 from tiflow.exec.reports import convert
 from tiflow.rpc import tiflow_pb2 as pb
 
-COMPACT_BYTES = 1 << 20  #: a journal is rewritten when it has this size and twice its size after the last rewrite
+COMPACT_BYTES = 1 << 20  #: a journal is rewritten once it reaches this size and has doubled since the last rewrite
 RECORD_BYTES_MAX = 16 << 20
 
 _encode = msgpack.Encoder().encode

@@ -1,5 +1,5 @@
-"""The reports on running tasks that may be lost: the progress that they report (see `tiflow.python.progress`), and
-what they use (see `tiflow.exec.run.sampler`). The session sends the newest of each."""
+"""Best-effort reports on running tasks: their progress (see `tiflow.python.progress`) and their resource usage (see
+`tiflow.exec.run.sampler`). The session sends only the newest report of each kind."""
 
 import os
 from collections.abc import Iterable, Iterator
@@ -51,7 +51,7 @@ class ProgressReader:
         return found
 
     def resend_all(self) -> None:
-        """Treat all reports as new, because a new leader knows none."""
+        """Mark all reports as unsent, because a new leader has not seen them."""
         self._read_ns.clear()
 
     def take_messages(self) -> Iterator[pb.Progress]:
@@ -71,7 +71,7 @@ class UsageReport:
         self.newest = self._unsent = sample
 
     def resend(self) -> None:
-        """Treat the sample as new, because a new session has none."""
+        """Mark the sample as unsent, because a new session starts without one."""
         self._unsent = self.newest
 
     def take(self) -> pb.Usage | None:
@@ -80,7 +80,7 @@ class UsageReport:
 
 
 def _read_file(box: Box) -> bytes:
-    """The task controls the file, which may be a link or a pipe. Most tasks never create it."""
+    """Read a box's progress file. The task may have made it a link or a pipe, and most tasks never create it."""
     path = layout.progress_path(box.path)
     if not os.path.lexists(path):
         return b""
@@ -96,6 +96,6 @@ def _read_file(box: Box) -> bytes:
 
 
 def _masked(message: bytes, assignment: Assignment) -> str:
-    """A message that was cut may end with the beginning of a secret, which the mask then holds back."""
+    """Mask a message. A truncated message may end with the start of a secret, which the mask then holds back."""
     is_complete = len(message) < progress.MESSAGE_BYTES_MAX
     return assignment.mask().feed(message, is_last=is_complete).decode(errors="ignore")

@@ -67,7 +67,7 @@ def deliver(report: Report, until_s: float, found: Sequence[outbox.Report] = ())
 
 
 def final_report(hello: pb.Hello, batches: Sequence[pb.Events]) -> list[pb.ExecutorMessage]:
-    """Return the messages that end an incarnation, for a stream of their own. The leader replies with `expired`."""
+    """Return the messages that end an incarnation, for a separate stream. The leader replies with `expired`."""
     events = [pb.ExecutorMessage(events=batch) for batch in batches]
     return [pb.ExecutorMessage(hello=hello), *events, pb.ExecutorMessage(goodbye=pb.Goodbye())]
 
@@ -89,8 +89,8 @@ def _send(
 def main() -> None:
     """Run the reporter.
 
-    Arguments: the report as JSON, and descriptors for `salvage`: of ended commands, and of the memory of each worker
-    process, as FD:BOX. Another inherited descriptor keeps the data directory locked."""
+    The command-line arguments are the report as JSON, and descriptors for `salvage`: one for the ended commands, and
+    one FD:BOX for the memory of each worker process. Another inherited descriptor keeps the data directory locked."""
     signal.alarm(LIFETIME_S_MAX)
     found = [report for fd in sys.argv[2:3] for report in salvage.commands(int(fd))]
     for fd, box in (argument.split(":", 1) for argument in sys.argv[3:]):

@@ -1,6 +1,6 @@
 """Recovers outcomes of tasks that a dead agent had not read.
 
-Those of worker processes are in the shared memory; the guardian has those of commands.
+The outcomes of Python tasks are in the shared memory of worker processes. The guardian keeps outcomes of commands.
 """
 
 import mmap
@@ -64,13 +64,13 @@ def reports(memory_fd: int, box: str) -> list[Report]:
             ends = main.ends(memory, 0, filled, batch.stop - batch.start, is_durable=batch.has_durable_result)
         except (OSError, ValueError, main.Damaged):
             return []
-    if (placement, start) != (batch.placement, batch.start):  # or the copy could not be written
+    if (placement, start) != (batch.placement, batch.start):  # this also happens if the copy could not be written
         return []
     first = persist.Task(batch.job_uid, batch.group, start, batch.attempt)
     found = []
     for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=start):
         if batch.has_durable_result and is_only_here(end.result or end.exception):
-            continue  # the task has not ended before its outcome is on two machines
+            continue  # the task does not count as ended until its outcome is on two machines
         if end.result is not None:
             report = Report(placement, at, at + 1, "succeeded", [end.result])
         elif end.stopped:

@@ -1,4 +1,4 @@
-"""Secrets that are files on this machine, such as those of Kubernetes."""
+"""Secrets that are files on this machine, such as mounted Kubernetes secrets."""
 
 import glob
 import os

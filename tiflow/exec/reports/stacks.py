@@ -1,4 +1,4 @@
-"""Asks a Python process where its code is. `tiflow.exec.worker.stacks` answers, and describes the protocol."""
+"""Asks a Python process for its stack traces. `tiflow.exec.worker.stacks` answers, and describes the protocol."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ _TITLE = re.compile(r"(Thread|Coroutine) 0x(\w{1,16}) \[(.*)\] \(most recent cal
 _FRAME = re.compile(r'  File "(.{0,1000})", line (\S{1,10}) in (.*)')
 _TIFLOW_DIRECTORY = re.compile(r'^  File "(.{0,1000}/)tiflow/exec/worker/\w+\.py"', re.MULTILINE)
 _STANDARD_FILE = re.compile(r"(?:.*/python3\.\w+/|<frozen )(.*)")
-#: modules that start the code of users: in addition to those of tracebacks, those of members, threads and loops
+#: modules that call user code: the ones that tracebacks omit, and the ones that run members, threads and event loops
 _STARTERS = (*LEADING_FRAMES, "tiflow.framework.", "tiflow.daemon.", "threading.", "concurrent.", "selectors.")
 
 _locks: WeakKeyDictionary[Box, asyncio.Lock] = WeakKeyDictionary()  #: all readers of a box share its pipes
@@ -43,11 +43,11 @@ async def read_stack(box: Box, mask: Mask, call: int = 0) -> TaskStack:
                 data, is_complete = await _ask(ask, reply, call)
     except TimeoutError:
         raise FailedPrecondition(
-            f"its process has not answered within {STACK_S_MAX:g} s; an answer needs the GIL, so C code or many busy "
+            f"its process did not answer within {STACK_S_MAX:g} s; an answer needs the GIL, so C code or many busy "
             "threads may be holding it, or the process may be stopped"
         ) from None
     except OSError:
-        raise FailedPrecondition("its process cannot be asked; it may be starting or exiting, so try again") from None
+        raise FailedPrecondition("cannot reach its process; it may be starting or exiting, so try again") from None
     notes = []
     if call:
         notes.append("the task shares its process, so threads may be running other calls")
@@ -63,7 +63,7 @@ async def read_stack(box: Box, mask: Mask, call: int = 0) -> TaskStack:
 
 
 def _open_pipe(path: str, uid: int, pipes: ExitStack) -> int:
-    """The task controls the path, and may have put anything there. Raises OSError."""
+    """Open a pipe at a path where the task may have put anything. Raises OSError."""
     with task_user.file_access(uid):
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY)
     pipes.callback(os.close, fd)
@@ -97,7 +97,7 @@ def _take(fd: int) -> bytes:
 
 def _parse(text: str) -> tuple[Stack, ...]:
     """Return the stacks that have frames of the user, without the frames of tiflow."""
-    found = _TIFLOW_DIRECTORY.search(text)  # in a container, it is not where the executor has it
+    found = _TIFLOW_DIRECTORY.search(text)  # in a container, tiflow is at a different path
     directory = found[1] if found else ""
     parts: list[tuple[str, str, list[StackFrame]]] = []
     for line in text.splitlines():
@@ -112,12 +112,13 @@ def _parse(text: str) -> tuple[Stack, ...]:
 
 
 def _user_frames(frames: list[StackFrame], directory: str) -> tuple[StackFrame, ...]:
-    """`frames` begin with the outermost one. `directory` contains the package tiflow."""
+    """Return the frames of user code. `frames` starts with the outermost frame, and `directory` contains tiflow."""
 
     def module(frame: StackFrame) -> str:
         if frame.file.startswith(f"{directory}tiflow/"):
             return frame.file.removeprefix(directory).replace("/", ".")
-        if standard := _STANDARD_FILE.fullmatch(frame.file):
+        standard = _STANDARD_FILE.fullmatch(frame.file)
+        if standard:
             return standard[1].replace("/", ".")
         return ""
 

@@ -13,10 +13,10 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     shared              the driver of async calls that share worker processes
     worker_pool         forks, reuses and ends worker processes
     worker_process      the agent's end of one worker process: its socket, shared memory and output
-    gpus                frees the devices of a batch before it starts, and reports tasks that get none
+    gpus                frees the devices of a batch before it starts, and reports tasks that find no device
     pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader
-    result_copies       brings a durable result to two machines before its task is reported
+    result_copies       copies a durable result to two machines before its task is reported
     output_files        collects the output files of tasks whose processes have exited
     thread_disk_limits  kills attempts that use too many threads or too much disk space
     sampler             measures the CPU and the memory of running attempts

@@ -69,15 +69,17 @@ class StdoutResult:
         """Store the result. Raises ResultTooLarge, or OSError if the disk is full."""
         if self._size > self._bytes_max:
             raise ResultTooLarge(
-                f"stdout must have at most {self._bytes_max} bytes (result-bytes-max), got {self._size}"
+                f"stdout must be at most {self._bytes_max} bytes (result-bytes-max), got {self._size}"
             )
-        if self._error is not None:  # without its errno, because waiting for room would not bring the output back
+        if self._error is not None:  # drop the errno, because waiting for space would not bring the output back
             raise OSError(f"the executor cannot keep the stdout of this task: {self._error.strerror}")
         self._check_text(b"", final=True)
         self._file.seek(0)
-        self._file.write(_HEADER.pack(_BYTES if self._decoder is None else _TEXT, self._size))
+        kind = _BYTES if self._decoder is None else _TEXT
+        self._file.write(_HEADER.pack(kind, self._size))
         self._file.seek(0)
-        with task_user.file_access() if result_writer.results_url else contextlib.nullcontext():
+        access = task_user.file_access if result_writer.results_url else contextlib.nullcontext
+        with access():
             result = result_writer.write(*task, self._file.read(), is_durable=is_durable)
         persist.store_result(result_writer.box, task, result)
         return result
@@ -205,7 +207,7 @@ def expand_command(run: Run, variables: dict[str, str]) -> tuple[list[str], dict
 
     chars = len(text) * sum(placeholders.count_items(part) for part in (*work.argv, *env.values(), work.cwd))
     if chars > COMMAND_CHARS_MAX:
-        raise CannotStart(f"the command must have at most {COMMAND_CHARS_MAX} characters, got {chars} from its item")
+        raise CannotStart(f"the command must be at most {COMMAND_CHARS_MAX} characters, got {chars} from its item")
 
     if not placeholders.is_safe(work.argv, text):
         raise CannotStart(

@@ -42,7 +42,7 @@ class Process(Protocol):
 
 
 class RunningTasks(NamedTuple):
-    """The tasks of a batch that run now. Only calls that share their process run side by side."""
+    """The tasks of a batch that are running now. Only calls that share a process run concurrently."""
 
     run: Run
     indexes: list[int]  #: ascending, and never empty
@@ -56,8 +56,8 @@ class Driver(ABC, Generic[P]):
     """Runs the batches of one kind of work, as a task driver does in Nomad.
 
     The runner calls a driver to start and stop batches, and passes on the guardian's events about its processes. The
-    driver tells the agent how tasks have ended. Methods either return the actions with which the agent answers, or,
-    if a task ends in the background, pass them to `perform`.
+    driver tells the agent how tasks have ended. Methods return the agent's resulting actions or, if a task ends in
+    the background, pass these actions to `perform`.
     """
 
     def __init__(self, context: ExecutorContext, perform: Perform) -> None:
@@ -107,7 +107,7 @@ class Driver(ABC, Generic[P]):
                 found.append(RunningTasks(run, [index], process))
         return found
 
-    # ---- events of the guardian
+    # ---- events from the guardian
 
     def warm_up(self) -> None:
         """Prepare for the first batch. Called when the guardian can start processes, because a lease has begun."""
@@ -122,7 +122,7 @@ class Driver(ABC, Generic[P]):
 
     @abstractmethod
     def fail_running(self, error: str) -> None:
-        """Report the running tasks as failed after the guardian has died, and all processes with it."""
+        """Report the running tasks as failed after the guardian and all its children have died."""
 
     @abstractmethod
     def forget_all(self) -> None:
@@ -179,10 +179,12 @@ class Driver(ABC, Generic[P]):
 
 
 def identity_variables(run: Run) -> dict[str, str]:
-    """Return the variables that `env` of a job cannot replace, because it may be the environment of another task."""
+    """Return the variables that a job's `env` cannot override, because `env` may be copied from another task."""
     assignment = run.assignment
     has_item_key = assignment.spec.keys_by_item and run.items
-    scheduled = assignment.spec.scheduled
+    scheduled_at = scheduled_zone = ""
+    if assignment.spec.scheduled:
+        scheduled_at, scheduled_zone = assignment.spec.scheduled.local, assignment.spec.scheduled.timezone
     return {
         "TIFLOW_JOB_ID": names.bare(assignment.job_id),
         "TIFLOW_PROJECT": names.project_in(assignment.job_id),
@@ -193,6 +195,6 @@ def identity_variables(run: Run) -> dict[str, str]:
         "TIFLOW_ITEM_KEY": item_key(run.items[0]) if has_item_key else "",
         "TIFLOW_ATTEMPT": str(assignment.attempt),
         "TIFLOW_FENCE": str(assignment.placement),
-        "TIFLOW_SCHEDULED_AT": scheduled.local if scheduled else "",
-        "TIFLOW_SCHEDULED_ZONE": scheduled.timezone if scheduled else "",
+        "TIFLOW_SCHEDULED_AT": scheduled_at,
+        "TIFLOW_SCHEDULED_ZONE": scheduled_zone,
     }

@@ -1,11 +1,11 @@
-"""What happens around the agent's choice of devices (`tiflow.exec.agent.devices`).
+"""Enforces the agent's choice of GPUs (`tiflow.exec.agent.devices`), and reports shortages.
 
 Only the exit of a process frees its memory on a GPU. So an idle worker process keeps its share, and `DeviceGate`
 holds a batch back until the processes whose shares it needs are dead. A gang waits for that before it joins its
 round.
 
 The leader only adds up amounts, so it may place a task here that fits no device. `ShortageReporter` tells the leader,
-and gives the task back if it is better off elsewhere.
+and releases the task if another executor suits it better.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ ASK_INTERVAL_S = 1.0
 
 
 class DeviceGate:
-    """`started` returns the slots that have a process."""
+    """Holds batches back until their GPUs are free. `started` returns the slots that have a process."""
 
     def __init__(self, context: ExecutorContext, workers: WorkerPool, started: Callable[[], set[int]]) -> None:
         self.held: dict[int, list[Run]] = {}  #: by slot, oldest first; only a shared process has several batches
@@ -57,7 +57,7 @@ class DeviceGate:
         return self._agent.calls_ended(slot, (), now(), refused=calls)
 
     def secure(self, placement: int) -> bool:
-        """Return whether nothing on this executor can delay the members of a gang any more."""
+        """Return whether the members of a gang could start on this executor without further delay."""
         devices = self._agent.claimed(placement)
         return devices is not None and self._evict_for(Share(devices, DEVICE), [])
 
@@ -70,8 +70,9 @@ class DeviceGate:
         return self._evict_for(share, shares)
 
     def _evict_for(self, share: Share, shares: list[Share]) -> bool:
-        """End the idle processes that are in the way of a new share, and return whether all of those are gone.
-        `shares` belong to the other tasks."""
+        """End the idle processes that occupy the space for a new share, and return whether they are all gone.
+
+        `shares` are the shares of the other tasks."""
 
         def overfull(others: Iterable[Share]) -> set[str]:
             load = load_of([share, *shares, *others])

@@ -7,11 +7,11 @@ make healthy members look stuck.
 from tiflow.exec.worker.member_protocol import HEARTBEAT_S
 
 START_TIMEOUT_S = 300.0  #: time until the first heartbeat, in which the job type is imported
-LAST_S = 5.0  #: time between a broken promise, or the end of an attempt, and the kill
+LAST_S = 5.0  #: time until the kill, after `give_up` was called
 
 
 class Liveness:
-    """The liveness of one attempt. It is shown as stuck after half of its timeout, and killed after all of it."""
+    """The liveness of one attempt. It is shown as stuck after half its timeout, and killed after the full timeout."""
 
     def __init__(self) -> None:
         self._timeout_s = START_TIMEOUT_S  #: 0: unlimited
@@ -26,7 +26,7 @@ class Liveness:
             self._silent_s, self._has_started = 0.0, True
 
     def give_up(self, reason: str) -> None:
-        """Let the attempt expire soon, whatever it sends. `reason` is "" if it has ended, and only has to exit."""
+        """Expire the attempt soon, whatever it sends. `reason` is "" if it has ended and only needs to exit."""
         if self._given_up is None:
             self._given_up, self._timeout_s, self._silent_s = reason and f"stuck: {reason}", LAST_S, 0.0
 

@@ -1,4 +1,4 @@
-"""The driver of job masters and workers of job types (members). Each member is a Python process of its own."""
+"""The driver of job masters and workers of job types (members). Each member is a separate Python process."""
 
 from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.context import ExecutorContext

@@ -128,7 +128,7 @@ class Members:
         """Serve and watch a member whose process was started. A member controls what it sends, so an unexpected
         exception fails only that member."""
         self._here[member.key] = member
-        fail = partial(self._kill, member, "the executor has failed to serve this member; see the executor's log")
+        fail = partial(self._kill, member, "the executor failed to serve this member; see the executor's log")
         member.serving = self._context.tasks.spawn(self._serve(member), on_error=fail)
         member.watching = self._context.tasks.spawn(self._watch(member), on_error=fail)
 
@@ -216,6 +216,9 @@ class Members:
 
     def _begin(self, member: MemberProcess) -> member_protocol.Begin:
         assignment, work = member.run.assignment, member.work
+        config = work.config
+        if member.run.items:
+            config = bytes(member.run.items[0])
         return member_protocol.Begin(
             about=About(
                 job_id=assignment.job_id,
@@ -224,7 +227,7 @@ class Members:
                 kind=work.kind,
                 name=member.name,
                 attempt=assignment.attempt,
-                config=bytes(member.run.items[0]) if member.run.items else work.config,
+                config=config,
                 path=work.path,
                 files=tuple(one.blob.sha256 for one in assignment.spec.attachments),
                 retry=assignment.spec.retry,
@@ -243,7 +246,7 @@ class Members:
             await complete
         return tuple(self._tables[placement].values())
 
-    # ---- messages of the leader
+    # ---- messages from the leader
 
     def take_rows(self, members: pb.Members) -> None:
         """Update the states of the workers of a job master that was placed here."""
@@ -303,7 +306,7 @@ class Members:
 
     def _take_report(self, member: MemberProcess, report: Report) -> None:
         if len(report.status) > STATUS_BYTES_MAX or len(report.samples) > SAMPLES_MAX:
-            return  # `tiflow.framework` has already rejected it with an error; this is a bypass
+            return  # `tiflow.framework` rejects this with an error, so the member has bypassed it
         reported = self._next_report(member)
         if report.status:
             reported.message.status, reported.status_at_s = report.status, time.monotonic()
@@ -319,7 +322,7 @@ class Members:
         self.on_report()
         return self._reports[key]
 
-    # ---- questions of members
+    # ---- requests from members
 
     async def _answer(self, member: MemberProcess, what: member_protocol.Question) -> member_protocol.Answer:
         uid, attempt = member.run.assignment.job_uid, member.run.assignment.attempt
@@ -384,7 +387,7 @@ class Members:
             return await call(request, timeout=DELIVER_S, metadata=((TICKET, ticket),))
         except grpc.RpcError as failure:
             error = from_rpc_error(failure, write=True)
-        member.routes.pop(key, None)  # the member may have moved, or the ticket has ended
+        member.routes.pop(key, None)  # the member may have moved, or the ticket may have expired
         if is_known and isinstance(error, Unauthenticated):
             return await self._ask(member, key, method, request)
         if isinstance(error, NotFound | Unauthenticated):
@@ -396,19 +399,19 @@ class Members:
         not exist, Unavailable if it is waiting for an executor."""
         return await self._masters.call(api.FindMember(_holder(member), key[1]))
 
-    # ---- requests of other executors and of masters to members here
+    # ---- requests from masters and other executors to local members
 
     async def deliver(self, request: pb.DeliverRequest) -> None:
         """Deliver messages and wait for the member's acknowledgment. Raises Unavailable if it is not running here."""
         if sum(len(message) for message in request.messages) > ENVELOPE_BYTES_MAX:
-            raise InvalidArgument(f"messages: must have at most {ENVELOPE_BYTES_MAX} bytes in total")
+            raise InvalidArgument(f"messages: must be at most {ENVELOPE_BYTES_MAX} bytes in total")
         envelope = Envelope(request.sender, request.attempt, request.to, request.first, tuple(request.messages))
         await self._link_of(request.job_uid, request.to).ask(member_protocol.Deliver(envelope))
 
     async def ask(self, request: pb.AskMemberRequest) -> pb.AskMemberReply:
         """Send a request to a member and return its response. Raises Unavailable if it is not running here."""
         if len(request.body) > BODY_BYTES_MAX:
-            raise InvalidArgument(f"body: must have at most {BODY_BYTES_MAX} bytes, got {len(request.body)}")
+            raise InvalidArgument(f"body: must be at most {BODY_BYTES_MAX} bytes, got {len(request.body)}")
         asked = Request(request.method, request.path, request.query, dict(request.headers), request.body)
         call = member_protocol.Call(request.to, asked)
         response = await self._link_of(request.job_uid, request.to).ask(call, Response)

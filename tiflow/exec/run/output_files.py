@@ -48,7 +48,7 @@ class OutputCollector:
         except (OSError, InvalidArgument) as error:
             if not task.spec.outputs:
                 return  # only a line of the log is missing
-            reason = "that takes too long" if limit.expired() else error
+            reason = "timed out" if limit.expired() else error
             raise OSError(f"the executor cannot store the files of this task: {reason}") from None
         finally:
             if self._unlimited.get(run.slot) is limit:

@@ -13,8 +13,9 @@ from tiflow.exec.worker.streams import NAMES, READ_BYTES_MAX
 
 
 class OutputPipes:
-    """Streams are numbered as in `streams.NAMES`. When one has data, `copy` is called with its number. It must call
-    `read`, and return the number of bytes that it has read."""
+    """The stdout and stderr pipes of a process, numbered as in `streams.NAMES`.
+
+    When a stream has data, `copy` is called with its number. `copy` must call `read` and return the byte count."""
 
     def __init__(self, copy: Callable[[int], int]) -> None:
         self.write_ends: list[int] = []  #: for the guardian; the caller closes them

@@ -53,7 +53,7 @@ class ProgramProcess:
 
     @property
     def start_dir(self) -> str:
-        """The part of its own directory in which the command starts."""
+        """The directory in which the command starts, inside its working directory."""
         start = self.run.assignment.start_in_copy
         return f"{self.work_dir}/{start}" if start else self.work_dir
 
@@ -177,7 +177,7 @@ class ProgramDriver(Driver[P]):
         grace_ms: int = 0,
         task: tuple[int, int] | None = None,
     ) -> None:
-        """Occupy the slot, and let the guardian start the program. Without `cwd`, it starts where its job does."""
+        """Occupy the slot and have the guardian start the program, in `cwd` or else in the job's directory."""
         run, spec = process.run, process.run.assignment.spec
         self._outputs.reset(run.slot)
         self.busy[run.slot] = process
@@ -216,7 +216,7 @@ class ProgramDriver(Driver[P]):
         return Outcome(error, end.exit_code, Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes))
 
     async def _store_result(self, process: P, store: Callable[[], Awaitable[Result | None]]) -> Result | None:
-        """A durable result waits for room until the task is stopped, because the program must not run again."""
+        """Store a result. A durable one waits for space until the task is stopped: the program must not rerun."""
         run, has_waited = process.run, False
         while self._is_current(process):
             try:

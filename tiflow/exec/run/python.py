@@ -77,7 +77,7 @@ class PythonDriver(Driver[WorkerProcess]):
         agent, worker = self._agent, self.busy[slot]
         run = worker.run
         assert run is not None
-        done = worker.done  # read before the ends: if it is set, these are complete
+        done = worker.done  # read before the ends: if `done` is set, the ends are complete
         try:
             ends = worker.ends(blocks=blocks)
         except Damaged as error:

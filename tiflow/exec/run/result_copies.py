@@ -1,7 +1,7 @@
 """Turns a large durable result into a blob on two machines, before its task is reported as succeeded.
 
 The leader checks the quota of the project and keeps the blob for the placement. This executor then copies the result
-into its own store, and the leader orders the second copy. The task waits for as long as any of this is impossible.
+into its own store, and the leader requests the second copy. The task waits until all of these steps succeed.
 """
 
 import asyncio

@@ -49,7 +49,7 @@ class Runner:
         self._member_driver = MemberDriver(context, self.perform)
         self._python_driver = PythonDriver(context, self.perform)
         self._shared_driver = SharedDriver(context, self.perform, self._python_driver.workers)
-        # the last driver owns the pool, and so all processes that the one before it has not taken from there
+        # the order matters: the Python driver owns every process in the pool that the shared driver has not taken
         self._drivers: list[Driver[Any]] = [
             self._command_driver,
             self._member_driver,
@@ -181,7 +181,7 @@ class Runner:
         for driver in self._drivers:
             driver.forget_all()
 
-    # ---- events of the guardian
+    # ---- events from the guardian
 
     def handle_event(self, event: Event) -> None:
         match event:
@@ -212,7 +212,7 @@ class Runner:
         self.on_change()
 
     def record_guardian_crash(self, error: str) -> None:
-        """Write the outcomes of tasks to the journal after the guardian died, and all processes with it.
+        """Write the outcomes of tasks to the journal after the guardian and all its children have died.
 
         Tasks that had not started are released. If a single task was running and `error` is not empty, that task
         fails. If there were several, any of them may be the cause; the leader retries them."""
@@ -267,7 +267,7 @@ class Runner:
 
     @property
     def busy(self) -> bool:
-        """Whether a result is being replicated or a slot is busy, except with processes that hang in the kernel."""
+        """Whether a result is being replicated or a slot is busy. Processes that hang in the kernel do not count."""
         if self._result_copies.are_pending:
             return True
         return self._agent.busy_slots > sum(process.token in self._stuck for process in self.processes())

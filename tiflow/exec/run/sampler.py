@@ -1,4 +1,4 @@
-"""Measures what running attempts use of CPU, memory and GPUs. The next heartbeat takes the sample to the leader."""
+"""Measures the CPU, memory and GPU usage of running attempts. The next heartbeat sends the sample to the leader."""
 
 import asyncio
 import os
@@ -17,14 +17,16 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.views.usage import ATTEMPTS_MAX, SAMPLE_AGE_S_MAX
 
 SAMPLE_S = 2.0
-IDLE_SAMPLE_S = 20.0  #: while the executor runs nothing
+IDLE_SAMPLE_S = 20.0  #: sampling interval while the executor runs nothing
 IDLE_CORES = 0.05
-CPU_SHARE_MAX = 0.01  #: of a core; with much memory or many processes, samples become rarer to stay below it
+CPU_SHARE_MAX = 0.01  #: fraction of a core; with much memory or many processes, sampling slows down to stay below it
 
 
 class Sampler:
-    """CPU use is the difference between two readings, so only attempts that ran at both have a measurement. Shorter
-    ones count only in the usage of the whole executor."""
+    """Samples usage periodically.
+
+    CPU usage is the difference between two readings, so only attempts that were running at both readings are
+    measured. Shorter attempts count only toward the usage of the whole executor."""
 
     def __init__(self, context: ExecutorContext, runner: Runner) -> None:
         self._guardian = context.guardian
@@ -32,8 +34,8 @@ class Sampler:
         self._gpus = context.gpus
         self._runner = runner
         self._usage = context.usage
-        self._readings: dict[int, Reading] = {}  #: of the previous sample, by pid
-        self._running: dict[str, list[RunningTasks]] = {}  #: at the previous sample, by token
+        self._readings: dict[int, Reading] = {}  #: readings of the previous sample, by pid
+        self._running: dict[str, list[RunningTasks]] = {}  #: tasks running at the previous sample, by token
 
     async def run(self) -> None:
         """Take samples until canceled."""
@@ -48,14 +50,14 @@ class Sampler:
                 await next_round(SAMPLE_S)
 
     def _is_idle(self, ended: int) -> bool:
-        """`ended`: the number of attempts that had ended at the last sample."""
+        """Whether the executor is idle. `ended` is the number of attempts that had ended at the last sample."""
         newest = self._usage.newest
         if newest is None or newest.cpu_cores > IDLE_CORES or self._running:
             return False
         return not self._agent.busy_slots and ended == sum(self._agent.outbox.totals.values())
 
     async def _sample(self) -> float:
-        """Take a sample, and return the CPU time that this has needed."""
+        """Take a sample, and return the CPU time that sampling used."""
         running: dict[str, list[RunningTasks]] = {}
         for batch in self._runner.running_tasks():
             running.setdefault(batch.process.token, []).append(batch)
@@ -74,7 +76,8 @@ class Sampler:
         load = load_of(holder.share for holder in self._agent.holders().values())
         for device in self._gpus.devices:
             usage = pb.GpuUsage(device=device, requested=load[device])
-            if card := self._gpus.card_of(device):
+            card = self._gpus.card_of(device)
+            if card:
                 memory_bytes, busy_percent = of_cards[card]
                 usage.MergeFrom(pb.GpuUsage(memory_bytes=memory_bytes, busy_percent=busy_percent))
                 usage.model, usage.memory_total_bytes = card.model, card.memory_bytes
@@ -110,7 +113,9 @@ def _timed_read(root: int, cards: tuple[Card, ...]) -> tuple[dict[int, Reading],
 
 
 def _cores(before: Reading, after: Reading) -> float:
-    """The CPU time falls if a process exits whose parent does not wait for it, and jumps after a reading has missed
+    """Return the number of cores used between two readings.
+
+    The CPU time drops if a process exits and its parent does not wait for it. It jumps if the earlier reading missed
     a process."""
     cores = (after.cpu_s - before.cpu_s) / (after.at_s - before.at_s)
     return min(max(0.0, cores), os.cpu_count() or 1)

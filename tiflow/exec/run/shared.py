@@ -43,8 +43,9 @@ log = structlog.get_logger()
 class _Call:
     run: Run
     index: int
-    files: dict[str, tuple[logs.BoundedLog, Mask]] = field(default_factory=dict)  #: by stream, once it has written
-    request_id: int = 0  #: of its last request to the leader
+    #: by stream, added on the first write
+    files: dict[str, tuple[logs.BoundedLog, Mask]] = field(default_factory=dict)
+    request_id: int = 0  #: id of the call's last request to the leader
 
 
 class SharedDriver(Driver[WorkerProcess]):
@@ -177,7 +178,7 @@ class _Channel:
         process.share(self._on_output)
 
     def begin(self, run: Run, common: dict[str, str], own: dict[str, str]) -> None:
-        """Send a batch. `common` has the variables of the process, and `own` those of the batch."""
+        """Send a batch. `common` holds the process's environment variables, and `own` the batch's variables."""
         box = self.process.box
         self.process.note_job(run.assignment)
         self._newest = run.number
@@ -275,7 +276,7 @@ class _Channel:
             raise ValueError(f"a result has {len(result)} bytes")
         task, placement = persist.task_of(call.run, call.index), call.run.assignment.placement
         (end,) = persist.store_ends(box.path, task, [ended.end], has_outputs=False, placement=placement)
-        if end.trace:  # a client must not print it, because it may handle the exception
+        if end.trace:  # only in the log: a client must not print it, because it may handle the exception
             self._log(call, "stderr", end.trace.encode(), is_shown=False)
         return CallEnd(
             ended.call,
@@ -305,7 +306,7 @@ class _Channel:
         file, mask = call.files[stream]
         data = mask.feed(data, is_last=is_last or not is_shown)
         file.write(data)
-        file.close()  # there may be thousands
+        file.close()  # there may be thousands of calls
         work = assignment.spec.work
         if data and is_shown and isinstance(work, Python) and work.reader:
             self._context.recent_output.add(work.reader, assignment.group, call.index, stream, data)

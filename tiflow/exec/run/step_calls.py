@@ -1,7 +1,7 @@
 """Passes the requests of workflows from worker processes to the leader, and the replies back.
 
-The agent does not decode them. Each process has at most one request, which is sent again in each new session until it
-is answered. Requests wait briefly for each other, because a message and a commit cost more than the steps in them.
+The agent does not decode requests. Each process has at most one pending request, which is resent in each new session
+until it is answered. Requests are batched briefly, because a message and a commit cost more than the steps in them.
 """
 
 from collections.abc import Callable, Iterator
@@ -15,17 +15,17 @@ GATHER_S = 0.005  #: longest time for which a request waits for others
 
 
 class StepCalls:
-    """`on_call` is called when there is something to send."""
+    """The pending requests of workflows. `on_call` is called when there is something to send."""
 
     def __init__(self) -> None:
         self.on_call: Callable[[], None] = lambda: None
         self._pending: dict[int, tuple[pb.StepCall, Callable[[bytes], None]]] = {}  #: by id
         self._unsent: list[int] = []
         self._last_id = 0
-        self._busy: set[int] = set()  #: those of the last message whose processes have not asked again
+        self._busy: set[int] = set()  #: requests in the last message whose processes have not sent a new one
 
     def ask(self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None]) -> int:
-        """Return an id for `forget`."""
+        """Queue a request, and return its id for `forget`."""
         id = self._last_id = self._last_id + 1
         self._pending[id] = pb.StepCall(id=id, placement=placement, index=index, request=request), on_reply
         self._unsent.append(id)

@@ -52,7 +52,7 @@ class WorkerPool:
         self._clean: list[WorkerProcess] = []  #: oldest first
         self._idle: list[WorkerProcess] = []  #: least recently used first
         self._ending: dict[str, WorkerProcess] = {}  #: processes that exit or are being killed, by token
-        self._kill_timers: dict[str, asyncio.TimerHandle] = {}  #: of those that were not killed yet, oldest first
+        self._kill_timers: dict[str, asyncio.TimerHandle] = {}  #: for the processes not yet killed, oldest first
         self.forked = 0
         self._refilling: asyncio.TimerHandle | None = None
         self._guardian.set_up_workers(context.settings)
@@ -63,7 +63,7 @@ class WorkerPool:
         process.start(run, variables)
 
     def take(self, run: Run) -> WorkerProcess:
-        """Return a process for a batch. The caller has it until `put_back` or `remove`."""
+        """Return a process for a batch. The caller owns it until `put_back` or `remove`."""
         assignment, key = run.assignment, _key(run.assignment)
         process = next((one for one in self._idle_for(assignment, key) if one.gpus.devices == run.devices), None)
         if process is not None:
@@ -77,7 +77,7 @@ class WorkerPool:
         return process
 
     def can_run(self, process: WorkerProcess, assignment: Assignment) -> bool:
-        """Whether a process that runs calls can take those of a further assignment."""
+        """Whether a process that is running calls can also accept the calls of another assignment."""
         is_current = not (process.has_old_secret or process.stopping)
         return is_current and process.key == _key(assignment) and assignment.gid in (0, process.box.gid)
 
@@ -290,8 +290,8 @@ def _key(assignment: Assignment) -> object:
     if spec.files is not None:
         shared_packs = [pack for pack in assignment.packs if not pack.stop]
         files = spec.files.working_dir, spec.files.start, shared_packs
-    # Calls that run one at a time get a process of their own. If other calls could take that process, the next call
-    # would load its cached objects again in another one.
+    # Calls that run one at a time get a dedicated process. If other calls could take that process, the next call
+    # would have to load its cached objects again in a different process.
     serial = [use.limit.name for use in spec.limits if use.limit.concurrency == 1 and not use.limit.key]
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),

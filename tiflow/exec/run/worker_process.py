@@ -70,7 +70,7 @@ class WorkerProcess:
     ) -> None:
         self._step_calls = step_calls
         self._received = bytearray()  #: the beginning of a request of a workflow
-        self._call_id = 0  #: of its last request
+        self._call_id = 0  #: id of the workflow's last request
         self._context = context
         self.box = context.boxes.take(token)
         self._batch_fd = -1  #: see `salvage.record`
@@ -79,7 +79,7 @@ class WorkerProcess:
         self._masks: dict[str, Mask] = {}  #: by stream; only for a job with secrets
         self.token = token
         self.key: object = None  #: identifies the tasks that it serves; None: it is clean
-        self.assignment: Assignment | None = None  #: of its first batch
+        self.assignment: Assignment | None = None  #: the assignment of its first batch
         self.gpus = Share((), 0)  #: the devices of its first batch, which it has until it exits
         self.run: Run | None = None  #: current batch; None: idle or clean
         self.stopping = False  #: whether its task was asked to stop; then the process exits, too
@@ -88,11 +88,11 @@ class WorkerProcess:
         self.has_old_secret = False  #: whether one of its secrets was deleted or changed
         self.is_superseded = False  #: whether its app has another version now
         self.idle_until_s = 0.0  #: when it exits if it is still idle
-        self.job_uid = 0  #: of its last batch
+        self.job_uid = 0  #: the job of its last batch
         self.job_id = ""
         self.grace_s = 0.0  #: time that it has to exit
-        self._keep_warm_s = 0.0  #: of its last batch
-        self._is_shared = False  #: see `share`, also for the next one
+        self._keep_warm_s = 0.0  #: `keep_warm` of its last batch
+        self._is_shared = False  #: see `share`, which also sets `_on_output`
         self._on_output: Callable[[str, bytes], bool] | None = None
         self._on_ends = on_ends
         self._read = 0  #: value of FILLED up to which the Ends were read
@@ -100,7 +100,7 @@ class WorkerProcess:
         self._damaged = False  #: whether a task has overwritten the shared memory
         self._logs: dict[tuple[int, str], logs.BoundedLog] = {}  #: of the batch, by task and stream
         self._logged_index = -1  #: task whose logs are open; -1: none
-        self._last_line = LastLine()  #: of that task
+        self._last_line = LastLine()  #: last stderr line of that task
         self._sending = Scope("worker process")  #: sends the messages that did not fit into the socket
         self.sock, process_end = procs.socket_to_task()
         self.sock.setblocking(False)
@@ -125,8 +125,8 @@ class WorkerProcess:
         self._words[worker.PLACEMENT] = assignment.placement
         self._words[worker.START] = run.start
         if assignment.container is not None and not self._words[worker.POSITION]:
-            # The interpreter is code of the image, so its start belongs to the first task: it has the time limit and
-            # the log of that task, and the task fails if it exits.
+            # The interpreter is code from the image, so its startup is part of the first task. The startup uses that
+            # task's time limit and log, and the task fails if the interpreter exits.
             self._words[worker.STARTED_NS] = procs.boot_ns()
             self._words[worker.POSITION] = run.number << 32 | run.start
         with contextlib.suppress(OSError):  # a full disk
@@ -145,8 +145,9 @@ class WorkerProcess:
             self._masks = {stream: assignment.mask() for stream in streams.NAMES}
 
     def share(self, on_output: Callable[[str, bytes], bool] | None) -> None:
-        """Run async calls side by side from now on. The caller takes over the socket. `on_output` gets what is
-        written to the descriptors 1 and 2, and returns whether it has logged that."""
+        """Run async calls concurrently from now on. The caller takes over the socket.
+
+        `on_output` receives the data written to descriptors 1 and 2, and returns whether it has logged the data."""
         self._on_output = on_output
         if not self._is_shared:
             self._is_shared = True
@@ -210,8 +211,9 @@ class WorkerProcess:
 
     @property
     def has_left_threads(self) -> bool:
-        """Whether threads of earlier tasks ran when the current task started or, in an idle process, still ran after
-        the last task."""
+        """Whether threads of earlier tasks were running when the current task started.
+
+        For an idle process: whether any were still running after the last task."""
         return bool(self._words[worker.THREADS])
 
     @property
@@ -251,8 +253,9 @@ class WorkerProcess:
         await asyncio.wait([asyncio.wrap_future(one) for one in self._persisting])
 
     def ends(self, *, blocks: bool = False) -> list[End]:
-        """Return the new Ends, after what their tasks have made was moved out of the box. `blocks`: whether to wait
-        for that. Raises worker.Damaged once, if the shared memory is invalid."""
+        """Return the new Ends whose results and files have been moved out of the box.
+
+        With `blocks`, wait for these moves. Raises worker.Damaged once, if the shared memory is invalid."""
         assert self.run is not None
         first, ends = persist.task_of(self.run, self.next_index), self._read_ends()
         if not self.run.assignment.spec.outputs:
@@ -299,7 +302,7 @@ class WorkerProcess:
         self._cancel_next_try()
         try:
             persist.store_result(self.box.path, persist.task_of(run, run.start), end.result)
-        except OSError as error:  # `ends` meets any other error again, and fails the task
+        except OSError as error:  # `ends` will hit any other error again, and fail the task
             if is_out_of_room(error):
                 self._next_try = asyncio.get_running_loop().call_later(NO_ROOM_PAUSE_S, self._on_ends, self)
                 if not has_waited:

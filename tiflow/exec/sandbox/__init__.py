@@ -1,10 +1,10 @@
 """Keeps tasks away from their executor and from each other (docs/sandbox.md).
 
-At its start, the agent process measures what the kernel offers, and `policy.decide` selects the kernel features
+At startup, the agent process probes what the kernel offers, and `policy.decide` selects the kernel features
 that the configured level needs. The guardian receives the resulting `Policy`. Each child of the guardian
 applies the policy to itself after the fork, before it runs any code of a task. A child cannot undo that.
 
-    policy       measures the kernel, and decides which means a level uses
+    policy       probes the kernel, and decides which mechanisms a level uses
     entry        applies the policy in a child, and caches what was built for a box
     landlock     rules for files, signals and access to other processes
     namespaces   private mounts, pids, IPC and network
@@ -13,6 +13,6 @@ applies the policy to itself after the fork, before it runs any code of a task. 
 
 Each master and executor of a user lists its files in `private_paths`, which hides them even from running tasks.
 
-A promise that the kernel cannot keep is logged and shown in the executor's labels. With `sandbox.require`, the
+A guarantee that the kernel cannot provide is logged and shown in the executor's labels. With `sandbox.require`, the
 executor refuses to start instead (`tiflow.exec.boxes.confinement`).
 """

@@ -54,7 +54,7 @@ def _mount_overlay(image: str, directory: str, in_user_namespace: bool) -> None:
     for name in ("changes", "work", "root"):
         os.mkdir(name)
     for name in (".", "changes"):
-        os.chmod(name, 0o755)  # whatever the umask
+        os.chmod(name, 0o755)  # regardless of the umask
     lower = os.open(image, os.O_PATH | os.O_DIRECTORY)
     # without `volatile`, the end of each container would wait until the whole disk is synced
     options = f"lowerdir=/proc/self/fd/{lower},upperdir=changes,workdir=work,volatile"

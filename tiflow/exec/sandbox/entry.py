@@ -1,8 +1,8 @@
 """Applies the policy in the children of the guardian.
 
-To build the mounts or the rules of a box takes longer than a short command, and may hang on a file system. So a child
-builds them. If the box was used before, the child sends their descriptors to the guardian, whose next children in
-this box only have to enter them.
+Building the mounts or the rules of a box takes longer than a short command, and may hang on a file system. So the
+child builds them, not the guardian. If the box was used before, the child sends their descriptors to the guardian, so
+that later children in this box only have to enter them.
 """
 
 import os
@@ -31,20 +31,21 @@ class BoxSpec(Struct, frozen=True):
 
     path: str
     uid: int
-    gid: int = 0  #: a further group of the child, or 0
+    gid: int = 0  #: a supplementary group of the child, or 0
     is_reused: bool = False  #: whether an earlier child has run in this box
 
 
 class Sandbox:
     def __init__(self, policy: Policy, user: TaskUser | None = None, executor: Collection[int] = ()) -> None:
-        """Restrict the guardian itself with what all its children inherit. `executor`: the pids of its processes.
-        Raises OSError."""
+        """Apply to the guardian itself the restrictions that all its children inherit.
+
+        `executor` holds the pids of the executor's processes. Raises OSError."""
         self._policy, self._user = policy, user
         self.private: list[int] = []  #: further descriptors for `close`
         self._built: dict[str, tuple[float, list[int]]] = {}  #: by path of the box: time, descriptors; oldest first
         self._receiver, self._sender = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._is_per_box = policy.mounts or bool(policy.hidden)
-        self._rules = -1  #: of Landlock, if all boxes have the same
+        self._rules = -1  #: the Landlock ruleset, if all boxes share one
         if policy.landlock and (policy.mounts or not policy.hidden):
             self._rules = landlock.ruleset(policy.landlock)
         capabilities = syscalls.capabilities()
@@ -61,7 +62,7 @@ class Sandbox:
         return self._user is not None
 
     def prepare(self, box: BoxSpec) -> None:
-        """In the guardian, before a child is started in a box: take what earlier children have built."""
+        """Collect what earlier children have built. The guardian calls this before it starts a child in a box."""
         if self._is_per_box and box.is_reused and box.path not in self._built:
             with suppress(BlockingIOError):
                 while True:
@@ -72,13 +73,13 @@ class Sandbox:
                     self._built[os.fsdecode(path)] = time.monotonic(), fds
 
     def expire(self) -> None:
-        """In the guardian, from time to time."""
+        """Drop the cached descriptors that are too old. The guardian calls this periodically."""
         for path, (since_s, _) in list(self._built.items()):
             if len(self._built) > BUILT_MAX or time.monotonic() - since_s > BUILT_S_MAX:
                 self._forget(path)
 
     def enter(self, box: BoxSpec, container: Container | None = None) -> None:
-        """Restrict a child for good. Its stdout and stderr must be its own already. Raises OSError."""
+        """Restrict a child permanently. It must already have its own stdout and stderr. Raises OSError."""
         policy, rules = self._policy, self._rules
         if container is not None:
             rules = self._enter_container(box, container)
@@ -112,7 +113,7 @@ class Sandbox:
             os.close(self._rules)
 
     def _enter_container(self, box: BoxSpec, container: Container) -> int:
-        """Enter namespaces, whichever means the policy uses for other tasks. Return the rules for Landlock."""
+        """Enter namespaces, even if the policy uses none for other tasks. Return the Landlock ruleset."""
         policy, guardian = self._policy, containers.watch_parent()
         listing = self._open_listing()
         namespaces.create(with_user=not self._is_privileged)
@@ -126,7 +127,8 @@ class Sandbox:
 
     def _enter_mounts(self, box: BoxSpec) -> None:
         listing = self._open_listing()
-        if built := self._built.get(box.path):
+        built = self._built.get(box.path)
+        if built:
             namespaces.join(built[1])
         else:
             self._build(box)
@@ -148,7 +150,7 @@ class Sandbox:
         policy = self._policy
         if listing is None:
             return
-        private_paths.cover([os.path.dirname(policy.listing)])  # the mark comes before the list is read
+        private_paths.cover([os.path.dirname(policy.listing)])  # mark the namespace before reading the list
         visible = filter(namespaces.is_visible, private_paths.read(listing))
         os.close(listing)
         exposed = [path for path in visible if not private_paths.contains_any(path, policy.needed)]

@@ -9,7 +9,7 @@ from pathlib import PurePosixPath
 
 from tiflow.exec.linux.syscalls import checked, syscall
 
-ABI_MIN = 2  #: Linux 5.19. Before it, no file could be moved to another directory
+ABI_MIN = 2  #: Linux 5.19; older versions forbid moving any file to another directory
 ABI_TRUNCATE, ABI_SIGNALS = 3, 6  #: Linux 6.2 and 6.12
 
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446  #: on all architectures
@@ -21,24 +21,29 @@ _OF_FILES = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE
 
 
 def abi() -> int:
-    """Return the version of Landlock; 0 if the kernel has none."""
+    """Return the version of Landlock, or 0 if the kernel does not support it."""
     return max(0, int(syscall(_CREATE_RULESET, None, 0, 1)))
 
 
 def ruleset(version: int, hidden: Collection[str] = (), own: str = "", public: str = "") -> int:
-    """Return the descriptor of rules that allow all files but the `hidden` ones. Below these, the directory `own` is
-    allowed, and `public` for reading.
+    """Return the descriptor of a ruleset that allows all files except the `hidden` ones.
 
-    Landlock can only allow. So the rules allow all that lies beside the way to a hidden path, and nothing new can be
-    made directly in its parents. These can be listed, as can hidden directories whose mode permits it."""
+    Inside the hidden paths, the directory `own` is allowed, and `public` is allowed for reading.
+
+    Landlock has only allow rules. So the ruleset allows the siblings of a hidden path and of its parents, and no file
+    can be created directly in those parents. The parents can be listed, as can hidden directories whose mode permits
+    it."""
     everything = (_TRUNCATE << (version >= ABI_TRUNCATE)) - 1
-    handled = everything & ~_READ_DIR if hidden else _REFER | _MAKE_BLOCK  # without any, mounts would be allowed
+    # a ruleset must handle some right, or it would allow mounts
+    handled = everything & ~_READ_DIR if hidden else _REFER | _MAKE_BLOCK
     attributes = struct.pack("QQQ", handled, 0, _SCOPE_SIGNAL * (version >= ABI_SIGNALS))
     rules = checked(syscall(_CREATE_RULESET, attributes, len(attributes), 0), "Landlock")
-    for path in (*_beside(hidden), own) if hidden else ("/",):
+    if not hidden:
+        _allow(rules, "/", handled)
+        return rules
+    for path in (*_beside(hidden), own):
         _allow(rules, path, handled)
-    if hidden:
-        _allow(rules, public, _READ_FILE | _EXECUTE)
+    _allow(rules, public, _READ_FILE | _EXECUTE)
     return rules
 
 

@@ -28,8 +28,10 @@ _SSH_SETTINGS = "/etc/ssh/ssh_config.d"
 
 
 def create(*, with_user: bool) -> None:
-    """Get mounts of its own, which still follow those of the machine. `with_user`: in a user namespace, which needs
-    no privileges. In it, the files of all other users seem to belong to `nobody`."""
+    """Enter a new mount namespace, which still receives the mount changes of the machine.
+
+    With `with_user`, also enter a user namespace, which needs no privileges. There, the files of all other users
+    appear to belong to `nobody`."""
     uid, gid = os.geteuid(), os.getegid()
     checked(unshare(_NEW_MOUNTS | _NEW_USER * with_user), "unshare")
     if with_user:
@@ -73,8 +75,10 @@ def hide(
         mount(os.devnull, path, "", BIND)
         restrict(path, NO_DEV | READ_ONLY)  # even root cannot open it
     _show(sources, umask=0o066)
-    for path in (*covers, public) if public in sources else covers:
+    for path in covers:
         restrict(path, READ_ONLY)
+    if public in sources:
+        restrict(public, READ_ONLY)
 
 
 def is_cover(path: str) -> bool:
@@ -92,17 +96,18 @@ def is_visible(path: str) -> bool:
 
 
 def isolate(*, ipc: bool, network: bool, owner: int = -1) -> None:
-    """Continue in a child that sees only its own processes; with `ipc` and `network`, also only its own shared memory
-    and a loopback interface. The calling process stays outside, and ends like that child.
+    """Continue in a child that sees only its own processes. The caller stays outside, and exits as the child does.
 
-    Another child is process 1 of the namespace, because that one ignores SIGTERM. `owner` is the pidfd of a process.
-    When that process dies, the kernel kills everything in the namespace, even if nobody is left to send a signal."""
+    With `ipc`, the child sees only its own shared memory. With `network`, it sees only a loopback interface.
+
+    A second child becomes process 1 of the namespace, because process 1 ignores SIGTERM. `owner` is the pidfd of a
+    process. When that process dies, the kernel kills everything in the namespace, without anyone sending a signal."""
     checked(unshare(_NEW_MOUNTS | _NEW_PIDS | _NEW_IPC * ipc | _NEW_NETWORK * network), "unshare")
     outer = os.getpid()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     ended, alive = os.pipe()
     is_ready, ready = os.pipe()
-    fds = set(map(int, os.listdir("/proc/self/fd")))  # now: the new /proc does not know this process
+    fds = set(map(int, os.listdir("/proc/self/fd")))  # list them now: this process is not in the new /proc
     if procs.fork_for_exec() == 0:
         _be_first(outer, ended, owner, fds - {ended, owner})
     os.close(ready)
@@ -177,13 +182,16 @@ def _wait_while_owned(ended: int, owner: int) -> None:
 
 
 def _stand_in(child: int, needless: Collection[int]) -> Never:
-    """Wait for the task, and end in the same way."""
+    """Wait for the task, and exit with the same code or signal."""
     _close(needless)
-    while not (dead := os.waitpid(child, os.WNOHANG))[0]:
+    while True:
+        pid, status = os.waitpid(child, os.WNOHANG)
+        if pid:
+            break
         # SIGTERM goes to this process group, which a program such as `timeout` leaves
         if signal.sigwait({signal.SIGCHLD, signal.SIGTERM}) == signal.SIGTERM and os.getpgid(child) == child:
             procs.kill_group(child, signal.SIGTERM)
-    code = os.waitstatus_to_exitcode(dead[1])
+    code = os.waitstatus_to_exitcode(status)
     if code < 0:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         with suppress(OSError):  # SIGKILL has no other handler
@@ -200,7 +208,7 @@ def _close(fds: Collection[int]) -> None:
 
 
 def _copy_ssh_settings() -> None:
-    """ssh, and so git and rsync, refuse to start if these files seem to belong to `nobody`."""
+    """Copy the ssh settings. ssh, and so git and rsync, refuse to start if these appear to belong to `nobody`."""
     with suppress(OSError):
         files = {path: path.read_bytes() for path in Path(_SSH_SETTINGS).glob("*.conf")}
         if files:
@@ -214,8 +222,8 @@ def _copy_ssh_settings() -> None:
 def _pin(directories: Collection[str], stage: str) -> None:
     """Keep tasks from renaming the directories: the next box would not find what it must cover.
 
-    A mount point cannot be renamed, but no file can be moved across it either. So they become mount points only in
-    second views of their parents, at `stage`, which is covered afterwards."""
+    A mount point cannot be renamed, but files cannot be moved across it either. So the directories become mount
+    points only in a second view of their parents, at `stage`, which is covered afterwards."""
     for parent, name in map(os.path.split, directories):
         if os.access(parent, os.W_OK) and os.path.isdir(f"{parent}/{name}"):
             try:

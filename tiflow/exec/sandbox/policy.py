@@ -1,4 +1,4 @@
-"""What the kernel offers, and which of it a level uses."""
+"""Probes the kernel's isolation features, and decides which of them a sandbox level uses."""
 
 import os
 from collections.abc import Callable, Collection
@@ -19,7 +19,7 @@ PROMISES = {
 
 
 class Kernel(NamedTuple):
-    """What works for this process."""
+    """The kernel features that this process can use."""
 
     landlock: int = 0  #: its version; 0: there is none
     seccomp: bool = False
@@ -41,14 +41,14 @@ class Requirements(NamedTuple):
 
     level: str
     hidden: tuple[str, ...] = ()  #: paths that tasks must not use
-    settings: tuple[str, ...] = ()  #: paths without keys, which are hidden if that needs no further means
+    settings: tuple[str, ...] = ()  #: paths without keys, which are hidden only if that needs no extra mechanism
     busy: tuple[str, ...] = ()  #: directories whose entries come and go, such as /tmp
-    needed: tuple[str, ...] = ()  #: directories without which no task works, such as that of Python
+    needed: tuple[str, ...] = ()  #: directories that every task needs, such as the Python installation
     has_own_uids: bool = False
     network: str = "host"
     writes_beside: bool = False  #: whether tasks may make files in a parent of a hidden path
-    #: whether tasks have the uid of masters and executors that may start later. Only mounts can hide the files of
-    #: those from running tasks
+    #: Whether tasks share their uid with masters and executors that may start later. Only mounts can hide the files
+    #: of such processes from tasks that are already running.
     shares_user: bool = False
     listing: str = ""  #: the directory of `private_paths`; "": it cannot be written
 
@@ -59,13 +59,13 @@ class Policy(NamedTuple):
     level: str = "off"
     landlock: int = 0  #: version to use; 0: none
     seccomp: bool = False
-    hidden: Collection[str] = ()  #: by mounts if there are any, else by Landlock
+    hidden: Collection[str] = ()  #: hidden by mounts if these are used, otherwise by Landlock
     mounts: bool = False
     in_user_namespace: bool = False
     pids: bool = False
     no_network: bool = False
-    missing: Collection[str] = ()  #: promises of the level that are not kept
-    exposed: Collection[str] = ()  #: paths that should be hidden
+    missing: Collection[str] = ()  #: guarantees of the level that are not met
+    exposed: Collection[str] = ()  #: paths that should be hidden but are not
     in_tmp: Collection[str] = ()  #: needed directories that a private /tmp must show
     listing: str = ""  #: see `Requirements`
     needed: Collection[str] = ()  #: see `Requirements`
@@ -86,7 +86,7 @@ class Policy(NamedTuple):
 
 
 def decide(wanted: Requirements, kernel: Kernel) -> Policy:
-    """Keep as many promises of the level as possible without breaking jobs, and with the cheapest means."""
+    """Meet as many guarantees of the level as possible without breaking jobs, using the cheapest mechanisms."""
     if wanted.level == "off":
         return Policy()
     version = kernel.landlock if kernel.landlock >= landlock.ABI_MIN else 0
@@ -132,7 +132,9 @@ def decide(wanted: Requirements, kernel: Kernel) -> Policy:
 
 
 def measure(*, changes_user: bool) -> Kernel:
-    """Try each means in a child. This process must have a single thread. `changes_user`: tasks get another uid."""
+    """Try each mechanism in a child. This process must have a single thread.
+
+    `changes_user` means that tasks run with a different uid."""
     is_privileged = bool(syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1)
 
     def with_mounts() -> None:

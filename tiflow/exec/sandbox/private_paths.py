@@ -34,7 +34,7 @@ def directory() -> str:
 
 
 def needed_by_tasks(home: str) -> tuple[str, ...]:
-    """Return the directories without which no task works. A path that contains one of them cannot be hidden."""
+    """Return the directories that every task needs. A path that contains one of them cannot be hidden."""
     needed = (sys.prefix, sys.base_prefix, os.path.dirname(tiflow.__file__), "/tmp", "/var/tmp", "/etc", "/usr", home)
     return tuple(dict.fromkeys(os.path.realpath(path) for path in needed if path))
 
@@ -80,7 +80,7 @@ def of_running_masters() -> list[str]:
             with suppress(OSError):  # closed meanwhile, or the master is in a container
                 data_dir, lock, _ = os.readlink(descriptor).rpartition("/raft/lock")
                 is_lock = lock and os.path.samefile(descriptor, data_dir + lock)
-                # anybody can hold such a lock in a shared directory, whereas that of a master is private
+                # any process can hold such a lock in a shared directory, but a master's directory is private
                 if is_lock and not os.stat(data_dir).st_mode & 0o077:
                     found.append(data_dir)
     return found
@@ -104,14 +104,16 @@ def read(fd: int) -> list[str]:
 
 
 def cover(paths: Collection[str], shown: Collection[str] = (), public: str = "") -> None:
-    """Cover those of the paths that this process can still see. See `namespaces.hide`. Raises OSError."""
+    """Cover each of the paths that this process can still see. See `namespaces.hide`. Raises OSError."""
     for attempts_left in reversed(range(COVER_ATTEMPTS)):
         visible = {path for path in paths if namespaces.is_visible(path)}
         outermost = [path for path in visible if visible.isdisjoint(map(str, PurePath(path).parents))]
         try:
             if outermost:
-                shows = any(contains_any(path, shown) for path in outermost)
-                namespaces.hide(outermost, shown if shows else (), public if shows else "")
+                if any(contains_any(path, shown) for path in outermost):
+                    namespaces.hide(outermost, shown, public)
+                else:
+                    namespaces.hide(outermost, (), "")
             return
         except FileNotFoundError:  # its owner has just removed a path
             if not attempts_left:

@@ -80,7 +80,8 @@ def refuse(calls: Collection[str], protected: Collection[int] = ()) -> None:
 def _steps(column: int, calls: Collection[str], targets: list[int]) -> Iterator[_Step]:
     yield from ((_LOAD, 0, 0, _CALL_AT), (_IF_AT_LEAST, 0, 1, _X32), _REFUSE)
     for name in calls:
-        yield from ((_IF_EQUAL, 0, 1, _NUMBERS[name][column]), _UNSUPPORTED if name in BLOCKING else _REFUSE)
+        yield _IF_EQUAL, 0, 1, _NUMBERS[name][column]
+        yield _UNSUPPORTED if name in BLOCKING else _REFUSE
     if targets:
         for at, name in enumerate(_SIGNALING):
             yield _IF_EQUAL, len(_SIGNALING) - at, 0, _NUMBERS[name][column]

@@ -24,7 +24,7 @@ Arguments: TypeAlias = tuple[Sequence[Any], dict[str, Any]]
 
 
 class Calls:
-    """`blob_dir` returns the directory with the blobs of the current batch."""
+    """Loads and caches pickled calls. `blob_dir` returns the directory with the blobs of the current batch."""
 
     def __init__(self, blob_dir: Callable[[], str]) -> None:
         self._fetch: packing.Fetch = lambda blob: packing.read_file(blob_dir(), blob)
@@ -55,7 +55,8 @@ class Calls:
     def _load_both(self, function: bytes, what: str, arguments: bytes) -> tuple[Function, Any]:
         loader = script.Loader()
         if arguments[:1] == packing.PACKED:
-            load = self._unpack(what, arguments)  # first: the definitions of the call replace those of its inputs
+            # load the inputs first, so that the call's definitions override theirs
+            load = self._unpack(what, arguments)
             return self._load("the function", function, loader), load(loader)
         if arguments[:1] == script.CONTINUED:
             return self._load("the function", function, loader), _load(what, loader.load, arguments)
@@ -129,7 +130,7 @@ class Calls:
 
 
 def _load(what: str, load: Callable[..., Any], *arguments: Any) -> Any:
-    """`arguments` begin with a pickle, or with a package and its `Fetch`."""
+    """Call `load`, and raise CannotRun if it fails. `arguments` start with a pickle, or a package and its `Fetch`."""
     try:
         with importing():
             return load(*arguments)

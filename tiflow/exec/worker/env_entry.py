@@ -1,4 +1,4 @@
-"""Switches a worker process to an environment, as if the Python of that had started it.
+"""Switches a worker process to an environment, as if that environment's Python had started the process.
 
 A new interpreter would need about 100 ms to import what the worker process already has.
 """
@@ -54,7 +54,7 @@ def enter(directory: str, spec: GroupSpec) -> None:
     sys.path[:] = [STUB, *filter(_is_standard, sys.path)]
     sys.prefix = sys.exec_prefix = directory
     sys.executable = f"{directory}/bin/python"
-    sys.modules.pop("sysconfig", None)  # it has copies of these
+    sys.modules.pop("sysconfig", None)  # it caches these values
     spawn = sys.modules.get("multiprocessing.spawn")
     if spawn:
         spawn.set_executable(sys.executable)

@@ -1,8 +1,10 @@
 """Lets tiflow work in a process whose `sys.path` has the packages of a job instead of the dependencies of tiflow.
 
-Worker processes need msgspec and cloudpickle. These are removed from `sys.modules`, and only modules of tiflow get
-them, so the job imports its own versions or none. The client needs more, such as grpc, whose native code finds its
-modules in `sys.modules`. It uses those of the job, and borrows the missing ones from the executor.
+Worker processes need msgspec and cloudpickle. These are removed from `sys.modules` and provided only to tiflow's
+modules, so the job imports its own versions, if it has any. The client needs more packages, such as grpc, whose
+native
+code looks up its modules in `sys.modules`. So the client uses the job's packages, and borrows the missing ones from
+the executor.
 """
 
 import builtins
@@ -39,7 +41,7 @@ def load_beside(present: Mapping[str, ModuleType], own_path: Sequence[str]) -> N
 
 
 def separate(own_path: Sequence[str], keep: Callable[[str], bool] = lambda name: False) -> None:
-    """Unload all modules but those of Python and tiflow. `own_path`: the `sys.path` of the executor."""
+    """Unload all modules except the standard library and tiflow. `own_path` is the executor's `sys.path`."""
     for name in list(sys.modules):
         package = name.partition(".")[0]
         if _is_private(name):
@@ -54,7 +56,7 @@ def separate(own_path: Sequence[str], keep: Callable[[str], bool] = lambda name:
             continue  # this loop needs the standard module to recognize it in the remaining modules
         if name.startswith("tiflow.") and vars(module).get("pickle") is pickle:
             vars(module)["pickle"] = _private["pickle"]
-    # pickle finds functions by their names, and these are now the job's
+    # pickle finds functions by name, and these names now refer to the job's modules
     for name, value in vars(_private[_IN_PICKLES]).items():
         if isinstance(value, FunctionType) and value.__module__ == _IN_PICKLES:
             value.__module__, value.__qualname__ = "tiflow.python.pickling.pickler", f"{_IN_PICKLES}.{name}"
@@ -83,7 +85,7 @@ def _own_pickle() -> ModuleType:
 
 
 def _import(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> ModuleType:
-    # native code, such as that of pickle, passes a list: it imports for the job
+    # native code, such as pickle's, passes a list, and imports on behalf of the job
     if name in _private and not level and type(fromlist) is not list:
         return _private[name if fromlist else name.partition(".")[0]]
     return builtins.__import__(name, globals, locals, fromlist, level)

@@ -1,4 +1,4 @@
-"""Finds the function of a task: one that can be imported, or one that a client has pickled."""
+"""Finds the function of a task, either by importing it or by unpickling what a client has sent."""
 
 import importlib
 import os
@@ -51,7 +51,7 @@ class Batch(Struct, array_like=True, frozen=True):
     project: str = ""
     job_key: str = ""  #: see `Assignment`
     placement: int = 0
-    is_shared: bool = False  #: whether its calls run at the same time, beside those of other batches
+    is_shared: bool = False  #: whether its calls run concurrently with each other and with other batches
 
     @property
     def result_owner(self) -> int:
@@ -60,7 +60,7 @@ class Batch(Struct, array_like=True, frozen=True):
 
     @property
     def has_texts(self) -> bool:
-        """Whether results get texts for users. Without one, a master could show a secret in a plain result."""
+        """Whether results come with a text for display. Without it, a master could show a secret in a result."""
         spec = self.spec
         return spec.show_values and (spec.count <= texts.TEXTS_TASKS_MAX or bool(spec.secrets))
 
@@ -88,7 +88,7 @@ class Functions:
         self._calls: Calls | None = None  # created for the first pickle, because it imports cloudpickle
 
     def check_code(self, batch: Batch) -> None:
-        """Clear `is_reusable` if a batch needs another version of a module than this process has imported."""
+        """Clear `is_reusable` if a batch needs a different version of a module than this process has imported."""
         if self._modules is None or self._group == (batch.job_uid, batch.spec.name):
             return
         if self._group[0] != batch.job_uid:
@@ -135,7 +135,8 @@ class Functions:
         if batch.items or not batch.blob_dir:
             item: Any = _decode(batch.items[index - batch.start]) if batch.items else index
         else:
-            item = index if (raw := self._pages.item(batch.spec, batch.blob_dir, index)) is None else _decode(raw)
+            raw = self._pages.item(batch.spec, batch.blob_dir, index)
+            item = index if raw is None else _decode(raw)
         function = arguments = None
         kind = item.code if type(item) is msgpack.Ext else 0
         if work.functions or kind == CALL:
@@ -163,7 +164,7 @@ class Functions:
             raise CannotRun(f"{work.deployed}: {error}") from None
 
     def _of_call_by_name(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> "Arguments":
-        """The caller of a workflow may not know that it is one, and so encodes its arguments like those of a task."""
+        """Decode arguments that were encoded as for a task, because the caller may not know it calls a workflow."""
         if item.code == JSON:
             return self._from_json(work, function, item)
         arguments = _decode(item.data) if item.code == ARGUMENTS else self._pickle_loader().find(work, item)[1]
@@ -171,7 +172,7 @@ class Functions:
         return arguments
 
     def _durable(self, batch: Batch, work: Python, item: Any, process: Process) -> tuple[Callable[..., bytes], Any]:
-        """The part of the client that replays jobs is called like a function of the user."""
+        """Return the client's replay function and its arguments. It is called like a user's function."""
         sent = _code_of(batch)[0]
         if sent.pickled and (
             batch.spec.name == MASTER_GROUP or batch.is_shared or self._submitted[0] != batch.job_uid

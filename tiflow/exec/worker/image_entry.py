@@ -24,9 +24,9 @@ UNUSABLE = (
     f"the image cannot run functions: %s; use an image whose python3 is Python {PYTHON} with the executor's C "
     f"library, such as python:{PYTHON}-slim"
 )
-UNUSABLE_EXIT_CODE = 78  #: follows that message; EX_CONFIG of sysexits.h
+UNUSABLE_EXIT_CODE = 78  #: the exit code after that message; EX_CONFIG in sysexits.h
 
-#: Any version of Python 3 can run this up to its error.
+#: This code must run on any version of Python 3, at least far enough to print its error.
 _START = f"""
 import os, sys
 def refuse(reason):

@@ -53,10 +53,10 @@ from tiflow.spec.model import (
 EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
 NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch
 SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
-#: of an encoded End
+#: maximum size of an encoded End
 END_BYTES_MAX = 4 * (ERROR_CHARS_MAX + TRACEBACK_CHARS_MAX + KEPT_TEXT_CHARS_MAX) + DURABLE_INLINE_BYTES_MAX + 128
-#: A process sends this much of the exceptions of a group to the log, which survives its executor. Further ones are
-#: kept like results of a batch, so that a million failures do not fill the memory of the masters.
+#: A process sends this many bytes of a group's exceptions to the cluster's log, which outlives the executor. Later
+#: exceptions are stored like the results of a batch, so that a million failures do not fill the masters' memory.
 LOGGED_EXCEPTIONS_BYTES = 8 << 20
 UNWIND_S_MAX = 2.0  #: time for the `finally` blocks of a workflow that must wait
 LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another step before its process exits
@@ -77,7 +77,7 @@ RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
 LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
 STEP = 15  #: set by the worker: the step that a workflow runs in this process, or 0
 THREADS = 16  #: set by the worker before each task and before DONE: whether threads of earlier tasks run
-RUNNING = 17  #: set by a shared worker: the `call_id` of the call that has the event loop, or 0
+RUNNING = 17  #: set by a shared worker: the `call_id` of the call that the event loop is running, or 0
 FREE_NS = 18  #: set by a shared worker: when its event loop was last free, CLOCK_BOOTTIME
 BEGUN = 19  #: set by a shared worker: number of the newest batch that it has begun
 SERVING = 20  #: set by the worker before its first task: its interpreter has started
@@ -85,8 +85,8 @@ WORDS = 21
 ENDS_AT = WORDS * 8
 
 LENGTH = struct.Struct("<I")
-SHARE = b"+"  #: instead of the first batch: the process runs async calls side by side, see `shared`
-ASK = b"?"  #: comes before the length of a request
+SHARE = b"+"  #: sent instead of the first batch: the process runs async calls concurrently, see `shared`
+ASK = b"?"  #: precedes the length of a request
 
 
 class Settings(Struct, frozen=True):
@@ -123,7 +123,7 @@ _variables: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
 
 
 def _set_variable(name: bytes, value: bytes) -> None:
-    """Set an environment variable. `os.environ` needs as long for that as the rest of a short task."""
+    """Set an environment variable. Doing so through `os.environ` takes as long as the rest of a short task."""
     os.putenv(name, value)
     _variables[name] = value
 
@@ -172,8 +172,8 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
 
 
 def _log_at_info() -> None:
-    """Let records from INFO on reach stderr. The root logger gets no handler, so `logging.basicConfig` still works,
-    and any handler or level that the user configures takes precedence."""
+    """Send log records of level INFO and above to stderr. The root logger gets no handler, so `logging.basicConfig`
+    still works, and any handler or level that the user configures takes precedence."""
     logging.root.setLevel(logging.INFO)
     assert logging.lastResort is not None
     logging.lastResort.setLevel(logging.INFO)
@@ -199,12 +199,12 @@ class Worker:
         self._settings = settings
         self._work_dir: WorkDirectory | SentDirectory | None = None  #: created for the first batch
         self._paths: dict[str, str] = {}  #: see `task_paths`
-        self._sent: SentDirectory | None = None  #: the same, if the job has sent files
+        self._sent: SentDirectory | None = None  #: the same object as `_work_dir`, if the job has sent files
         self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
         self._meter = Meter()
         self._tasks = 0
         self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
-        self._variables: dict[str, str] = {}  #: of the last batch
+        self._variables: dict[str, str] = {}  #: environment variables of the last batch
         self._children: set[int] | None = None  #: processes that `setup` and the first imports have started
         self._mask: Callable[[str], str] = str  #: hides the secrets of the last batch
         self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
@@ -254,11 +254,16 @@ class Worker:
     def receive(self) -> bytes:
         """Return the next message of the agent; b"": there are no more."""
         head = self._stream.read(LENGTH.size)
-        size = LENGTH.unpack(head)[0] if len(head) == LENGTH.size else 0
-        return body if len(body := self._stream.read(size)) == size else b""
+        if len(head) != LENGTH.size:
+            return b""
+        size = LENGTH.unpack(head)[0]
+        body = self._stream.read(size)
+        if len(body) != size:
+            return b""
+        return body
 
     def take_unread(self) -> bytes:
-        """Return what has arrived after the last message, for a caller that reads the socket itself from now on."""
+        """Return the data buffered after the last message, for a caller that reads the socket itself from now on."""
         os.set_blocking(self.fd, False)
         data = self._stream.read()
         os.set_blocking(self.fd, True)
@@ -384,7 +389,7 @@ class Worker:
         os.write(self.fd, b".")
 
     def begin_shared(self, batch: Batch) -> None:
-        """Prepare for the calls of a batch, while those of other batches may be running."""
+        """Prepare for the calls of a batch. Calls of other batches may be running."""
         self.words[BEGUN] = batch.number
         if self._work_dir is None or batch.variables | self._paths != self._variables:
             self._start_batch(batch)
@@ -486,7 +491,7 @@ class Worker:
             if not self.unwinds:
                 self.leave()
             raise TaskStopped
-        # else the signal is late, or a supervisor has signaled all processes of a service: ignore it
+        # otherwise the signal is late, or a supervisor has signaled all processes of a service, so ignore it
 
     def _run_traced_task(self, batch: Batch, index: int) -> End:
         if index not in batch.traceparents or "TRACEPARENT" in os.environ:
@@ -513,7 +518,7 @@ class Worker:
             self._leaving.join()
             self._leaving, self._leaves, self.is_leaving = None, 0, False
             return self._left
-        # also if the function has ignored the exception: its return value does not count
+        # this also applies if the function has ignored the exception: its return value does not count
         return End(None, run_us, stopped=True, trace=trace) if self.stopped else end
 
     def load(
@@ -596,15 +601,17 @@ class Worker:
         try:
             kept = self._result_writer.write(*group, index, batch.attempt, data, placement=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:
-            self._streams.write_error(f"tiflow: the exception of this task is only described: {problem}\n")
+            self._streams.write_error(f"tiflow: only a description of this task's exception is kept: {problem}\n")
             return Raised(raised.description).encode()
         if isinstance(kept, KeptResult) and batch.spec.has_durable_result:  # for `JobInfo.traceback`
             return replace(kept, text=texts.printable_traceback(raised.trace))
         return kept
 
     def result_of(self, batch: Batch, index: int, value: bytes) -> Result:
-        """Store a result if it is large. A durable result waits for room, because its task must not run again. A stop
-        of the task ends the wait."""
+        """Store a result if it is large.
+
+        A durable result waits for disk space, because its task must not run again. Stopping the task ends the
+        wait."""
         if len(value) <= RESULT_INLINE_BYTES_MAX:
             return value
         task, is_durable = (batch.job_uid, batch.spec.name, index, batch.attempt), batch.spec.has_durable_result

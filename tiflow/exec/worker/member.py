@@ -131,7 +131,9 @@ class _Process:
         raise AssertionError(f"agents do not send {type(what).__name__}")
 
     async def _end_message(self, begin: member_protocol.Begin, outcome: Outcome) -> member_protocol.End:
-        """The result of a job master waits for room until it is stopped, because its job must not run again."""
+        """Return the final message.
+
+        A job master's result waits for disk space, because its job must not run again."""
         if outcome.result is None:
             return member_protocol.End(error=outcome.error, final=outcome.final, stopped=outcome.stopped)
         task = begin.about.job_uid, begin.group, begin.index, begin.about.attempt
@@ -161,7 +163,7 @@ def main() -> None:
     sock = socket.socket(fileno=int(os.environ.pop(MEMBER_FD_VARIABLE)))
     sock.set_inheritable(False)
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        # the agent sends a message to stop it. A handler, not SIG_IGN, which its child processes would inherit
+        # the agent stops a member with a message, not a signal. Use a handler, because children would inherit SIG_IGN
         signal.signal(signum, lambda signum, frame: None)
     member_log.prepare()
 

@@ -62,7 +62,13 @@ def _configure() -> list[logging.Handler]:
     user_config = structlog.get_config() if structlog.is_configured() else None
     log.configure("info", sys.stderr)  # no queue and no limits: this is the output of a task, which the agent reads
     ours = root.handlers
-    root.handlers = [new for old in before for new in (ours if isinstance(old, _DeferredHandler) else [old])]
+    handlers = []
+    for old in before:
+        if isinstance(old, _DeferredHandler):
+            handlers += ours
+        else:
+            handlers.append(old)
+    root.handlers = handlers
     root.setLevel(level)
     if user_config is not None:
         structlog.configure(**user_config)

@@ -23,7 +23,7 @@ from tiflow.framework.port import About, Envelope, Report, Request, Response, Wo
 from tiflow.spec.model import ErrorText, GroupSpec, Result
 
 FRAME_BYTES_MAX = 16 << 20
-VALUES_MAX = 10_000  #: in a frame of a member, which the agent decodes in its event loop; a report has up to 1,600
+VALUES_MAX = 10_000  #: per frame from a member, as the agent decodes it in its event loop; a report has up to 1,600
 ROWS_BYTES_MAX = 4 << 20  #: total size of the rows in one frame
 ASKED_MAX = 1_024  #: questions that are answered concurrently; the others are refused and can be retried
 ASKED_BYTES_MAX = 64 << 20  #: limit on the total size of these questions
@@ -37,7 +37,7 @@ class Message(Struct, frozen=True, tag_field="op"):
     pass
 
 
-# ---- questions of a member. The answer is None unless stated otherwise.
+# ---- questions from a member. The answer is None unless stated otherwise.
 
 
 class StartWorker(Message, frozen=True, tag="start"):
@@ -86,7 +86,7 @@ class Call(Message, frozen=True, tag="call"):
 
 
 class Begin(Message, frozen=True, tag="begin"):
-    """Starts the member. Only `Rows` come before it, which have all workers of a job master."""
+    """Starts the member. Only `Rows` messages precede it; they list all workers of a job master."""
 
     about: About
     group: str
@@ -169,9 +169,11 @@ def _size(row: WorkerRow) -> int:
 
 
 class Link:
-    """One end of the socket. `on_ask` answers questions of the other side, concurrently; errors of `tiflow.errors`
-    that it raises are raised there. `on_note` is called with the notes, in order. A message with more than
-    `values_max` values is invalid; 0: unlimited."""
+    """One end of the socket.
+
+    `on_ask` answers questions from the other side concurrently. If it raises an error from `tiflow.errors`, that
+    error is raised again on the other side. `on_note` is called with each note, in order. A message with more than
+    `values_max` values is invalid; 0 means unlimited."""
 
     def __init__(
         self,

@@ -19,7 +19,7 @@ from tiflow.spec.model import Program
 class _Imported(NamedTuple):
     file: str
     source: bytes
-    #: state of the file when it had `source` or did not exist; None: it had another content
+    #: state of the file when it contained `source` or did not exist; None if its content was different
     file_state: tuple[int, ...] | None
 
 
@@ -40,7 +40,7 @@ class Modules:
             self._pinned = {
                 name for name in _names_in(installed) if name.isidentifier() and PathFinder.find_spec(name)
             }
-            sys.path[1:1] = [part for part in self._directories if part not in installed] + more  # behind the stub
+            sys.path[1:1] = [part for part in self._directories if part not in installed] + more  # after the stub
             sys.path += installed
         else:
             sys.path[:0] = self._directories + more

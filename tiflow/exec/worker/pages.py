@@ -1,5 +1,6 @@
-"""Reads the items of tasks from their pages. Worker processes read their own, and the agent those of commands.
-Masters have not checked them."""
+"""Reads the items of tasks from their pages, which the masters have not validated.
+
+Worker processes read their own items, and the agent reads the items of commands."""
 
 from functools import lru_cache
 

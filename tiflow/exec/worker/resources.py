@@ -20,8 +20,10 @@ def resident_bytes() -> int:
 
 
 def apply_ulimits(ulimits: Ulimits, cgroup: str, lent: tuple[int, ...]) -> None:
-    """Limit this process and its future children permanently. `cgroup`: path of a cgroup to create for the memory
-    limit. `lent`: instead, see `Cgroups.lend`. Without both, the limit applies to each process."""
+    """Limit this process and its future children permanently.
+
+    The memory limit uses a new cgroup at the path `cgroup`, or the descriptors `lent` (see `Cgroups.lend`). With
+    neither, the limit applies to each process separately."""
     bounded = limit_lent(lent, ulimits.memory_bytes)
     if ulimits.memory_bytes and cgroup:
         directory, token = os.path.split(cgroup)

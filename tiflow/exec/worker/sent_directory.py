@@ -1,10 +1,10 @@
 """The directory of a worker process whose job has `working_dir` or `inputs`: a copy of these files.
 
-Each task must find the copy as the first task of a process does: as it was sent, with what loading the function has
-done to it. Files that a task has added are removed. No other change is undone, because the process may have the file
-open or remember it. The process is replaced instead.
+Each task must find the copy in the same state as the first task of the process did: the files that were sent, plus
+the changes made by loading the function. Files that a task adds are removed. Any other change is not undone, because
+the process may have the file open or cached. The process is replaced instead.
 
-To compare all files takes far longer than a short task, so inotify(7) tells whether there are changes.
+Comparing all files takes far longer than a short task, so inotify(7) is used to detect changes.
 """
 
 import os
@@ -24,14 +24,14 @@ from tiflow.exec.worker.resources import remove
 from tiflow.python import running
 from tiflow.spec.data import packs
 
-_CHANGES = 0xFCE  #: all events of inotify except those of reading
+_CHANGES = 0xFCE  #: all inotify events except reads
 
 #: by name: the mode, the inode and, except for directories, the size and the time of the last change
 State: TypeAlias = dict[str, tuple[int, ...]]
 
 
 class SentDirectory:
-    """Like `WorkDirectory`. `root`: the own directory of the process; `start`: where tasks start in it."""
+    """Like `WorkDirectory`. `root` is the process's own directory, and `start` is where tasks start inside it."""
 
     def __init__(self, root: str, start: str) -> None:
         self.root, self.start = root, start
@@ -39,7 +39,8 @@ class SentDirectory:
         self._cwd = f"{root}/{start}"
         self._inside = f"{os.path.realpath(root)}/"
         self._state: State = {}  #: what each task finds, without its own inputs; empty before the first task
-        self._before_load: State | None = None  #: with the inputs of the current task; None: it has none
+        #: the state including the current task's inputs; None if it has no inputs
+        self._before_load: State | None = None
         self._packs: dict[str, dict[int, list[Packed]]] = {}  #: inputs by pack and task, of the packs in use
         self._modules = set(sys.modules)
         self._has_loaded = False
@@ -49,7 +50,8 @@ class SentDirectory:
 
     def is_reusable(self) -> bool:
         """Whether this process can run another task."""
-        if self._state and self._watcher.has_events():  # also of a thread or a child that a task has left
+        # a thread or child that a task left behind may also cause events
+        if self._state and self._watcher.has_events():
             self.clear()
         return not self._is_spent
 
@@ -75,8 +77,9 @@ class SentDirectory:
         self._is_spent = self._has_imported = False
 
     def keep_imports(self) -> None:
-        """Keep what was done while the function was loaded, such as a directory for its results: later tasks do not
-        import their modules again. Raises OSError."""
+        """Keep the changes made while the function was loaded, such as a new directory for its results.
+
+        Later tasks do not import their modules again. Raises OSError."""
         if self._has_loaded and len(self._modules) == len(sys.modules):
             return
         is_first, self._has_loaded, self._cwd = not self._has_loaded, True, os.getcwd()
@@ -152,7 +155,7 @@ class SentDirectory:
         self._watcher.watch([f"{self.root}/{name}" for name, found in state.items() if stat.S_ISDIR(found[0])])
 
     def _scan(self, *, only_expected: bool = False) -> State:
-        """`only_expected`: without the content of new directories."""
+        """Return the state of the files. With `only_expected`, skip the contents of new directories."""
         state, pending = {"": _identity(os.lstat(self.root))}, [""]
         while pending:
             prefix = pending.pop()
@@ -173,7 +176,8 @@ def _identity(status: os.stat_result) -> tuple[int, ...]:
 def _has_removed_file_open(inside: str) -> bool:
     for fd in os.listdir("/proc/self/fd"):
         with suppress(OSError):
-            if (path := os.readlink(f"/proc/self/fd/{fd}")).startswith(inside) and path.endswith(" (deleted)"):
+            path = os.readlink(f"/proc/self/fd/{fd}")
+            if path.startswith(inside) and path.endswith(" (deleted)"):
                 return True
     return False
 
@@ -191,7 +195,7 @@ def _by_task(pack: str) -> dict[int, list[Packed]]:
 
 
 class _Watcher:
-    """Notices changes in directories. If a limit of inotify is reached, it always reports some."""
+    """Detects changes in directories. Once an inotify limit is reached, it always reports a change."""
 
     def __init__(self) -> None:
         self.is_stale = False  #: whether there are changes whose events were dropped

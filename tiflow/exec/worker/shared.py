@@ -1,8 +1,8 @@
-"""A worker process whose async calls run side by side in one event loop (`calls_per_worker`).
+"""A worker process whose async calls run concurrently in one event loop (`calls_per_worker`).
 
-All that an ordinary task finds in its process is in the `contextvars` context of such a call: its variables, its
-attempt, its logs, and its own copy of the client's script. Calls are loaded while the event loop is stopped, because
-`setup` and the modules that they import may run an event loop themselves.
+The state that is global to the process for an ordinary task lives in each call's `contextvars` context here: its
+environment variables, its attempt, its logs, and its own copy of the client's script. Calls are loaded while the
+event loop is stopped, because `setup` and imported modules may run an event loop themselves.
 
 The agent cannot see which call has made the event loop hang. So the process writes two words of the shared memory:
 the call whose code is running, and the last time at which the loop was free.
@@ -59,7 +59,7 @@ class SharedWorker:
         self._received = bytearray(worker.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
-        self._kept_tasks: set[asyncio.Task[Any]] = set()  #: those that `setup` and imports have started
+        self._kept_tasks: set[asyncio.Task[Any]] = set()  #: the asyncio tasks that `setup` and imports have started
         self._beat: asyncio.TimerHandle | None = None
         self._measure_ns = 0  #: when the usage is measured next
         self._beat_ns = 0  #: when the next beat is due
@@ -155,8 +155,10 @@ class SharedWorker:
         self.send(protocol.Ended(call.id, end, call.was_held_up()))  # type: ignore[arg-type]
 
     def _become_idle(self, last: "_Call") -> None:
-        """Clean up before the process gives up its slot. Earlier, a task that a call has left might have been
-        serving the other calls, as those of connection pools do."""
+        """Clean up before the process gives up its slot.
+
+        This cannot be done earlier: an asyncio task that one call left behind, for example for a connection pool, may
+        still be serving the other calls."""
         for task in asyncio.all_tasks(self.loop) - self._kept_tasks - {last.task}:
             task.cancel()
         self.worker.end_shared(self.calls_total)
@@ -185,8 +187,9 @@ class _Call:
         batch = begin.batch
         self.id = call_id(batch.number, index)
         self.task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
-        self.coroutine: Coroutine[Any, Any, Any] | None = None  #: of the user, while it is awaited
-        self.replies: SimpleQueue[bytes | None] = SimpleQueue()  #: of the leader; None: the call is being stopped
+        self.coroutine: Coroutine[Any, Any, Any] | None = None  #: the user's coroutine, while it is awaited
+        #: replies from the leader; None means that the call is being stopped
+        self.replies: SimpleQueue[bytes | None] = SimpleQueue()
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
         self.group = batch.spec
         self.current: running.CurrentAttempt | None = None
@@ -204,10 +207,11 @@ class _Call:
         self._unsent = [bytearray(), bytearray()]  #: incomplete lines of stdout and stderr
         self._has_ended = False
         self._sent_ns = begin.sent_ns
-        self._own_ns = 0  #: time for which its code has had the event loop
+        self._own_ns = 0  #: how long its code has occupied the event loop
         #: what `blocked_ns` was when the call was sent; the time until its arrival counts as blocked
         self._blocked_ns = shared.blocked_ns() - (boot_ns() - begin.sent_ns)
-        self._calls_before = shared.calls_total - len(shared.calls)  #: grows if it gets or has a neighbor
+        #: `calls_total` exceeds this if another call overlaps with this one
+        self._calls_before = shared.calls_total - len(shared.calls)
 
     def load(self) -> Context:
         """Load the function and the arguments, and return the context of the call."""
@@ -296,7 +300,7 @@ class _Call:
 
     @coroutine
     def _marked(self, function: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
-        """Await a coroutine, and mark the times in which it has the event loop."""
+        """Await a coroutine, and record the periods in which it occupies the event loop."""
         resume: Callable[[Any], Any] = function.send
         value = None
         while True:
@@ -338,7 +342,7 @@ class _Call:
     # ---- output
 
     def write(self, number: int, data: bytes) -> bool:
-        """Add to stdout (0) or stderr (1). Return False if the call has no log any more."""
+        """Write to stdout (0) or stderr (1). Return False if the call's log is already closed."""
         if self._has_ended or self._worker.fd < 0:
             return False
         self._unsent[number] += data
@@ -408,7 +412,7 @@ def _current_call() -> _Call | None:
 
 
 class _Threads(ThreadPoolExecutor):
-    """The default executor of the event loop. Its work has the context of its call, and is a part of that call."""
+    """The event loop's default executor. Each function runs in its call's context, and counts as part of the call."""
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future = super().submit(copy_context().run, function, *args, **kwargs)

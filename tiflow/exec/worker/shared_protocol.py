@@ -1,7 +1,7 @@
 """The messages between the agent and a worker process whose async calls run side by side.
 
-After the message `main.SHARE`, both sides send only these messages, each after its length. A call is named by its
-`call_id`.
+After the message `main.SHARE`, both sides send only these messages, each prefixed with its length. A call is
+identified by its `call_id`.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from tiflow.exec.data.results import DurableEnd
 from tiflow.exec.worker.functions import Batch
 from tiflow.exec.worker.main import LENGTH
 
-OUTPUT_BYTES_MAX = 1 << 16  #: of one `Output`
+OUTPUT_BYTES_MAX = 1 << 16  #: maximum size of one `Output`
 
 _encode = msgpack.Encoder().encode
 
@@ -26,7 +26,7 @@ class Begin(Message):
     """Begin all calls of a batch."""
 
     batch: Batch
-    variables: dict[str, str]  #: those that differ between batches, see `tiflow.base.task_variables`
+    variables: dict[str, str]  #: the variables that differ between batches; see `tiflow.base.task_variables`
     sent_ns: int  #: CLOCK_BOOTTIME; the time limits count from here
 
 

@@ -1,4 +1,4 @@
-"""A thread that tells the agent where the Python code of this process is. `tiflow.exec.reports.stacks` asks it.
+"""A thread that sends this process's stack traces to the agent when `tiflow.exec.reports.stacks` asks for them.
 
 They talk through two named pipes in the box, so the agent needs neither a pid nor the right to trace a process.
 The thread waits for a line on `ask`, and writes the stacks to `reply` in the format of `faulthandler`.
@@ -65,7 +65,7 @@ def _serve(ask: int, reply: int, is_starting: _thread.LockType) -> None:
 
 
 def _answer(request: bytes, call: int) -> bytes:
-    """This reads no files: each read would give up the GIL, and the task would move on."""
+    """Format the stacks without reading any files: each read would release the GIL, and the task would move on."""
     answer = b"Begin %s\n" % request + os.fsencode(_line(sys._getframe()))  # shows where the files of tiflow are
     try:
         for title, frames in _stacks(call):
@@ -74,7 +74,7 @@ def _answer(request: bytes, call: int) -> bytes:
             if len(answer) > REPLY_BYTES_MAX:
                 break
     except Exception:  # noqa: BLE001  the objects of a task can raise anything, and memory may be short
-        return answer  # without its last line, which tells the agent that it is incomplete
+        return answer  # the missing last line tells the agent that the answer is incomplete
     return answer + b"End %s\n" % request
 
 

@@ -1,8 +1,8 @@
 """Standard output and error of tasks in a worker process.
 
-Descriptors 1 and 2 are pipes to the agent, so that all output of a task is in its log: of Python, C libraries and
-child processes. The agent finds the running task in the shared memory. Therefore the next task must not start before
-the agent has read all output of the previous one.
+Descriptors 1 and 2 are pipes to the agent, so a task's log captures the output of Python, C libraries and child
+processes alike. The agent reads from the shared memory which task is running. Therefore the next task must not start
+before the agent has read all output of the previous task.
 """
 
 import contextlib
@@ -42,7 +42,7 @@ class Streams:
     def check(self) -> bool:
         """Return whether the descriptors of the worker process are still open: a task may close all above 2."""
         try:
-            fcntl.fcntl(self._out, fcntl.F_GETPIPE_SZ)  # also fails for a file that has got its number
+            fcntl.fcntl(self._out, fcntl.F_GETPIPE_SZ)  # also fails if another file has reused the descriptor
         except (OSError, ValueError):  # ValueError: it is -1 already
             self._out, self._err = -1, 2
             return False

@@ -1,4 +1,4 @@
-"""The variables by which the programs of a task find its environment and its code."""
+"""The environment variables through which a task's programs find its environment and its code."""
 
 import os
 from collections.abc import Mapping
@@ -9,8 +9,9 @@ from tiflow.spec.model import GroupSpec
 def completed(
     spec: GroupSpec, work_dir: str, variables: Mapping[str, str], prepared: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the variables to add to `variables`, in which those of the job may have replaced the `prepared` ones.
-    `work_dir`: the own directory of the task."""
+    """Return the variables to add to `variables`, where the job may have overridden the `prepared` variables.
+
+    `work_dir` is the task's own directory."""
     added = {}
     python_path = [variables.get("PYTHONPATH", "")]
     if spec.packages is not None:

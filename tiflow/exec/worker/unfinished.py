@@ -1,5 +1,6 @@
-"""Work that a function leaves when it returns: running threads, and data in the buffers of open files. A worker
-process completes it before it reports the task, so that the tasks that follow can rely on it."""
+"""Completes the work that a function leaves behind when it returns: running threads, and unflushed file buffers.
+
+A worker process does this before it reports the task, so that later tasks can rely on the work."""
 
 import fcntl
 import gc
@@ -20,7 +21,7 @@ from tiflow.base.threads import OwnThread
 from tiflow.exec.linux import procs
 from tiflow.python.exiting import BUFFERS, open_files
 
-WATCHED = 8  #: free descriptors; a task that uses more for a while is noticed at the next search
+WATCHED = 8  #: number of free descriptors to watch; a task that temporarily uses more is noticed at the next search
 #: the running threads; `threading.enumerate` would slow down short tasks
 threads: dict[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
 #: modules whose threads also wait for further work; joblib uses the second one
@@ -66,7 +67,7 @@ class Files:
         self._descriptors = _written_files()  #: at the last search
         self._own = set(self._descriptors)
         self._files: WeakSet[Any] = WeakSet()
-        self._count = 0  #: of the files that the last search found
+        self._count = 0  #: number of files that the last search found
         self._watched = select.poll()
         self._all_free: list[tuple[int, int]] = []
 
@@ -85,7 +86,9 @@ class Files:
             if may_have_raised and not descriptors <= self._descriptors:
                 gc.collect()  # a traceback may hold a file; closing that later would damage the file of a retry
             self._search(descriptors)
-        for file in list(self._files) if self._count else ():
+        if not self._count:
+            return
+        for file in list(self._files):
             try:
                 file.flush()
             except ValueError:  # closed
@@ -112,7 +115,7 @@ def _is_open(fd: int) -> bool:
 
 
 def _descriptor(file: Any) -> int:
-    """Return the descriptor of an open file from `open`; -1 for others: a flush would change a compressed file."""
+    """Return the descriptor of a file from `open`, or -1 for other objects: flushing changes a compressed file."""
     with suppress(ValueError, OSError, AttributeError):
         buffer = file.buffer if type(file) is io.TextIOWrapper else file
         if type(buffer) in BUFFERS and type(buffer.raw) is io.FileIO:
@@ -126,7 +129,10 @@ def _written_files() -> set[tuple[int, int]]:
     with suppress(OSError):  # a task has used up the descriptors
         for fd in map(int, os.listdir("/proc/self/fd")):
             try:
-                if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE and stat.S_ISREG((status := os.fstat(fd)).st_mode):
+                if not fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE:
+                    continue
+                status = os.fstat(fd)
+                if stat.S_ISREG(status.st_mode):
                     found.add((fd, status.st_ino))
             except OSError:  # the descriptor of the directory itself
                 continue

@@ -15,7 +15,7 @@ from urllib.request import HTTPRedirectHandler, Request, build_opener
 from tiflow import __version__
 from tiflow.spec.notifications import EVENT_VARIABLE, URL_VARIABLE, is_url
 
-TIMEOUT_S = 10.0  #: it holds a slot meanwhile
+TIMEOUT_S = 10.0  #: short, because the request occupies a slot
 
 
 class NotDelivered(Exception):
@@ -23,7 +23,7 @@ class NotDelivered(Exception):
 
 
 class _NoRedirects(HTTPRedirectHandler):
-    """urllib would follow them with a GET without the body, which looks like a delivery."""
+    """Refuses redirects. urllib would follow them with a GET without the body, which would look like a delivery."""
 
     def http_error_302(self, *_args: object) -> None:
         return None

@@ -8,7 +8,7 @@ environments are removed.
     cache         finds, builds and evicts environments, and limits the time and space of builds
     build         runs uv in a box
     index         tells uv where to find packages
-    index_proxy   a process of its own, through which a build reads an index without learning its password
+    index_proxy   a separate process through which a build reads an index without learning its password
     backend       the build backend of local projects, which installs only their metadata
     trees         moves a finished environment out of its box
 

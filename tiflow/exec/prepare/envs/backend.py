@@ -1,7 +1,7 @@
 """The build backend (PEP 517) of local projects; see `client.local_projects`. It is copied into each of them.
 
-Its wheel is like an editable one: it has the metadata and the programs of the project, and puts the directory of its
-code on `sys.path`. Each task has that in another place, which a variable names.
+Its wheel works like an editable install: it contains the project's metadata and scripts, and adds the project's code
+directory to `sys.path`. That directory differs from task to task, so it is read from an environment variable.
 
 Standard library only.
 """

@@ -41,7 +41,7 @@ from tiflow.spec.packages import (
 )
 
 COMPILERS_MAX = 8
-OUTPUT_BYTES = 8 << 10  #: kept at each end of the output of a program
+OUTPUT_BYTES = 8 << 10  #: how much of the beginning and of the end of a program's output is kept
 LINE_CHARS_MAX = 300
 READ_EVERY_S = 0.02  #: a program that floods its output waits, and does not keep the agent busy
 _EXCLUDED = "excluded.txt"
@@ -52,7 +52,7 @@ _DEFAULT_INDEX = re.compile(rb"^[ \t]{0,80}(?:-i|--index-url)[ =]*(\S{1,2000})",
 
 
 class Build:
-    """One build in a box. `variables`: those of tasks."""
+    """One build in a box. `variables` are the environment variables of tasks."""
 
     def __init__(self, guardian: GuardianClient, box: Box, index: Index, variables: Mapping[str, str]) -> None:
         self._guardian, self._box, self._index = guardian, box, index
@@ -92,7 +92,9 @@ class Build:
         if lock:
             options += ["--directory", os.path.dirname(lock)]
             await self._uv("export", *options, "--frozen", "--no-default-groups", "-o", f"{top}/{REQUIREMENTS}")
-            options += ["--no-deps", *([] if self._index.is_offline else _registries(files[lock], self._index.hosts))]
+            options += ["--no-deps"]
+            if not self._index.is_offline:
+                options += _registries(files[lock], self._index.hosts)
         if CONSTRAINTS in files:
             options += ["-c", CONSTRAINTS]
         if self._index.is_offline:
@@ -101,40 +103,45 @@ class Build:
         await self._uv("pip", "install", *options, secrets=opened.variables)
 
     def _write_files(self, files: dict[str, bytes]) -> None:
-        """Nothing has run in the box yet, so it has no links."""
+        """Write the build's input files. Nothing has run in the box yet, so it contains no links."""
         code = Path(backend.__file__).read_bytes()
         backends = {f"{os.path.dirname(name)}/{BACKEND}.py": code for name in files if name.endswith(f"/{PROJECT}")}
         excluded = {_EXCLUDED: b"tiflow\ntiflow-client"}  # tasks get the tiflow of their executor
         try:
             with task_user.file_access(self._box.uid):
                 for name, data in ({SETTINGS: b""} | files | backends | excluded).items():
-                    (path := Path(self._box.work_dir, name)).parent.mkdir(parents=True, exist_ok=True)
+                    path = Path(self._box.work_dir, name)
+                    path.parent.mkdir(parents=True, exist_ok=True)
                     path.write_bytes(self._relayed(data) if name.endswith((".toml", ".txt")) else data)
         except OSError as error:
             raise failure(f"{self._name} cannot be built", error) from None
 
     def _relayed(self, text: bytes) -> bytes:
-        """Let a job name an index whose password the executor has."""
+        """Replace index URLs with their relays, so that a job can use an index whose password the executor holds."""
         for url, relay in self._relays.items():
             whole = re.escape(url.encode()) + rb"(?![\w.~%:-])"  # not the beginning of another URL
             text = re.sub(whole, relay.url.rstrip("/").encode(), text, count=FILES_MAX)
         return text
 
     async def _uv(self, *arguments: str, secrets: Mapping[str, str] | None = None) -> str:
-        """Return the output."""
+        """Run uv and return its output."""
         from uv import find_uv_bin
 
         argv = (find_uv_bin(), "--color=never", *arguments)
         exit_code, output = await self._run(*argv, secrets=secrets)
         if exit_code == 0:
             return output
-        reason = _reason(redact(output)) or f"it ended with code {exit_code}"
+        reason = _reason(redact(output)) or f"it exited with code {exit_code}"
         for relay in self._relays.values():
             reason = re.sub(rf"http://(\*+@)?{re.escape(relay.address)}", relay.origin, reason)
         reason = re.sub(rf"(file://)?{re.escape(self._box.work_dir)}/({TREE})?", ".", reason)
         is_temporary = exit_code < 0 or _TEMPORARY.search(output)
-        kind = NoSpace if _FULL.search(output) else OSError if is_temporary else CannotRun
-        raise kind(f"{self._name} cannot be built: uv: {reason}")
+        message = f"{self._name} cannot be built: uv: {reason}"
+        if _FULL.search(output):
+            raise NoSpace(message)
+        if is_temporary:
+            raise OSError(message)
+        raise CannotRun(message)
 
     async def _run(self, *argv: str, secrets: Mapping[str, str] | None = None) -> tuple[int, str]:
         """Return the exit code of a program, and the beginning and the end of its output."""
@@ -160,7 +167,7 @@ class Build:
         finally:
             os.close(read_end)
             os.close(write_end)
-        await self._guardian.wait_for_lease()  # if its end has killed the program, the tasks are lost, not failed
+        await self._guardian.wait_for_lease()  # if lease expiry killed the program, the tasks are lost, not failed
         return exit_code, output.decode(errors="replace")
 
 
@@ -188,23 +195,28 @@ def _is_name(name: str) -> bool:
 
 def _default_index(files: dict[str, bytes]) -> str:
     found = _DEFAULT_INDEX.search(files.get(REQUIREMENTS, b"")) or _DEFAULT_INDEX.search(files.get(CONSTRAINTS, b""))
-    return (found[1] if found else files.get(INDEX, b"")).decode(errors="replace")
+    if found:
+        return found[1].decode(errors="replace")
+    return files.get(INDEX, b"").decode(errors="replace")
 
 
 def _registries(lock: bytes, known: set[str]) -> list[str]:
-    """Return options for the indexes of a lock file, but for PyPI and `known` hosts. Hashes decide between them."""
+    """Return options for the indexes in a lock file, except PyPI and `known` hosts. Hashes decide between them."""
     urls = set(re.findall(r'\nsource = \{ registry = "(https?://[^"]{1,500})"', lock.decode(errors="replace")))
     urls = {url for url in urls if url.split("/")[2] not in (*known, "pypi.org")}
     return [*(f"--index={url}" for url in sorted(urls)), "--index-strategy=unsafe-first-match"] if urls else []
 
 
 def _reason(output: str) -> str:
-    """Return the message of uv in one line. Of the output of a failed build, only the errors and the end are
-    kept, or the beginning if no line names an error."""
+    """Return uv's message as one line.
+
+    From the output of a failed build, keep only the errors and the end, or the beginning if no line shows an
+    error."""
     own, *built = re.split(r"\[std(?:out|err)\]", output.removeprefix("error: "))
     printed, *hints = re.split(r"\n *hint: ", "".join(built))
     lines = [line.strip() for line in printed.splitlines() if line.strip()]
-    hints = [" ".join(hint.split()) for hint in hints if "usually indicate" not in hint]  # uv says that of all builds
+    # uv prints that hint for every failed build
+    hints = [" ".join(hint.split()) for hint in hints if "usually indicate" not in hint]
     errors = [line for line in lines if re.search(r"(?i)error:", line)]
     kept = (*errors[:1], *errors[-1:]) if errors else (" ".join(lines[: min(2, len(lines) - 1)]),)
     chosen = dict.fromkeys(line[:LINE_CHARS_MAX] for line in (*kept, *lines[-1:], *hints[:1]) if line)
@@ -224,5 +236,5 @@ def _check_python_version(name: str, wanted: str) -> None:
     if not fits:
         raise CannotRun(
             f'{name}: pyproject.toml has requires-python = "{wanted}", but this executor runs Python {own}; change '
-            f"that, or choose other executors with a selector for their label `{LABEL}`"
+            f"the requirement, or choose other executors with a selector on the label `{LABEL}`"
         )

@@ -1,6 +1,6 @@
 """The environments of an executor. Each is built once for a project and a list of packages.
 
-    public/envs/<key>.<size>.<random>/   complete; its time of modification is that of its last use
+    public/envs/<key>.<size>.<random>/   complete; its modification time records its last use
     public/envs/<random>/                being moved or removed
 
 Tasks cannot list the directory, and know only the name of their own environment.
@@ -39,8 +39,8 @@ from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command, Packages
 from tiflow.spec.packages import BUILDING, describe, files_of
 
-BUILDS_MAX = 4  #: at the same time. Beyond that, each project can still run one
-REMEMBERED_S = 60.0  #: time for which a failed build, or a successful check, holds for further tasks of its job
+BUILDS_MAX = 4  #: concurrent builds; beyond this limit, each project can still run one
+REMEMBERED_S = 60.0  #: how long a failed build or a successful check is reused for later tasks of its job
 DISK_CHECK_S, SIZE_CHECK_S = 0.1, 2.0
 PREBUILT_CHECK_S_MAX = 30.0
 
@@ -71,7 +71,7 @@ class Environments:
         self._building: Counter[str] = Counter()  #: by project
         self._turn_ended = asyncio.Event()
         self._outcomes: dict[tuple[str, int, int], Exception | None] = {}  #: by key, job uid and attempt
-        with suppress(OSError):  # there is none yet
+        with suppress(OSError):  # the directory does not exist yet
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
                 match found.name.split("."):
                     case [key, size, _] if size.isdecimal() and key not in self._built:
@@ -102,7 +102,7 @@ class Environments:
         if not directory:
             raise CannotRun(
                 f"packages = {name}: this executor has no prebuilt environment of this name (packages.prebuilt has: "
-                f'{", ".join(named) or "none"}); for a package, write a list: ["{name}"]'
+                f'{", ".join(named) or "none"}); to install a package, use a list: ["{name}"]'
             )
         for_python = not isinstance(assignment.spec.work, Command)
         checked = (f"{for_python}{directory}", assignment.job_uid, 0)
@@ -143,14 +143,14 @@ class Environments:
             return None
         try:
             os.utime(built.path)
-        except FileNotFoundError:  # an operator has made space
+        except FileNotFoundError:  # an operator has removed it to free space
             return None
         self._built[key] = built
         return built.path
 
     @asynccontextmanager
     async def _turn(self, project: str) -> AsyncIterator[None]:
-        """Builds can hang until their time limit. Those of one project must not delay other projects."""
+        """Wait for a turn to build. Builds can hang until their time limit, and must not delay other projects."""
         while self._building[project] and self._building.total() >= BUILDS_MAX:
             self._turn_ended.clear()
             await self._turn_ended.wait()
@@ -189,7 +189,7 @@ class Environments:
             await asyncio.sleep(DISK_CHECK_S)
             if time.monotonic() - started_s > config.packages.build_timeout.seconds:
                 raise CannotRun(f"{name}: not built within {config.packages.build_timeout} (packages.build-timeout)")
-            # before the reserve is reached, at which tasks are killed
+            # stop before the disk reserve is reached, because tasks are killed at that point
             if disk.missing_bytes(self._data_dir, 2 * config.retention.disk_reserve.bytes):
                 self._evict(0)
                 raise NoSpace(f"{name} cannot be built: the disk of the executor is full")
@@ -206,7 +206,7 @@ class Environments:
             size_bytes = trees.seal(source, draft)
             if size_bytes > self._config.packages.cache_size.bytes:
                 raise CannotRun(
-                    f"{name}: must have at most {self._config.packages.cache_size} (packages.cache-size), got "
+                    f"{name}: must be at most {self._config.packages.cache_size} (packages.cache-size), got "
                     f"{show_bytes(size_bytes)}"
                 )
             path = self._new_path(f"{key}.{size_bytes}.")
@@ -219,7 +219,7 @@ class Environments:
         return _Built(path, size_bytes)
 
     def _evict(self, bytes_max: int) -> None:
-        """Remove the least recently used environments that are not in use, until the rest has at most `bytes_max`."""
+        """Remove the least recently used environments that are not in use, until the rest fits in `bytes_max`."""
         excess = sum(one.size_bytes for one in self._built.values()) - bytes_max
         if excess <= 0:
             return
@@ -233,7 +233,7 @@ class Environments:
     def _remove(self, path: str) -> None:
         draft = self._new_path()
         os.rename(path, draft)
-        sync_directory(self._directory)  # a half of it must not look complete after a power cut
+        sync_directory(self._directory)  # a half-removed environment must not look complete after a power cut
         remove_tree(draft)
 
     def _new_path(self, prefix: str = "") -> str:
@@ -249,7 +249,7 @@ def _key(assignment: Assignment) -> str:
 
 
 async def _in_thread(function: Callable[..., T], *arguments: object) -> T:
-    """Like `asyncio.to_thread`, but not canceled: the result would be on the disk and not in the list."""
+    """Like `asyncio.to_thread`, but shielded from cancellation, which would leave untracked files on the disk."""
     call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
     while not call.done():
         with suppress(asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""Tells uv where it finds packages: by `[packages]` in the settings, and by the variables of the executor."""
+"""Tells uv where to find packages, based on the `[packages]` settings and the executor's environment variables."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -10,7 +10,7 @@ from tiflow.config.packages import PackagesConfig
 from tiflow.exec.prepare.envs.index_proxy import Relay
 
 _PASSED = re.compile(r"UV_.*|SSL_C.*|(?i:(https?|all|no)_proxy)")
-#: these would put files elsewhere, or choose another Python
+#: variables that would put files elsewhere, or choose another Python
 _IGNORED = re.compile(
     r"UV_(.*PYTHON.*|CACHE_DIR|NO_CACHE|PROJECT.*|WORKING_DIR.*|LINK_MODE|COMPILE_BYTECODE|VENV_.*)"
 )
@@ -29,9 +29,9 @@ _URL = re.compile(
 
 
 class Opened(NamedTuple):
-    """The indexes of one build. Relays replace those that have a login."""
+    """The indexes of one build. An index that needs a login is replaced by a relay."""
 
-    variables: dict[str, str]  #: of uv
+    variables: dict[str, str]  #: environment variables for uv
     relays: dict[str, Relay]  #: by the URL of their index, without the login
 
 
@@ -53,7 +53,7 @@ class Index:
 
     @contextmanager
     def opened(self, own_default: str) -> Iterator[Opened]:
-        """`own_default`: the index that the job wants instead of PyPI, if any. Raises OSError."""
+        """Open the indexes. `own_default` is the job's replacement for PyPI, if any. Raises OSError."""
         by_url: dict[str, Relay] = {}
 
         def relayed(url: re.Match[str]) -> str:
@@ -71,7 +71,8 @@ class Index:
                 for name, value in self._variables.items()
                 if not name.endswith(_LOGINS)
             }
-            # Variables win over the files of the job. Our index could have other packages with the same names
+            # Variables override the job's files, and the executor's index could hold different packages with the same
+            # names. So drop the variables if the job has chosen an index.
             if own_default and "//pypi.org/" not in own_default and not self.is_offline:
                 variables = {name: value for name, value in variables.items() if name not in _WITH_URLS}
             if by_url:

@@ -1,7 +1,7 @@
-"""Lets one build read a package index that needs a password, without knowing it.
+"""Lets one build read a password-protected package index without learning the password.
 
-A build runs code of the job, and uv expands variables in requirements. So the password must stay out of its box.
-A build also decides how much work the relay has. So the relay is a process, which is killed when the build ends.
+A build runs code from the job, and uv expands variables in requirements, so the password must stay out of the box.
+A build also controls how much work the relay does, so the relay is a process that is killed when the build ends.
 
 Standard library only: this file is run as a program.
 """
@@ -64,20 +64,20 @@ class _Server(socketserver.ThreadingTCPServer):
         self.expected = _basic(f"build:{token}")
         self.login = _basic(f"{unquote(index.username or '')}:{unquote(index.password or '')}")
         self.origin = _origin(index_url)
-        self.rewriting = threading.Lock()  #: a page needs several times its size meanwhile
+        self.rewriting = threading.Lock()  #: rewriting a page needs several times its size in memory
         self._own_origin = f"http://127.0.0.1:{listener.getsockname()[1]}"
         self._top = unquote(index.path).rstrip("/")
         self._linked: set[str] = set()
         self._free = threading.Semaphore(CONNECTIONS_MAX)
 
     def allows(self, target: str) -> bool:
-        """The password may be good for more than packages."""
+        """Whether a build may request this target. The password may grant access to more than packages."""
         path = unquote(target.partition("?")[0])
         is_below = f"{path}/".startswith(f"{self._top}/") and not re.search(r"\.\.|[%\\;]", path)
         return target.startswith("/") and (is_below or path.removesuffix(".metadata") in self._linked)
 
     def link(self, page: str, href: str) -> str:
-        """Return the URL at which the build finds what a page of the index refers to."""
+        """Return the URL that the build must use for a link on an index page."""
         url = re.sub(r"^(\w+://)[^/]*@", r"\1", urljoin(self.origin + page, href))
         if not url.startswith(f"{self.origin}/"):
             return url
@@ -95,11 +95,11 @@ class _Server(socketserver.ThreadingTCPServer):
             self._free.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """uv reports the broken connection."""
+        """Log nothing, because uv reports the broken connection."""
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """uv follows them, so that other hosts do not get the password."""
+    """Leaves redirects to uv, so that the password is not sent to other hosts."""
 
     def redirect_request(self, *_: Any, **__: Any) -> None:
         return None
@@ -137,8 +137,9 @@ class _Handler(BaseHTTPRequestHandler):
             self._begin(200, {"Content-Type": kind, "Content-Length": response.headers.get("Content-Length")})
             shutil.copyfileobj(response, self.wfile, 1 << 20)
             return
-        if len(page := response.read(PAGE_BYTES_MAX)) == PAGE_BYTES_MAX or response.length:
-            self.send_error(502)  # with a part of the page, uv would choose other versions
+        page = response.read(PAGE_BYTES_MAX)
+        if len(page) == PAGE_BYTES_MAX or response.length:
+            self.send_error(502)  # with a truncated page, uv would choose other versions
             return
         with self.server.rewriting:
             page = _HREF.sub(
@@ -156,7 +157,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """The errors of uv say enough."""
+        """Log nothing, because uv's errors are sufficient."""
 
 
 def _origin(url: str) -> str:

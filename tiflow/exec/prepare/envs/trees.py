@@ -12,7 +12,7 @@ ENTRIES_MAX = 1_000_000
 def seal(source: str, target: str) -> int:
     """Move a directory that a build has made, make it read-only and durable, and return its size in bytes.
 
-    The processes of the build must have ended. Links are not followed. Each directory is taken before it is listed.
+    The build's processes must have ended. Links are not followed. Each directory changes owner before it is listed.
     """
     own = os.geteuid()
     os.lchown(source, own, -1)  # moving a directory changes it
@@ -21,7 +21,8 @@ def seal(source: str, target: str) -> int:
         raise OSError(errno.ENOTDIR, "the build has replaced its directory")
     pending, size_bytes, count = [target], 0, 0
     while pending:
-        status = os.lstat(path := pending.pop())
+        path = pending.pop()
+        status = os.lstat(path)
         size_bytes += status.st_blocks * 512
         if stat.S_ISDIR(status.st_mode):
             os.lchown(path, own, -1)

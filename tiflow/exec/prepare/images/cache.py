@@ -38,7 +38,7 @@ from tiflow.spec.model import Python
 
 PULLS_MAX = 4  #: images that are pulled or unpacked at the same time
 RESOLVED_MAX = 1_000  #: jobs for which the image behind a name is remembered
-REMEMBERED_S = 60.0  #: time for which a failed pull holds for further tasks of its job
+REMEMBERED_S = 60.0  #: how long the error of a failed pull is reused for later tasks of its job
 POLL_S = 0.02
 STOP_S_MAX = 5.0  #: time that a stopped pull gets to clean up
 OUTPUT_BYTES_MAX = 1 << 20
@@ -56,12 +56,12 @@ class Images:
         self._directory = layout.images_dir(context.data_dir)
         self._work = SharedWork(context.tasks)
         self._turns = asyncio.Semaphore(PULLS_MAX)
-        #: by name. A canceled pull must have cleaned up before the next pull uses the same draft
+        #: By image name. A canceled pull must finish cleaning up before the next pull uses the same draft.
         self._drafts: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._sizes: dict[str, int] = {}  #: of the unpacked images in bytes, by id, least recently used first
+        self._sizes: dict[str, int] = {}  #: size of each unpacked image in bytes, by id, least recently used first
         self._resolved: dict[tuple[str, int], Image] = {}  #: by `spec.image` and job uid, oldest first
         self._failures: dict[tuple[str, int, int], Exception] = {}  #: by name, job uid and attempt
-        with suppress(OSError):  # there is none yet
+        with suppress(OSError):  # the directory does not exist yet
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
                 if not (re.fullmatch("[0-9a-f]{64}", found.name) and self._use(found.name)):
                     REMOVER.submit(remove_tree, found.path)
@@ -126,7 +126,7 @@ class Images:
     # ---- pulling
 
     async def _resolve(self, name: str, assignment: Assignment) -> None:
-        """Find the image behind a name. Each job does that anew, because the name may have moved in the engine."""
+        """Resolve a name to an image. This is repeated for each job, because the tag may have moved."""
         attempt = name, assignment.job_uid, assignment.attempt
         failed = self._failures.get(attempt)
         if failed is not None:
@@ -156,7 +156,7 @@ class Images:
                 log.info("image_failed", image=name, error=str(error))
                 raise error
             if os.fstat(output.fileno()).st_size > OUTPUT_BYTES_MAX:
-                raise CannotRun(f"image = {name}: its variables must have at most {OUTPUT_BYTES_MAX} bytes")
+                raise CannotRun(f"image = {name}: its variables must be at most {OUTPUT_BYTES_MAX} bytes")
             image = json.decode(os.pread(output.fileno(), OUTPUT_BYTES_MAX, 0), type=Image)
         if image.id not in self._sizes:
             log.info("image_unpacked", image=name, id=image.id)
@@ -167,7 +167,7 @@ class Images:
     async def _run_pull(self, name: str, draft: str, output: IO[bytes], errors: IO[bytes]) -> int:
         """Return the exit code of `pull.main`. Without a `draft`, it only looks for the image, which needs no space.
         Raises NoSpace, OSError."""
-        # a pull stops before the reserve is reached, at which tasks are killed
+        # a pull stops before the disk reserve is reached, because tasks are killed at that point
         needed_bytes = 2 * self._context.config.retention.disk_reserve.bytes
         engine = self._context.image_engine
         arguments = str(os.getpid()), engine, name, self._directory, draft, str(self._config.cache_size.bytes)
@@ -193,7 +193,7 @@ class Images:
         return process.returncode
 
     def _evict(self, bytes_max: int, spared: str = "") -> None:
-        """Remove the least recently used images that are not in use, until the rest has at most `bytes_max`."""
+        """Remove the least recently used images that are not in use, until the rest fits in `bytes_max`."""
         used = set()
         for assignment in self._in_use():
             if assignment.container is not None:
@@ -223,13 +223,13 @@ def _stop(process: "subprocess.Popen[bytes]") -> None:
 
 
 def _remove_renamed(path: str) -> None:
-    sync_directory(os.path.dirname(path))  # a half of it must not look complete after a power cut
+    sync_directory(os.path.dirname(path))  # a half-removed image must not look complete after a power cut
     remove_tree(path)
 
 
 def _failure(name: str, exit_code: int, errors: IO[bytes]) -> Exception:
     """Return the exception for a failed pull, with the last message of the engine. A retry may help, because engines
-    do not tell a missing image from a registry that is down."""
+    do not distinguish a missing image from a registry that is down."""
     start = max(0, os.fstat(errors.fileno()).st_size - MESSAGE_BYTES_MAX)
     text = os.pread(errors.fileno(), MESSAGE_BYTES_MAX, start).decode(errors="replace")
     reason = " ".join(redact(text).rpartition("Error: ")[2].split()) or f"the pull ended with code {exit_code}"

@@ -26,8 +26,9 @@ _DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def variables(image: Image, of_tasks: Mapping[str, str], *, owns_files: bool) -> dict[str, str]:
-    """Return the variables that replace `of_tasks`, the variables of the executor's other tasks. `owns_files`:
-    whether tasks have the uid of the executor, and so can write everywhere in the container."""
+    """Return the variables that a container uses instead of `of_tasks`, the variables of tasks without an image.
+
+    `owns_files` means that tasks run with the executor's uid, and so can write anywhere in the container."""
     env = {name: value for name, value in of_tasks.items() if not any(fnmatchcase(name, one) for one in _OF_MACHINE)}
     env["PATH"] = _DEFAULT_PATH
     env["HOME"] = "/root" if owns_files else "/tmp"
@@ -39,7 +40,7 @@ def variables(image: Image, of_tasks: Mapping[str, str], *, owns_files: bool) ->
 
 
 def for_functions(env: Mapping[str, str], results_url: str) -> tuple[dict[str, str], list[Mount]]:
-    """Return the further variables and mounts of a worker process: the executor's tiflow with its dependencies, and
+    """Return the extra variables and mounts of a worker process: the executor's tiflow with its dependencies, and
     the shared store into which the process writes large results."""
     mounts = [Mount(os.path.dirname(tiflow.__file__), f"{image_entry.OWN_CODE}/tiflow")]
     own_path = [image_entry.OWN_CODE]
@@ -75,14 +76,16 @@ class _CdiSpec(Struct, rename="camel"):
 
 
 def for_gpus(env: Mapping[str, str]) -> tuple[dict[str, str], list[Mount]]:
-    """Return the further variables and mounts of a task with GPUs: the files of NVIDIA's driver, which must have the
-    version of the kernel module. Images for AMD have their own libraries. Raises CannotRun, OSError."""
+    """Return the extra variables and mounts of a task with GPUs. Raises CannotRun, OSError.
+
+    These are NVIDIA's driver files, which must match the version of the kernel module. Images for AMD include their
+    own libraries."""
     if not os.path.exists(NVIDIA_DEVICE):
         return {}, []
     mounts = []
     for one in _nvidia_spec().container_edits.mounts:
         mounts.append(Mount(one.host_path, one.container_path))
-        # programs load a library by a shorter name, for which a container runtime would run ldconfig
+        # programs load a library by a shorter name, which a container runtime would create by running ldconfig
         library = Path(one.host_path).resolve()
         stem, is_library, _ = library.name.partition(".so")
         if is_library:

@@ -24,7 +24,7 @@ from tiflow.base.values import show_bytes
 from tiflow.exec.linux import procs, syscalls
 from tiflow.exec.linux.trees import remove_tree
 
-ENTRY_BYTES = 4_096  #: the least that a file or a directory counts towards the size of an image
+ENTRY_BYTES = 4_096  #: minimum size that a file or directory counts toward the size of an image
 NO_SPACE, TOO_LARGE, MISSING = 3, 4, 5  #: exit codes
 
 
@@ -130,7 +130,7 @@ def _add(engine: Engine, image: Image, directory: str, draft: str, bytes_max: in
     with open(f"{path}/size", "w") as file:
         file.write(str(size_bytes))
         file.flush()
-        syscalls.checked(syscalls.libc.syncfs(file.fileno()), "syncfs")  # a half must not look complete
+        syscalls.checked(syscalls.libc.syncfs(file.fileno()), "syncfs")  # a partial image must not look complete
     try:
         os.rename(path, f"{directory}/{image.id}")
     except OSError as error:
@@ -157,7 +157,7 @@ def unpack(archive: IO[bytes], root: str, bytes_max: int) -> int:
                 raise tarfile.TarError(f"the entry {entry.name!r} leads out of the image")
             size_bytes += max(entry.size, ENTRY_BYTES)
             if size_bytes > bytes_max:
-                sys.stderr.write(f"Error: it must have at most {show_bytes(bytes_max)} (images.cache-size)\n")
+                sys.stderr.write(f"Error: it must be at most {show_bytes(bytes_max)} (images.cache-size)\n")
                 sys.exit(TOO_LARGE)
             if entry.isdir():
                 path.mkdir()

@@ -1,4 +1,4 @@
-"""Replaces tiflow in the Python programs that a task with `packages` or `image` starts, by PYTHONPATH."""
+"""A stub on PYTHONPATH that loads tiflow in Python programs started by a task with `packages` or `image`."""
 
 import os
 import sys
