@@ -586,7 +586,7 @@ def test_the_error_names_a_module_that_executors_cannot_import(client: tiflow.Cl
     ("options", "words"),
     [
         ({"client_ttl_s": 0.5}, r"client_ttl_s = 0\.5: must be between 1 and 86400"),
-        ({"workers": 3}, "unexpected keyword argument .workers.; the names are"),
+        ({"workers": 3}, "unexpected keyword argument .workers.; valid names are"),
         ({"selectors": ["a=b=c"]}, "selectors"),
     ],
 )

@@ -6,7 +6,7 @@ processes must start quickly, so each module imports as little as it can, and th
 - `values` parses durations, sizes and addresses, and `toml` reads TOML files. Their errors name the key, the value
   and the remedy. `terminal` formats numbers for people.
 - `files` writes files atomically. `shared_store` reads and writes the store of results that all executors share.
-  `stderr` writes the last words of a process without blocking.
+    `stderr` writes the final output of a process without blocking.
 - `clock` is the wall clock, which tests replace. `ids` generates ids, and `parts` splits large data into messages.
 - `grpc_channel` is the one place that creates gRPC channels, and `threads` marks the threads of the client.
 - `startup` defers imports, `entry_points` finds plug-ins, and `systems` checks what this installation can do.

@@ -15,6 +15,8 @@ class SystemClock:
 
 
 def proven_offset_ms(least_ms: float, most_ms: float) -> int:
-    """Return the value nearest to 0 between the bounds of a measured clock difference. The bounds are a round trip
-    apart, so a slow answer never looks like a wrong clock."""
+    """Return the value closest to 0 between the bounds of a measured clock offset.
+
+    The bounds are one round trip apart, so a slow reply never looks like a wrong clock.
+    """
     return round(min(max(0, least_ms), most_ms))

@@ -16,11 +16,13 @@ _LENGTHS = dict(zip((*range(0xC4, 0xCA), *range(0xD9, 0xE0)), (1, 2, 4) * 3 + (2
 
 
 def array_length(data: bytes) -> int:
-    """Return the number of entries that an array announces; 0 for other values."""
+    """Return the length in the header of an array, or 0 for other values."""
     first = data[0] if data else 0
     if first in (0xDC, 0xDD):
         return int.from_bytes(data[1 : 1 + _LENGTHS[first]], "big")
-    return first & 0x0F if first & 0xF0 == 0x90 else 0
+    if first & 0xF0 == 0x90:
+        return first & 0x0F
+    return 0
 
 
 def has_more_values(encoded: bytes | Raw, limit: int = VALUES_MAX) -> bool:

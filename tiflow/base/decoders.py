@@ -1,7 +1,7 @@
-"""Decoders for types that several threads may use first at the same time.
+"""Creates msgspec decoders safely when several threads may use a type for the first time at once.
 
-msgspec stores the description of a Struct in its class before it is complete. Another thread that uses it then ends
-the process with a segmentation fault.
+msgspec stores the description of a Struct in its class before the description is complete. If another thread uses it
+at that moment, the process crashes with a segmentation fault.
 """
 
 import threading

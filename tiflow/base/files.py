@@ -28,16 +28,16 @@ def sync_directory(path: str | os.PathLike[str]) -> None:
 def atomic_writer(
     path: str | os.PathLike[str], *, mode: int = 0o600, durable: bool = True, replaces: bool = True
 ) -> Iterator[BufferedRandom]:
-    """Open a draft, which becomes the file `path` when the block ends without an error. Raises OSError.
+    """Open a temporary file that is renamed to `path` if the block ends without an error. Raises OSError.
 
     Readers see the old file or the complete new one. Several threads or processes may write the same path. A crash
-    can leave the draft behind, as `.NAME.RANDOM.tmp`; NAME is cut to 56 characters.
+    can leave the temporary file behind, as `.NAME.RANDOM.tmp`; NAME is cut to 56 characters.
 
     Args:
         path: The file. Its directory must exist.
         mode: The permissions of the new file, before the umask.
         durable: Whether the file must survive a power cut.
-        replaces: Whether an existing file is replaced. Otherwise the draft is discarded.
+        replaces: Whether an existing file is replaced. If not, the temporary file is discarded.
     """
     directory, name = os.path.split(path)
     draft = os.path.join(directory, f".{name[:56]}.{os.urandom(6).hex()}.tmp")
@@ -61,7 +61,7 @@ def atomic_writer(
 
 def memory_file(name: str) -> int:
     """Create a file in memory that can be sealed, and return its descriptor. Raises OSError."""
-    import ctypes  # builds of Python for old systems, such as that of conda-forge, lack `os.memfd_create`
+    import ctypes  # Python builds for old systems, such as conda-forge's, lack `os.memfd_create`
 
     fd: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
     if fd < 0:

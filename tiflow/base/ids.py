@@ -37,10 +37,10 @@ def is_new_id(job_id: str, now_ms: int) -> bool:
 
 @contextmanager
 def submission_token() -> Iterator[str]:
-    """Return the token of a submission, which may be repeated until the block ends. Thread-safe.
+    """Yield the token of a submission. The submission may be repeated until the block ends. Thread-safe.
 
-    Masters store only the newest submission of each client (`sched.apply.submissions`). So concurrent submissions
-    count as different clients, and later ones use their names again.
+    Masters store only the newest submission of each client (`sched.apply.submissions`). Concurrent submissions
+    therefore use different client names, and later submissions reuse those names.
     """
     try:
         pid, client, number = _idle_clients.pop()

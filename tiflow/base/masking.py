@@ -1,6 +1,6 @@
-"""Masks what looks like a secret in jobs, settings and logs, before they are shown. It knows only patterns.
+"""Masks anything that looks like a secret in jobs, settings and logs before they are shown. It only uses patterns.
 
-Masters apply them to texts of users, so each must take linear time.
+Masters apply the patterns to user-supplied text, so each pattern must run in linear time.
 """
 
 import re
@@ -27,9 +27,10 @@ _OPTION, _USER_OPTION = rf"--?[\w-]{{0,40}}?{_NAME}", r"(?:-u|--user|--proxy-use
 _QUOTED = r"""\\"[^"\n]*"|'[^'\n]*'|"(?:[^"\\\n]|\\.){0,4096}\""""
 _VALUE = rf"(?:{_QUOTED}|(?:[^\s&;]|[&;](?![\w-]{{1,40}}=|[\s&]|$))+)"
 _OWN_TOKEN = r"(?<![A-Za-z0-9])(t[a-z]_)[\w.-]{32,}"
-#: Each of the other patterns contains one of these. Most texts have none, and looking for them is ten times as fast.
+#: Every other pattern contains one of these clues. Most texts contain no clue, and checking for them is ten times as
+#: fast.
 _CLUES = (*_WORDS, "sig", "bearer ", "@", "-u")
-#: in a text; the first group of each is what precedes the secret
+#: patterns of secrets within a text; the first group of each pattern is what precedes the secret
 _PATTERNS = (
     r"()-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----(?s:.*?)(?:-----END [A-Z ]{0,20}PRIVATE KEY-----|\Z)",
     r"(?<!\S)([^\s:]{0,100}:)(?!//)\S+(?=@(?:\w{0,20}\(|/))",  # user:password@tcp(host), as in Go
@@ -55,12 +56,14 @@ def masked_settings(settings: Struct) -> Any:
 
 def masked(value: Any, name: str = "", depth: int = 0) -> Any:
     """Return a value for JSON, without binary fields, the values of variables, and what looks like a secret."""
-    if (depth := depth + 1) > SHOWN_DEPTH_MAX:
+    depth += 1
+    if depth > SHOWN_DEPTH_MAX:
         return MASK
     match value:
         case Struct():
             return {key: masked(one, key, depth) for key, one in asdict(value).items() if not isinstance(one, bytes)}
-        case dict() if name == "secrets":  # of a group: only names. In a config, this key is masked as a whole
+        # a group's `secrets` holds only names. In a config, this key is masked as a whole
+        case dict() if name == "secrets":
             return value
         case dict():
             return {
@@ -71,14 +74,16 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
             return [_masked_argument(before, one) or masked(one, "", depth) for before, one in pairwise(("", *value))]
         case str() if len(value) <= SHOWN_CHARS_MAX:
             return masked_text(value.replace(" ", "%20") if name == "url" else value)  # its password may have spaces
-    return value if value is None or isinstance(value, int | float) else MASK
+    if value is None or isinstance(value, int | float):
+        return value
+    return MASK
 
 
 def masked_text(text: str) -> str:
     text = redact(text)
     lowered = text.lower()
     has_clue = any(clue in lowered for clue in _CLUES) or ("_" in text and re.search(_OWN_TOKEN, text))
-    if text.isascii() and not has_clue:  # the patterns ignore the case of other letters in their own way
+    if text.isascii() and not has_clue:  # the patterns have their own case folding for non-ASCII letters
         return text
     for pattern in _PATTERNS:
         text = re.sub(pattern, rf"\1{MASK}", text)
@@ -92,8 +97,10 @@ def is_secret_key(key: str) -> bool:
 
 
 def is_secret_name(name: str) -> bool:
-    """Like `is_secret_key`, for a parameter or a field in the text of a call. There, the key of an object or
-    of a row is shown, because it tells which item has failed. A key of an unknown kind is masked."""
+    """Like `is_secret_key`, but for a parameter or a field in the preview of a call.
+
+    The key of an object or a row is shown there, because it tells which item failed. Other kinds of keys are masked.
+    """
     return is_secret_key(re.sub(_IDENTIFYING_KEY, "", name))
 
 
@@ -107,4 +114,6 @@ def _masked_argument(before: Any, argument: Any) -> str:
         return ""
     if re.fullmatch(_USER_OPTION, before) and ":" in argument:
         return f"{argument.partition(':')[0]}:{MASK}"
-    return MASK if re.fullmatch(rf"(?i){_OPTION}", before) else ""
+    if re.fullmatch(rf"(?i){_OPTION}", before):
+        return MASK
+    return ""

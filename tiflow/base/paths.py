@@ -1,6 +1,6 @@
-r"""Converts the paths of a client to those of executors, which run Linux. Only on Windows do they differ.
+r"""Converts client paths to paths for executors, which run Linux. The two differ only for Windows clients.
 
-`C:\shop` becomes `/C:/shop`. Executors do not have that directory, like most directories of any other client.
+`C:\shop` becomes `/C:/shop`. That directory does not exist on the executors, like most directories of any client.
 """
 
 import os
@@ -12,17 +12,19 @@ def with_slashes(path: str) -> str:
 
 
 def for_executors(path: str) -> str:
-    """Return a path as a job has it in the cluster."""
-    return f"/{with_slashes(path)}" if os.path.splitdrive(path)[0] and path[0] != "/" else path
+    """Return a path in the form that job specs use."""
+    if os.path.splitdrive(path)[0] and path[0] != "/":
+        return f"/{with_slashes(path)}"
+    return path
 
 
 def is_of_executors(path: str | os.PathLike[str]) -> bool:
-    """Whether a Windows client names a place on the executors, as `/bin/sh`. It must not get a drive."""
+    """Whether a Windows client's path refers to the executors, like `/bin/sh`. No drive may be added to it."""
     return os.sep != "/" and with_slashes(os.fspath(path)).startswith("/") and not os.path.splitdrive(path)[0]
 
 
 def absolute(path: str | os.PathLike[str], directory: str = "") -> str:
-    """Return the absolute, normal form of a path that tasks use. `directory`: default: the current one."""
+    """Return the absolute, normalized form of a path that tasks use. `directory` defaults to the current one."""
     if is_of_executors(path):
         return posixpath.normpath(with_slashes(os.fspath(path)))
     return os.path.abspath(os.path.join(directory, path))

@@ -1,9 +1,9 @@
 """A shared store of results: a directory that all machines mount (file:///…) or an object store (s3://…).
 
-URLs are those of fsspec, which is imported at the first use. Its errors are raised as OSError, so that a task whose
+URLs are handled by fsspec, which is imported on first use. Its errors are raised as OSError, so that a task whose
 result cannot be stored is retried.
 
-The URL of the store may have a login. Viewers can read the URLs of results, so those are built on the redacted URL.
+The store's URL may contain credentials. Viewers can read result URLs, so these are built from the redacted URL.
 """
 
 import os
@@ -38,18 +38,18 @@ def check_url(url: str, key: str) -> None:
 
 
 def is_directory(name: str) -> bool:
-    """Whether a cluster can have its results in this directory of a store. "" is the top of the store."""
+    """Whether a cluster may store its results in this directory of a store. "" is the root of the store."""
     return re.fullmatch(r"(cluster-[0-9a-f]{1,32})?", name) is not None
 
 
 def directory_of(base: str, url: str) -> str:
-    """Return the directory of the store that a reported URL names; "" if it names none."""
+    """Return the directory of the store that a reported URL refers to, or "" if there is none."""
     name = url.removeprefix(f"{redact(base).rstrip('/')}/").partition("/")[0]
     return name if is_directory(name) else ""
 
 
 def job_url(base: str, directory: str, job_uid: int) -> str:
-    """Return the URL below which the results of a job are."""
+    """Return the URL under which a job's results are stored."""
     return "/".join(filter(None, (base.rstrip("/"), directory, str(job_uid))))
 
 
@@ -75,12 +75,13 @@ def put(url: str, data: bytes) -> None:
             files.pipe_file(path, data)  # object stores write atomically
     except Exception as error:  # noqa: BLE001  fsspec's backends raise errors of their own
         failure = OSError(redact(f"the result ({len(data)} bytes) cannot be written to {url}: {error}", url))
-        failure.errno = getattr(error, "errno", None)  # callers wait for room; as a cause, it would show the login
+        # callers wait if the store is full; chaining the error would reveal credentials
+        failure.errno = getattr(error, "errno", None)
         raise failure from None
 
 
 def get(url: str, size_bytes: int) -> bytes:
-    """Read an object of a known size. Tasks write to the store, so anything may be in its place.
+    """Read an object of a known size. Tasks can write to the store, so the object may have been replaced by anything.
 
     Raises:
         FileNotFoundError: There is no regular file or object of this size.

@@ -1,4 +1,4 @@
-"""A faster start of processes."""
+"""Helpers that make processes start faster."""
 
 import gc
 import sys
@@ -10,9 +10,10 @@ from typing import Any
 
 @contextmanager
 def importing() -> Iterator[None]:
-    """Exclude the modules that the block imports from garbage collection, and all objects that exist already.
+    """Exclude all existing objects, and the modules that the block imports, from garbage collection.
 
-    Modules live as long as the process, but would be searched for garbage during the import and at exit."""
+    Modules live as long as the process, but the collector would still scan them during the import and at exit.
+    """
     before, enabled = len(sys.modules), gc.isenabled()
     gc.disable()
     try:

@@ -1,4 +1,4 @@
-"""The last output of a process, which must end even if its stderr is not read.
+"""Writes the final output of a process without blocking, so that it can exit even if its stderr is not read.
 
 Standard library only, and no threads: the guardian imports this.
 """

@@ -1,5 +1,8 @@
-"""What an installation can do. Clients run on Linux, macOS and Windows. Masters and executors need Linux, and more
-packages than `tiflow-client` installs."""
+"""Checks what this installation can do.
+
+Clients run on Linux, macOS and Windows. Masters and executors need Linux, and more packages than `tiflow-client`
+installs.
+"""
 
 import os
 import sys
@@ -15,7 +18,7 @@ _CLIENT_DIRECTORY = "tiflow_client"  #: contains this package in the distributio
 
 
 def require_linux(what: str, remedy: str) -> None:
-    """Raises FailedPrecondition."""
+    """Raise FailedPrecondition unless this system is Linux."""
     if sys.platform != "linux":
         system = _NAMES.get(sys.platform, sys.platform)
         raise FailedPrecondition(f"{what} needs Linux, and this is {system}; {remedy}")

@@ -1,7 +1,7 @@
 """The environment variables that describe the running task, such as TIFLOW_JOB_ID.
 
-Async calls that share a process (`calls_per_worker`) cannot have them in `os.environ`. Each of those calls has its
-variables in its `contextvars` context instead.
+Async calls that share a process (`calls_per_worker`) cannot keep these variables in `os.environ`. Each such call
+keeps them in its `contextvars` context instead.
 """
 
 import os

@@ -13,7 +13,9 @@ def size(number: int) -> str:
 
 def cores(number: float) -> str:
     """Format a number of cores: `0.05`, `1.5`, `128`."""
-    return f"{round(number, 2):g}" if number < 100 else f"{number:.0f}"
+    if number < 100:
+        return f"{round(number, 2):g}"
+    return f"{number:.0f}"
 
 
 def known_size(number: int | None) -> str:
@@ -31,4 +33,6 @@ def span(seconds: float) -> str:
     if minutes < 60:
         return f"{minutes}m{rest_s:02}s"
     hours, minutes = divmod(minutes, 60)
-    return f"{hours}h{minutes:02}m" if hours < 24 else f"{hours // 24}d{hours % 24:02}h"
+    if hours < 24:
+        return f"{hours}h{minutes:02}m"
+    return f"{hours // 24}d{hours % 24:02}h"

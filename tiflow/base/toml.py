@@ -21,7 +21,9 @@ def read_toml(path: str, key: str) -> dict[str, Any]:
     try:
         return tomllib.loads(Path(path).read_text(encoding="utf-8-sig"))
     except OSError as error:
-        raise InvalidArgument(f"{key} = {path}: cannot be read ({error.strerror}); name an existing file") from None
+        raise InvalidArgument(
+            f"{key} = {path}: cannot be read ({error.strerror}); specify an existing file"
+        ) from None
     except UnicodeDecodeError:
         raise InvalidArgument(f"{path}: is not UTF-8 text; write it as TOML") from None
     except tomllib.TOMLDecodeError as error:
@@ -49,7 +51,7 @@ def suggest(key: str, known: Iterable[str], prefix: str = "") -> str:
 
 
 def type_error(error: msgspec.ValidationError, tree: Any, where: Where) -> InvalidArgument:
-    """Convert an error of msgspec into terms of TOML, with the key and its value."""
+    """Rephrase a msgspec error in TOML terms, with the key and its value."""
     text, _, at = str(error).partition(" - at `$")
     text = text.replace(" | null`", "`")  # TOML has no null: a key is omitted instead
     at = at.removesuffix("`").removeprefix(".")

@@ -11,7 +11,7 @@ from zlib import crc32
 
 from tiflow.errors import InvalidArgument, redact
 
-DEFAULT_ADDRESS = "127.0.0.1:10240"  #: of a master
+DEFAULT_ADDRESS = "127.0.0.1:10240"  #: default address of a master
 OFFSET_MS_MAX = 500  #: a larger difference between two clocks is reported
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
@@ -84,7 +84,8 @@ def show_bytes(size: int) -> str:
 
 def show_offset(offset_ms: int) -> str:
     """Return, for example, "3.2 s ahead of"."""
-    return f"{abs(offset_ms) / 1_000:.1f} s {'ahead of' if offset_ms > 0 else 'behind'}"
+    direction = "ahead of" if offset_ms > 0 else "behind"
+    return f"{abs(offset_ms) / 1_000:.1f} s {direction}"
 
 
 def show_duration(duration_ms: int) -> str:
@@ -143,7 +144,7 @@ def address_port(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
-@lru_cache  # clients ask for each call
+@lru_cache  # clients call this for every request
 def is_local_address(address: str) -> bool:
     """Whether an address can be reached only from this machine."""
     return is_loopback(address_host(address))
@@ -151,7 +152,9 @@ def is_local_address(address: str) -> bool:
 
 def format_address(host: str, port: int) -> str:
     """Format an address so that `parse_address` can read it."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    if ":" in host:
+        return f"[{host}]:{port}"
+    return f"{host}:{port}"
 
 
 def parse_addresses(value: str | Iterable[str], key: str) -> tuple[str, ...]:
@@ -193,7 +196,7 @@ def split_commas(value: str | Iterable[str]) -> list[str]:
 
 
 def check_character(digits: str) -> str:
-    """Return the letter that ends a generated id. It is no hexadecimal digit, so no number or hash looks like one."""
+    """Return the last letter of a generated id. It is never a hex digit, so no number or hash looks like an id."""
     return "ghjkmnpqrstvwxyz"[crc32(digits.encode()) % 16]
 
 
@@ -207,6 +210,8 @@ def elided(text: str, chars_max: int) -> str:
 
 def show(value: Any) -> str:
     """Format a value as in a settings file, redacted and cut to 80 characters."""
-    value = value[:8_192] if isinstance(value, str) else value  # it may have megabytes
+    value = value[:8_192] if isinstance(value, str) else value  # the string may be megabytes long
     text = redact(json.dumps(value, ensure_ascii=False, default=str)).encode(errors="backslashreplace").decode()
-    return text if len(text) <= 80 else f"{text[:77]}..."
+    if len(text) <= 80:
+        return text
+    return f"{text[:77]}..."

@@ -1,4 +1,4 @@
-"""The lines of an audit log, and the check of their chain. Each line has the SHA-256 of the one before it."""
+"""Audit log lines, and the verification of their hash chain. Each line includes the SHA-256 of the previous one."""
 
 import hashlib
 from collections.abc import Iterable
@@ -6,42 +6,42 @@ from datetime import datetime
 
 from msgspec import Struct, json
 
-#: methods of lines that a master writes about its log. `object` of TRIMMED is the number of the oldest line that is
-#: kept, and `count` of LOST that of the lines that could not be written
+#: The methods of the lines that a master writes about the log itself. For TRIMMED, `object` is the number of the
+#: oldest line that is kept. For LOST, `count` is the number of lines that could not be written.
 STARTED, STOPPED, TRIMMED, LOST = "AuditStarted", "AuditStopped", "AuditTrimmed", "AuditLost"
-#: follows the lines that a power cut has damaged. Its `object` is their SHA-256, and it continues the chain of the
-#: last line before them
+#: Written after lines that a power cut damaged. Its `object` is the SHA-256 of the damaged lines, and it continues
+#: the chain from the last intact line.
 RECOVERED = "AuditRecovered"
-UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for example because its caller has hung up
+UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for example because the caller disconnected
 
 
 class AuditLine(Struct, frozen=True):
-    """A write, a refusal, or a reading of secrets, results or backups."""
+    """An audit log entry: a write, a rejected request, or a read of secrets, results or backups."""
 
-    number: int  #: position in the log of its master, from 1 on
-    time: datetime  #: in UTC
-    master: str  #: name of the master that has answered
+    number: int  #: position in the master's log, starting at 1
+    time: datetime  #: time of the request, in UTC
+    master: str  #: name of the master that handled the request
     kind: str  #: user, task, executor, master, unverified or stranger
     principal: str  #: name of the caller
-    proof: str  #: such as `token 3f9a1c07be52`, or `certificate` and its serial number
+    proof: str  #: how the caller authenticated, such as `token 3f9a1c07be52`, or `certificate` and a serial number
     peer: str  #: host of the caller
-    method: str  #: gRPC method or HTTP route; `*`: several
+    method: str  #: gRPC method or HTTP route; `*` if the line covers several
     object: str  #: id of the job, or name of the schedule, token, secret and so on
-    project: str  #: of that object
+    project: str  #: project of the object
     outcome: str  #: name of a gRPC status, such as OK or PERMISSION_DENIED; UNKNOWN if it may have taken effect
-    revision: int  #: of the replicated state afterwards
-    count: int  #: number of equal calls for which the line stands
-    previous: str  #: SHA-256 of the line before it, without its newline
+    revision: int  #: revision of the replicated state after the request
+    count: int  #: number of identical calls that the line represents
+    previous: str  #: SHA-256 of the previous line, without its newline
 
 
 class AuditCheck(Struct, frozen=True):
     """The result of checking the audit log of one master."""
 
-    master: str  #: its name
+    master: str  #: name of the master
     lines: int  #: number of lines that were read
-    head: str  #: SHA-256 of the last line; a copy elsewhere shows later whether the log was rewritten
-    problems: tuple[str, ...]  #: (): the log is intact
-    power_cuts: int = 0  #: number of times that the master has found the end of its log damaged, and has noted that
+    head: str  #: SHA-256 of the last line; keep a copy elsewhere to detect later whether the log was rewritten
+    problems: tuple[str, ...]  #: problems that were found; empty if the log is intact
+    power_cuts: int = 0  #: number of times that the master found the end of its log damaged, and recorded this
 
 
 decode_line = json.Decoder(AuditLine).decode
@@ -53,7 +53,7 @@ def digest(line: bytes) -> str:
 
 
 class _Damage:
-    """The lines from one that cannot be decoded on, and the state of the check before them."""
+    """A run of lines that begins with an undecodable line, and the state of the check before that run."""
 
     def __init__(self, problems: int, first: int, number: int, previous: str) -> None:
         self.problems = problems
@@ -62,7 +62,7 @@ class _Damage:
 
 
 def check_chain(master: str, lines: Iterable[bytes], head: str) -> AuditCheck:
-    """Check all lines of a master. `head` is the digest of the last one that it has written."""
+    """Check all of a master's lines. `head` is the digest of the last line that the master wrote."""
     problems: list[str] = []
     count, first, number, previous, oldest = 0, 0, 0, "", 1
     damage, power_cuts = None, 0

@@ -38,13 +38,14 @@ from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, MASTER_HOST, Prin
 
 CA: Final = "ca"
 HOSTS_MAX: Final = 64
-#: start of the validity of each certificate. The time of issue would make it useless if the signer's clock is ahead
+#: Start of every certificate's validity. Using the time of issue would break certificates if the signer's clock is
+#: ahead.
 VALID_FROM: Final = datetime(1970, 1, 1, tzinfo=UTC)
 CHAIN_MAX: Final = 8
 #: A serial number is this mark, the time of issue in milliseconds (48 bits), and 80 random bits. See
 #: `is_revoked`.
 _SERIAL_MARK: Final = 0x7469_666C
-_RENEWAL_PREFIX: Final = b"tiflow renewal\0"  #: keeps the signature from having a meaning in another protocol
+_RENEWAL_PREFIX: Final = b"tiflow renewal\0"  #: prevents the signature from being valid in another protocol
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
 
@@ -57,7 +58,7 @@ class Paths(NamedTuple):
 
 
 def create_authority(directory: Path, days: int) -> Path:
-    """Create `ca.pem` and `ca-key.pem`, and return the path of the former. Raises AlreadyExists if there is one."""
+    """Create `ca.pem` and `ca-key.pem`, and return the path of `ca.pem`. Raises AlreadyExists if a CA exists."""
     directory.mkdir(parents=True, exist_ok=True)
     target, key_target = _files(directory, CA)
     for path in (target, key_target):
@@ -112,7 +113,7 @@ class Authority:
         return cls(*_files(directory, CA), cluster)
 
     def reloaded(self) -> "Authority":
-        """Return the CA that its files hold now; itself if they have not changed. Raises FailedPrecondition."""
+        """Reload the CA from its files; return self if they have not changed. Raises FailedPrecondition."""
         with suppress(OSError):
             if self._read() == self._source:
                 return self
@@ -122,7 +123,8 @@ class Authority:
         return self.path.read_bytes(), self._key_path.read_bytes()
 
     def succeed(self, old: "Authority") -> None:
-        """Add a cross-certificate and the certificates of `old` to its file. Raises FailedPrecondition, OSError."""
+        """Add a cross-certificate and the certificates of `old` to this CA's file. Raises FailedPrecondition,
+        OSError."""
         if old.cross_certificates:
             raise FailedPrecondition(
                 f"{old.path}: is still being rotated in; first run `tiflow cert rotate {old.path.parent} --finish`"
@@ -145,7 +147,7 @@ class Authority:
         write_file(self.path, _joined([*self._trusted, cross_certificate, *old._trusted]), mode=0o644)
 
     def drop_predecessor(self) -> None:
-        """Remove the cross-certificate and its signer from its file. Raises OSError."""
+        """Remove the cross-certificate and the old CA from this CA's file. Raises OSError."""
         old_names = {one.issuer for one in self.cross_certificates}
         kept = [one for one in self._trusted if one not in self.cross_certificates and one.subject not in old_names]
         write_file(self.path, _joined(kept), mode=0o644)
@@ -154,7 +156,7 @@ class Authority:
         return _pem(self._key)
 
     def trusted(self) -> bytes:
-        """Return all certificates in its file as PEM, its own first, and nothing else that the file may contain."""
+        """Return the certificates in this CA's file as PEM, its own first. Any other content is left out."""
         return _joined(self._trusted)
 
     def sign(self, public_key: Any, principal: Principal, hosts: Sequence[str], validity: timedelta) -> bytes:
@@ -196,7 +198,7 @@ class Authority:
 def issue(
     directory: Path, principal: Principal, hosts: Sequence[str], days: int, cluster: str = DEFAULT_CLUSTER
 ) -> Paths:
-    """Create a certificate in the directory of a CA. Its files have the name of the principal.
+    """Create a certificate in the directory of a CA. The files are named after the principal.
 
     Raises:
         InvalidArgument: A name is invalid.
@@ -211,7 +213,7 @@ def issue(
 
 
 def public_key_of(key_path: Path) -> bytes:
-    """Return the public part of a key as DER. A missing key is created. Raises FailedPrecondition and OSError."""
+    """Return the public part of a key as DER, creating the key if needed. Raises FailedPrecondition and OSError."""
     if not key_path.exists():
         write_file(key_path, _pem(ec.generate_private_key(ec.SECP256R1())))
     try:
@@ -224,14 +226,18 @@ def public_key_of(key_path: Path) -> bytes:
 def load_public_key(data: bytes) -> ec.EllipticCurvePublicKey:
     """Decode what `public_key_of` returns. Raises InvalidArgument."""
     with suppress(ValueError, UnsupportedAlgorithm):
-        if isinstance(key := load_der_public_key(data), ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1":
+        key = load_der_public_key(data)
+        if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1":
             return key
     raise InvalidArgument("public_key: must be a key of the curve P-256, as DER")
 
 
 def prove_renewal(cert_path: Path, key_path: Path) -> bytes:
-    """Return a certificate, followed by a signature with its key. Unlike a handshake, this proves the possession of
-    the key even after the certificate has expired. Raises OSError, and InvalidArgument for a damaged key."""
+    """Return a certificate, followed by a signature made with its key.
+
+    Unlike a handshake, this proves possession of the key even after the certificate has expired. Raises OSError, or
+    InvalidArgument if the key is damaged.
+    """
     pem = cert_path.read_bytes()
     with suppress(ValueError, TypeError):
         key = load_pem_private_key(key_path.read_bytes(), None)
@@ -303,9 +309,11 @@ def is_key_of(key_pem: bytes, pem: bytes) -> bool:
 
 
 def is_revoked(principal: Principal, revoked_at_ms: int) -> bool:
-    """Whether the last revocation of its name applies to a certificate.
+    """Whether the latest revocation of a principal's name applies to its certificate.
 
-    An issuer's clock may be ahead, so a certificate of tiflow is newer only if its issuer knew the revocation."""
+    An issuer's clock may be ahead, so a certificate that tiflow issued counts as newer than the revocation only if
+    the issuer knew about the revocation.
+    """
     if principal.proof_id.startswith(f"{_SERIAL_MARK:x}"):
         return principal.issued_at_ms != revoked_at_ms + 1
     return principal.issued_at_ms <= revoked_at_ms

@@ -1,4 +1,4 @@
-"""Files that only their owner may read, and the check that no other user has planted a file."""
+"""Writes files that only their owner may read, and checks that no other user has planted a file."""
 
 import os
 import stat
@@ -16,9 +16,9 @@ def config_dir() -> Path:
 def check_trusted(path: str | Path, key: str) -> None:
     """Raise FailedPrecondition if another user of the machine could have chosen the content of a path.
 
-    The path, each directory above it and each link on the way must belong to this user or to root. Others must not
-    be able to write a file, or to replace entries of a directory above it. A group that the owner has allowed to
-    write is trusted, as Kubernetes needs it for `fsGroup`. The part of the path that does not exist is not checked.
+    The path, each directory above it and each link on the way must belong to this user or to root. Other users must
+    not be able to write the file, or to replace entries of a directory above it. Group write access is trusted,
+    because Kubernetes needs it for `fsGroup`. Any part of the path that does not exist is not checked.
     """
     if sys.platform == "win32":
         return
@@ -34,7 +34,7 @@ def check_trusted(path: str | Path, key: str) -> None:
             )
         try:
             status = part.lstat()
-        except OSError:  # whoever opens the path reports that
+        except OSError:  # the code that opens the path reports the error
             return
         if status.st_uid not in trusted:
             raise FailedPrecondition(
@@ -51,8 +51,11 @@ def check_trusted(path: str | Path, key: str) -> None:
 
 
 def _is_open_to_all(directory: Path) -> bool:
-    """Volumes of containers often have mode 0777, and no other user. In a sticky directory such as /tmp, only the
-    owner of an entry can replace it."""
+    """Whether all users can replace the entries of a directory.
+
+    Mount points are exempt, because container volumes often have mode 0777 and no other user. Sticky directories such
+    as /tmp are exempt, because only the owner of an entry can replace it.
+    """
     mode = directory.stat().st_mode
     is_writable = stat.S_ISDIR(mode) and mode & stat.S_IWOTH and not mode & stat.S_ISVTX
     return bool(is_writable) and not os.path.ismount(directory.resolve())
@@ -68,7 +71,7 @@ def write_file(path: Path, data: bytes, *, mode: int = 0o600, replaces: bool = T
 
 
 def write_output(path: Path, data: bytes) -> None:
-    """Write a file that a user has named. A link, a pipe or a device is written to, not replaced. Raises OSError."""
+    """Write to a user-specified path. A link, a pipe or a device is written to, not replaced. Raises OSError."""
     if not is_special(path):
         write_file(path, data)
         return
@@ -77,5 +80,5 @@ def write_output(path: Path, data: bytes) -> None:
 
 
 def is_special(path: Path) -> bool:
-    """Whether something other than a regular file has this name."""
+    """Whether the path exists and is not a regular file."""
     return path.is_symlink() or (path.exists() and not path.is_file())

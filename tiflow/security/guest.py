@@ -1,8 +1,8 @@
-"""The certificate of clients that have none. It proves nothing: its key is public on purpose.
+"""The certificate that clients present if they do not have one. It proves nothing: its key is deliberately public.
 
-A gRPC server in Python either demands a certificate from all clients or looks at none. So that one port can serve
-certificates and tokens, clients with a token present this one. Servers accept it in the handshake, and take an
-identity only from a certificate that their CA has signed (`Tls.identify`). It must never change.
+A gRPC server in Python either requires a certificate from every client or ignores all certificates. To let one port
+accept both certificates and tokens, clients with a token present this certificate. Servers accept it in the
+handshake, but take an identity only from a certificate that their CA signed (`Tls.identify`). It must never change.
 """
 
 import base64
@@ -22,6 +22,6 @@ AiEAr45gjeU0WQU1oCd36pwTyXyGEfReZmyd3aOUHD78zqA=
 
 
 def key() -> bytes:
-    """Return its key as PEM: the number 2 on the curve P-256. tiflow-client has no `cryptography` to encode it."""
+    """Return the guest key as PEM: the number 2 on curve P-256. tiflow-client lacks `cryptography` to encode it."""
     pkcs8 = bytes.fromhex("3041020100301306072a8648ce3d020106082a8648ce3d030107042730250201010420") + (2).to_bytes(32)
     return b"-----BEGIN PRIVATE KEY-----\n%b-----END PRIVATE KEY-----\n" % base64.encodebytes(pkcs8)

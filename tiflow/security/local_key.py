@@ -1,4 +1,4 @@
-"""How masters and executors prove who they are on loopback, without TLS: by a key that only their user can read."""
+"""Authenticates masters and executors on loopback without TLS, using a key that only their OS user can read."""
 
 import hmac
 import os
@@ -13,12 +13,12 @@ from tiflow.errors import FailedPrecondition, Unauthenticated
 from tiflow.security.files import config_dir, write_file
 from tiflow.security.principal import Principal
 
-MARK = "tiflow-process/"  #: begins the proof in the user agent, the only header that gRPC adds to all calls
+MARK = "tiflow-process/"  #: prefix of the proof in the user agent, the only header that gRPC adds to all calls
 KEY_BYTES = 32
 
 
 class LocalKey(Struct, frozen=True, tag=True):
-    """The credentials of a process without TLS. It has the methods of `Tls` that channels need."""
+    """The credentials of a process without TLS. This class provides the `Tls` methods that channels need."""
 
     path: str
     kind: str
@@ -26,7 +26,7 @@ class LocalKey(Struct, frozen=True, tag=True):
 
     @classmethod
     def load(cls, kind: str, name: str) -> Self:
-        """Create the key of this user if there is none. Raises FailedPrecondition."""
+        """Load this user's key, creating it if necessary. Raises FailedPrecondition."""
         path = (config_dir() / "local-key").absolute()
         try:
             _create(path)
@@ -35,7 +35,8 @@ class LocalKey(Struct, frozen=True, tag=True):
         return cls(str(path), kind, name)
 
     def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
-        """The proof is valid for one port, so that a process which takes a free one cannot use it elsewhere."""
+        """The proof is valid for a single port, so a process that takes over a free port cannot reuse it
+        elsewhere."""
         if not is_local_address(address):
             return []
         claim = f"{self.kind}/{self.name}"

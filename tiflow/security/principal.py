@@ -1,4 +1,4 @@
-"""Principals: the callers of a cluster, as far as they are proven."""
+"""Principals: the authenticated identities of a cluster's callers."""
 
 from typing import Final
 from urllib.parse import parse_qs, quote, unquote, urlencode, urlsplit
@@ -14,7 +14,7 @@ MASTER, EXECUTOR, USER, TASK = "master", "executor", "user", "task"
 #: any caller of a master that runs with `insecure`. No other master accepts this kind
 UNVERIFIED: Final = "unverified"
 
-ROLES: Final = ("viewer", "submitter", "operator", "admin")  #: each includes those before it
+ROLES: Final = ("viewer", "submitter", "operator", "admin")  #: each role includes the roles before it
 VIEWER, SUBMITTER, OPERATOR, ADMIN = ROLES
 METRICS, JOIN = "metrics", "join"  #: roles of tokens that have a single purpose
 #: the proof of an executor that asks for a new certificate. Its old certificate may have expired
@@ -30,16 +30,17 @@ class Principal(Struct, frozen=True, cache_hash=True):
 
     kind: str  #: master, executor, user, task or unverified
     name: str  #: shown in the history of jobs and in the audit log
-    role: str = ""  #: of users and tasks
-    projects: tuple[str, ...] = ()  #: to which the role is limited; (): all
-    proof: str = ""  #: token, certificate, local (see `local_key`) or task; "": none
+    role: str = ""  #: role of a user or a task
+    projects: tuple[str, ...] = ()  #: projects to which the role is limited; empty means all projects
+    proof: str = ""  #: token, certificate, local (see `local_key`) or task; "" if unauthenticated
     proof_id: str = ""  #: id of the token, or serial number of the certificate
-    issued_at_ms: int = 0  #: of the certificate, for revocations; masters sign with the time just after the last one
-    expires_at_ms: int = 0  #: 0: never
+    #: issue time of the certificate, for revocations; masters use the time just after the last revocation
+    issued_at_ms: int = 0
+    expires_at_ms: int = 0  #: 0 means never
     key_id: str = ""  #: digest of the public key in the certificate
 
     def has_role(self, role: str) -> bool:
-        """Whether it has one of ROLES, or a higher one."""
+        """Whether the principal has this role from ROLES, or a higher role."""
         return self.kind in (MASTER, UNVERIFIED) or self.role in ROLES[ROLES.index(role) :]
 
     def sees(self, project: str) -> bool:
@@ -47,13 +48,15 @@ class Principal(Struct, frozen=True, cache_hash=True):
 
     @property
     def default_project(self) -> str:
-        """The default project if it may see that, or else its only project; "": it has several."""
+        """The default project if the principal may see it, or else its only project; "" if it has several."""
         if self.sees(DEFAULT_PROJECT):
             return DEFAULT_PROJECT
-        return self.projects[0] if len(self.projects) == 1 else ""
+        if len(self.projects) == 1:
+            return self.projects[0]
+        return ""
 
     def check_sees(self, project: str, what: str) -> None:
-        """Raise PermissionDenied unless `what`, which belongs to `project`, is in one of its projects."""
+        """Raise PermissionDenied unless the principal may see `project`. `what` names the object in the error."""
         if not self.sees(project):
             raise PermissionDenied(
                 f"{what}: not allowed, because {self} is limited to the projects {', '.join(self.projects)}; ask an "
@@ -68,10 +71,10 @@ class Caller(Struct, frozen=True):
     """The sender of one request."""
 
     principal: Principal
-    peer: str = ""  #: its host
-    timeout_s: float = float("inf")  #: time that it waits for the answer, in seconds
-    forwarded: str = ""  #: name of the master that has sent the request; "": none
-    project: str = ""  #: the project that its environment or context has chosen; "": none
+    peer: str = ""  #: host of the caller
+    timeout_s: float = float("inf")  #: how long the caller waits for the reply, in seconds
+    forwarded: str = ""  #: name of the master that forwarded the request; "" if it was not forwarded
+    project: str = ""  #: the project that the caller's environment or context selects, or ""
     accepts_stale: bool = False  #: whether a follower may answer from its own copy
 
     @property
@@ -80,7 +83,8 @@ class Caller(Struct, frozen=True):
 
     @property
     def current_project(self) -> str:
-        """The project that a job id or schedule name without a project refers to; "": the caller must name one."""
+        """The project of job ids and schedule names that have no project prefix; "" if the caller must specify
+        one."""
         if self.project not in ("", DEFAULT_PROJECT):
             return self.project
         return self.principal.default_project
@@ -94,7 +98,7 @@ def check_role(role: str, projects: tuple[str, ...], roles: tuple[str, ...] = RO
     if role not in roles:
         raise InvalidArgument(f"role = {show(role)}: must be one of {', '.join(roles)}")
     if projects and role not in (VIEWER, SUBMITTER, OPERATOR):
-        raise InvalidArgument(f"role = {role}: applies to the whole cluster; name no projects")
+        raise InvalidArgument(f"role = {role}: applies to the whole cluster; do not specify projects")
     if len(projects) > PROJECTS_MAX:
         raise InvalidArgument(f"projects: must be at most {PROJECTS_MAX}, got {len(projects)}")
     for project in projects:

@@ -27,15 +27,18 @@ from tiflow.security.principal import (
 
 
 class Right(Struct, frozen=True, cache_hash=True):
-    """Who may call a method, besides masters. From `job` on, the attributes name fields of its request."""
+    """Who may call a method, besides masters. `job` and the attributes after it hold names of request fields."""
 
-    role: str = ""  #: the lowest role of users and tasks; "": none
-    also: tuple[str, ...] = ()  #: EXECUTOR, METRICS, JOIN, or TASK: a canceled one, which is a viewer, cleans up
+    role: str = ""  #: the lowest role that a user or a task needs; "" if no role is allowed
+    #: other allowed callers: EXECUTOR, METRICS, JOIN, or TASK (so that a canceled task, now a viewer, can clean up)
+    also: tuple[str, ...] = ()
     is_open: bool = False  #: whether strangers may use this route
     joins: bool = False  #: whether strangers may call this method while joining is open
-    shows_all: bool = False  #: whether it shows all projects, so that callers who are limited to some may not use it
-    is_audited: bool = False  #: whether the audit log has it although it only reads
-    repeats: bool = False  #: whether it writes so often that the audit log counts equal calls
+    #: whether the method shows all projects, so that callers limited to some projects may not use it
+    shows_all: bool = False
+    is_audited: bool = False  #: whether the method is audited even though it only reads
+    #: whether the method is called so often that the audit log merges identical calls into a count
+    repeats: bool = False
     submits: bool = False  #: whether it counts as a submission
     job: str = ""  #: id of a job that must be in the caller's projects
     uid: str = ""  #: uid of such a job
@@ -60,7 +63,7 @@ _CHANGE_MEMBER = Right(SUBMITTER, is_audited=True, job="id")
 RIGHTS: Final = {
     # ---- the session of an executor with the leader
     "Sessions/Session": Right(also=(EXECUTOR,)),
-    # ---- the port of an executor. All callers but masters show a ticket for the job
+    # ---- the port of an executor. All callers except masters present a ticket for the job
     "Executor/Identify": _VIEW,
     "Executor/FetchResult": _READ_EXECUTOR,
     "Executor/FetchStored": Right(VIEWER, uid="task.job_uid"),
@@ -182,7 +185,7 @@ RIGHTS: Final = {
 
 
 def right_of(method: str) -> Right:
-    """Return the right of a protobuf method or an HTTP route. Raises PermissionDenied if it has none."""
+    """Return the right of a protobuf method or an HTTP route. Raises PermissionDenied if no right is defined."""
     right = RIGHTS.get(method)
     if right is None:
         raise PermissionDenied(f"{method[:80]}: not allowed for any caller")
@@ -202,7 +205,9 @@ def check(principal: Principal, method: str, right: Right) -> None:
         return
     if right.joins and principal == STRANGER:  # the gate lets strangers pass only while joining is open
         return
-    who = f"{principal} with the role {principal.role}" if principal.role else str(principal)
+    who = str(principal)
+    if principal.role:
+        who += f" with the role {principal.role}"
     if principal.kind == TASK and right.role == SUBMITTER:
         raise PermissionDenied(f"{method}: not allowed for {principal}, because it was canceled")
     if right.role:

@@ -1,7 +1,7 @@
-"""Tokens of tasks, and tickets for executors: claims with an HMAC-SHA256, of which nothing is stored.
+"""Task tokens and executor tickets: claims that are signed with HMAC-SHA256 and never stored.
 
-The key belongs to one executor, which draws it at its start and sends it to each leader. So an executor can only make
-tokens for tasks that are placed on it, and only tickets for itself.
+Each executor generates its own key at startup and sends it to each leader. An executor can therefore only create
+tokens for the tasks that are placed on it, and tickets for itself.
 """
 
 import hmac
@@ -18,10 +18,11 @@ class Ticket(Struct, frozen=True, array_like=True):
     """The leader's permission to call one executor about one job, or about the blobs of one project."""
 
     job_uid: int
-    expires_at_ms: int  #: by the leader's clock
-    revoked_revision: int  #: of the last revocation that the leader had seen; a later one ends the ticket
-    member: tuple[str, int] | None = None  #: name and attempt of the member that may call; None: it is for reading
-    project: str = ""  #: whose blobs the caller may read and write; then `job_uid` is 0
+    expires_at_ms: int  #: according to the leader's clock
+    #: revision of the last revocation that the leader had seen; a later one invalidates the ticket
+    revoked_revision: int
+    member: tuple[str, int] | None = None  #: name and attempt of the member that may call; None for a read ticket
+    project: str = ""  #: the project whose blobs the caller may read and write; if set, `job_uid` is 0
 
 
 def sign_ticket(key: bytes, ticket: Ticket) -> bytes:
@@ -30,10 +31,12 @@ def sign_ticket(key: bytes, ticket: Ticket) -> bytes:
 
 
 def read_ticket(key: bytes, signed: bytes) -> Ticket | None:
-    """Return None unless it was signed with this key."""
+    """Decode a ticket. Return None unless it was signed with this key."""
     data = signed[_MAC_BYTES:]
     is_signed = hmac.compare_digest(signed[:_MAC_BYTES], _mac(key, b"ticket" + data))
-    return msgpack.decode(data, type=Ticket) if is_signed else None
+    if not is_signed:
+        return None
+    return msgpack.decode(data, type=Ticket)
 
 
 def task_token(key: bytes, placement: int, start: int, stop: int) -> str:

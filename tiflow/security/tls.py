@@ -1,8 +1,8 @@
 """TLS with the certificates of the cluster's own CA, and the channels and ports that use it.
 
-A URI in a certificate says whose it is. gRPC shows it only to servers, so the certificate of a master also has the
-host name MASTER_HOST, which clients check. Changed files are read again, so a renewal needs no restart. While they
-are invalid, for example during a copy, the last valid ones are used.
+A URI in each certificate identifies its owner. gRPC exposes that URI only to servers, so a master's certificate also
+contains the host name MASTER_HOST, which clients check. Changed files are reloaded, so a renewal needs no restart.
+While the files are invalid, for example during a copy, the last valid files stay in use.
 """
 
 import base64
@@ -44,7 +44,7 @@ else:  # these are slow to import, as is structlog, and most clients need none o
 FILE_BYTES_MAX = 1 << 20
 FETCH_S_MAX = 3.0
 SOON_S = 14 * 86_400
-RECHECK_S = 5.0  #: interval at which invalid files are checked again: they may only be not valid yet
+RECHECK_S = 5.0  #: how often invalid files are checked again, since a certificate may simply not be valid yet
 WATCH_S = 0.5  #: interval at which a server checks whether it has stopped trusting a CA
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
 _WRONG_TIME = 9, 10  #: OpenSSL's codes for a certificate that is not valid yet, or has expired
@@ -63,23 +63,23 @@ class _Files(NamedTuple):
 
 
 class _InUse(Struct):
-    """The files that a process uses, and what it requires of their successors."""
+    """The files that a process is using, and the requirements for any files that replace them."""
 
     files: _Files | None = None
-    process: tuple[str, str] | None = None  #: kind and host; None: a client
-    stamp: object = None  #: of the files that were checked last
+    process: tuple[str, str] | None = None  #: kind and host of the process; None for a client
+    stamp: object = None  #: stamp of the files that were checked last
     recheck_s: float = float("inf")
     is_held: bool = False  #: see `Tls.hold`
 
 
 class Tls(Struct, tag=True, dict=True):
-    """The certificates of a process, as paths of PEM files. No key is a field, because this is serialized."""
+    """The certificates of a process, as paths of PEM files. Fields hold no keys, because this is serialized."""
 
     ca_path: str  #: trusted CAs
-    cert_path: str = ""  #: certificate chain of this process; "": a client that has a token instead
+    cert_path: str = ""  #: certificate chain of this process; "" for a client that uses a token
     key_path: str = ""  #: private key of the certificate
-    allowed_cn: tuple[str, ...] = ()  #: common names of clients that may call this process; (): all
-    ca_pem: bytes = b""  #: trusted CAs that a master has shown; `ca_path` then only describes them for messages
+    allowed_cn: tuple[str, ...] = ()  #: common names of the clients that may call this process; empty allows all
+    ca_pem: bytes = b""  #: trusted CAs that a master presented; `ca_path` is then only a description for messages
 
     @classmethod
     def given(cls, ca_path: str, cert_path: str, key_path: str, allowed_cn: Sequence[str] = ()) -> Self | None:
@@ -93,11 +93,11 @@ class Tls(Struct, tag=True, dict=True):
         return tls
 
     def own(self) -> tuple[str, Principal]:
-        """Return the cluster and the principal of its certificate. Raises InvalidArgument."""
+        """Return the cluster and the principal in this process's certificate. Raises InvalidArgument."""
         return self._owner(self._files())
 
     def authority_digest(self) -> str:
-        """Return the fingerprint of the CA that has signed its certificate."""
+        """Return the fingerprint of the CA that signed this process's certificate."""
         from cryptography.hazmat.primitives.hashes import SHA256
 
         from tiflow.security.certificates import is_signed
@@ -114,7 +114,7 @@ class Tls(Struct, tag=True, dict=True):
         return fingerprints(self.trusted_pem())
 
     async def retirements(self) -> AsyncIterator[None]:
-        """Yield whenever a CA is no longer trusted. A server then ends what callers have opened with certificates."""
+        """Yield whenever a CA is no longer trusted. The server then ends the calls that used certificates."""
         before = self.trusted()
         while True:
             await asyncio.sleep(WATCH_S)
@@ -133,7 +133,7 @@ class Tls(Struct, tag=True, dict=True):
             self._in_use.is_held = False
 
     def valid_until_s(self) -> float:
-        """Return when its certificate, an intermediate one, or the last of the CAs expires, as a Unix time."""
+        """Return the Unix time at which the certificate, an intermediate certificate, or the last CA expires."""
         files = self._files()
         authorities = (one.not_valid_after_utc for one in _certificates("ca-path", self.ca_path, files.ca))
         chain = (one.not_valid_after_utc for one in _certificates("cert-path", self.cert_path, files.chain))
@@ -166,11 +166,11 @@ class Tls(Struct, tag=True, dict=True):
         return own
 
     def identify(self, chain_pem: bytes) -> Principal:
-        """Return the caller that has used a certificate, which its intermediate ones may follow, in a handshake.
+        """Return the caller that presented a certificate in a handshake. Intermediate certificates may follow it.
 
         Raises:
-            Unauthenticated: The CA has not signed it, it has no role, or it belongs to another cluster.
-            PermissionDenied: It is not in `allowed_cn`.
+            Unauthenticated: The certificate is not signed by the CA, has no role, or belongs to another cluster.
+            PermissionDenied: The certificate's common name is not in `allowed_cn`.
         """
         from tiflow.security.certificates import is_signed
 
@@ -204,14 +204,16 @@ class Tls(Struct, tag=True, dict=True):
         return MASTER_HOST
 
     def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
-        return [("grpc.ssl_target_name_override", MASTER_HOST)] if to_master else []
+        if not to_master:
+            return []
+        return [("grpc.ssl_target_name_override", MASTER_HOST)]
 
     def check(self, host: str | None = None) -> None:
         """Raise InvalidArgument unless the files are valid, match each other, and are valid for `host`, if given."""
         self._check(self._files(), host)
 
     def _parse(self, files: _Files) -> tuple[list["x509.Certificate"], list["x509.Certificate"]]:
-        """Return the CAs and the chain; neither for a client without a certificate. Raises InvalidArgument."""
+        """Return the CAs and the chain, both empty for a client without a certificate. Raises InvalidArgument."""
         if not self.cert_path:  # `cryptography.x509` would add 40 ms to each command
             with suppress(ssl.SSLError, ValueError):
                 ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=files.ca.decode("ascii"))
@@ -300,7 +302,7 @@ class Tls(Struct, tag=True, dict=True):
         return context
 
     def grpc_context(self) -> ssl.SSLContext:
-        """Return a context for a gRPC port, which requires the guest certificate of a client that has no other."""
+        """Return a context for calling a gRPC port. A client without a certificate presents the guest certificate."""
         context = self.context(server_side=False)
         context.set_alpn_protocols(["h2"])
         context.hostname_checks_common_name = False  # the common name is a name that the owner may have chosen
@@ -335,8 +337,8 @@ class Tls(Struct, tag=True, dict=True):
         if any(covers(name, MASTER_HOST) for name in names):
             return " ".join(details.split())
         return (
-            f"the certificate of {address} is not that of a master; check the address, or renew the certificate of "
-            "this master (`tiflow cert issue --kind master`)"
+            f"the certificate of {address} is not a master certificate; check the address, or renew the certificate "
+            "of this master (`tiflow cert issue --kind master`)"
         )
 
     def _names_at(self, address: str) -> list[str]:
@@ -369,8 +371,10 @@ class Tls(Struct, tag=True, dict=True):
 
         Each connection gets its files here, because gRPC aborts the process if it gets an empty key."""
         in_use, stamp = self._in_use, tuple(map(_stamp, (self.ca_path, self.cert_path, self.key_path)))
-        if (used := in_use.files) is None:
-            self._parse(used := self._read())
+        used = in_use.files
+        if used is None:
+            used = self._read()
+            self._parse(used)
             in_use.files, in_use.stamp = used, stamp
         elif not in_use.is_held and (stamp != in_use.stamp or time.monotonic() >= in_use.recheck_s):
             in_use.stamp, in_use.recheck_s = stamp, float("inf")
@@ -379,22 +383,24 @@ class Tls(Struct, tag=True, dict=True):
         return used
 
     def _renewed(self, used: _Files) -> _Files:
-        """Return the files on the disk if they can replace the used ones, and otherwise those."""
+        """Return the files on disk if they are a valid replacement for `used`, and otherwise `used`."""
         process = self._in_use.process
         try:
-            if (files := self._read()) == used:
+            files = self._read()
+            if files == used:
                 return used
             if process is None:
                 self._check(files, None)
                 return files
             old, new = self._owner(used)[1], self._check_process(files, *process)
-            if new.kind != MASTER and (new.kind, new.name) != (old.kind, old.name):  # the leader knows it by name
+            # the leader identifies it by name
+            if new.kind != MASTER and (new.kind, new.name) != (old.kind, old.name):
                 raise InvalidArgument(
                     f"cert-path = {self.cert_path}: is now for {new}, and was for {old}; restart to use it"
                 )
         except InvalidArgument as error:
             self._in_use.recheck_s = time.monotonic() + RECHECK_S
-            if process is not None:  # the log of a client would go to the output of its program
+            if process is not None:  # a client's log would end up in the output of the user's program
                 _log().error("certificates_not_renewed", throttle="tls", reason=str(error))
             return used
         with suppress(ModuleNotFoundError):  # tiflow-client has no log
@@ -447,11 +453,11 @@ def fingerprints(pem: bytes) -> tuple[str, ...]:
 
 
 def trust_by_fingerprint(addresses: Sequence[str], fingerprint: str) -> Tls:
-    """Return the settings of a client that trusts the CA with this SHA-256, which it gets from one of the masters.
+    """Fetch the CA with this SHA-256 from one of the masters, and return client settings that trust it.
 
     Raises:
         Unavailable: No master answers.
-        Unauthenticated: All masters have another CA.
+        Unauthenticated: All masters use a different CA.
     """
     silent = []
     for address in addresses:
@@ -493,7 +499,7 @@ def _describe_silence(address: str, error: OSError) -> str:
 
 
 def shown_authorities(address: str) -> list[str]:
-    """Return the certificates that a server shows after its own, as PEM. They do not prove who the server is.
+    """Return the certificates that a server presents after its own, as PEM. They do not prove the server's identity.
 
     Raises OSError.
     """
@@ -555,7 +561,7 @@ def _read(key: str, path: str) -> bytes:
         with Path(path).open("rb") as file:
             return file.read(FILE_BYTES_MAX)
     except OSError as error:
-        raise InvalidArgument(f"{key} = {path}: cannot be read ({error.strerror}); name a PEM file") from None
+        raise InvalidArgument(f"{key} = {path}: cannot be read ({error.strerror}); specify a PEM file") from None
 
 
 def _certificates(key: str, path: str, pem: bytes) -> list["x509.Certificate"]:

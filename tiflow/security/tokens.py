@@ -1,7 +1,7 @@
-"""The text of tokens, `tf_ID_SECRET`, and where clients find theirs. Masters store only a digest of the secret.
+"""The token format, `tf_ID_SECRET`, and how clients find their token. Masters store only a digest of the secret.
 
-In a cluster with TLS, a token ends with `_` and the SHA-256 of the CA. Its holder recognizes the masters by this
-fingerprint before it sends them the token.
+In a cluster with TLS, a token ends with `_` and the SHA-256 of the CA. The client uses this fingerprint to verify the
+masters before it sends them the token.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ from tiflow.security.files import check_trusted, config_dir
 ID = r"[A-Za-z0-9]{12}"
 CHARS_MAX = 512
 DEFAULT_TTL_S = 90 * 86_400
-EXPIRY_WARNING_MS = 14 * 86_400_000  #: how long before the end of a token `status` and `doctor` warn
+EXPIRY_WARNING_MS = 14 * 86_400_000  #: how long before a token expires `status` and `doctor` start to warn
 TOKEN_VARIABLES = "TIFLOW_TOKEN", "TIFLOW_TOKEN_FILE"
 #: `tj_` is a join token. 43 letters and digits have 256 bits
 _STORED = re.compile(rf"t[fj]_({ID})_([A-Za-z0-9]{{43,64}})(?:_([0-9a-f]{{64}}))?")
@@ -31,14 +31,14 @@ class TokenInfo(Struct, frozen=True):
     """A token, without its secret."""
 
     id: str  #: the second part of the token; not secret
-    name: str  #: of its user; shown in the history of jobs and in the audit log
+    name: str  #: name of the token's user; shown in the history of jobs and in the audit log
     role: str  #: viewer, submitter, operator, admin, metrics or join
-    projects: tuple[str, ...]  #: to which the role is limited; (): all
+    projects: tuple[str, ...]  #: projects to which the role is limited; empty means all projects
     state: str  #: valid, expired, revoked or used
-    by: str  #: name of its creator
-    created_at_ms: int | None = None  #: None for a token in the settings of the masters
-    expires_at_ms: int | None = None  #: None: never
-    authority: str = ""  #: fingerprint of the CA that it names; "" without TLS, or for a token in a master's files
+    by: str  #: name of the user who created the token
+    created_at_ms: int | None = None  #: time of creation; None for a token in the masters' settings
+    expires_at_ms: int | None = None  #: time at which the token expires; None if it never does
+    authority: str = ""  #: fingerprint of the CA in the token; "" without TLS, or for a token in a master's files
 
 
 def new_token(authority: str = "", *, prefix: str = "tf") -> str:
@@ -46,7 +46,7 @@ def new_token(authority: str = "", *, prefix: str = "tf") -> str:
 
 
 def with_authority(token: str, authority: str) -> str:
-    """Return a token that ends with this fingerprint of a CA; with "", one that has no fingerprint."""
+    """Return the token with this CA fingerprint as its suffix. An empty `authority` removes the suffix."""
     bare = token.removesuffix(f"_{authority_of(token)}")
     return f"{bare}_{authority}" if authority else bare
 
@@ -54,22 +54,30 @@ def with_authority(token: str, authority: str) -> str:
 def parse(token: str) -> tuple[str, bytes]:
     """Return the id and the digest of the secret; ("", b"") for any other text."""
     found = _STORED.fullmatch(token)
-    return (found[1], hashlib.sha256(found[2].encode()).digest()) if found else ("", b"")
+    if not found:
+        return "", b""
+    return found[1], hashlib.sha256(found[2].encode()).digest()
 
 
 def authority_of(token: str) -> str:
-    """Return the fingerprint of the CA in a token; "" if it has none."""
-    return (found[3] or "") if (found := _STORED.fullmatch(token)) else ""
+    """Return the fingerprint of the CA in a token; "" if the token has no fingerprint."""
+    found = _STORED.fullmatch(token)
+    if not found:
+        return ""
+    return found[3] or ""
 
 
 def from_header(authorization: str) -> str:
     scheme, _, token = authorization.partition(" ")
-    return token.strip() if scheme.lower() == "bearer" else authorization
+    if scheme.lower() == "bearer":
+        return token.strip()
+    return authorization
 
 
 def checked(token: str, key: str) -> str:
-    """Return a token without white space. Raises InvalidArgument, which does not show it."""
-    if not _ANY.fullmatch(token := token.strip()):
+    """Strip and validate a token. Raises InvalidArgument, without the token in its message."""
+    token = token.strip()
+    if not _ANY.fullmatch(token):
         raise InvalidArgument(f"{key}: is not a token of the form tf_ID_SECRET; `tiflow token create` prints one")
     return token
 
@@ -81,7 +89,7 @@ def read_token(path: str, key: str) -> str:
             return checked(file.read(2 * CHARS_MAX).decode(errors="replace"), f"{key} = {path}")
     except OSError as error:
         raise InvalidArgument(
-            f"{key} = {path}: cannot be read ({error.strerror}); name the file of a token"
+            f"{key} = {path}: cannot be read ({error.strerror}); specify a file that contains a token"
         ) from None
 
 
@@ -102,10 +110,11 @@ def find_saved_ca(addresses: Sequence[str]) -> str:
 
 
 class ClientToken:
-    """The token of a client: the given one, TIFLOW_TOKEN, TIFLOW_TOKEN_FILE, or one saved for a master's address.
-    The client of a `context` has a `file` instead of these variables.
+    """Finds a client's token: the given one, TIFLOW_TOKEN, TIFLOW_TOKEN_FILE, or one saved for a master's address.
 
-    Files are read for each call, because the token of a task changes, and a master may start after its client."""
+    A client that uses a `context` reads `file` instead of these variables. Files are read on every call, because the
+    token of a task changes, and because a master may start after its client.
+    """
 
     def __init__(self, addresses: Sequence[str], given: str = "", *, context: str = "", file: str = "") -> None:
         variables = {} if context else {name: os.environ[name] for name in TOKEN_VARIABLES if name in os.environ}
@@ -127,13 +136,14 @@ class ClientToken:
             return token
         if self._has_file:
             return read_token(os.environ.get("TIFLOW_TOKEN_FILE", ""), "TIFLOW_TOKEN_FILE")
-        # the saved token is an admin's, and must not replace one that a script has failed to get
-        if (token := self._saved_token(address)) and self._empty:
+        # The saved token is an admin token, so it must not replace a token that a script failed to obtain.
+        token = self._saved_token(address)
+        if token and self._empty:
             raise InvalidArgument(f"{self._empty[0]}: is empty; set it, or unset it to use the saved admin token")
         return token
 
     def authority(self) -> str:
-        """Return the fingerprint of the CA in the token; "" if it has none, or if there is no token yet."""
+        """Return the fingerprint of the CA in the token; "" if there is no fingerprint or no token yet."""
         with suppress(InvalidArgument):
             return authority_of(self.get(""))
         return ""

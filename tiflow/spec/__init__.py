@@ -1,10 +1,10 @@
-"""The job model, which clients, masters and executors share. It knows nothing about any of them.
+"""The job model that clients, masters and executors share. It does not depend on any of them.
 
-Users describe a job with options, in Python or in a job file. These are checked and converted to the records of
-`model`, which travel to the leader and into the log.
+Users describe a job with options, in Python or in a job file. The options are validated and converted to the records
+in `model`, which are sent to the leader and stored in the log.
 
     model, record, rules       the records of a job, their format, and the bounds of their fields
-    options                    the one set of options, where each applies, and its conversion to fields
+    options                    all options, where each one applies, and how it is converted to fields
     job_file, parse            job files, and the values of their keys
     validate, field_errors     checks of a whole job, and errors that name the option
     data/                      how items, files and large values are encoded
@@ -14,7 +14,7 @@ Users describe a job with options, in Python or in a job file. These are checked
     steps                      the steps and signals of workflows
     follow_ups, notifications  what `on_failure` and `on_success` start
     cron, selectors, placeholders, packages, images, secrets, gangs
-                               the rules for these parts of a job
+                               validation rules for these parts of a job
     update                     which changes a long-running job accepts
     failures                   how the exceptions of user code are described
 """

@@ -3,12 +3,13 @@
 Times are in milliseconds since the Unix epoch. Expressions have five fields, as in cron(5), or six, with the second
 first. Names (MON, JAN), steps, lists, `L` (the last day) and `MON#2` (the second Monday) are supported.
 
-Clock changes are handled as in Debian's cron. Five fields whose minute and hour do not start with `*` fire once a day
-at each of their times: right after the gap if a time is skipped, and only once if it occurs twice. All others follow
-the local clock: they do not fire in a skipped hour, and fire twice in a repeated one.
+Clock changes are handled as in Debian's cron. A five-field expression whose minute and hour do not start with `*`
+fires once a day at each of its times: right after the gap if the time is skipped, and only once if the time occurs
+twice. All other expressions follow the local clock: they do not fire in a skipped hour, and fire twice in a repeated
+hour.
 
-`cronsim` only parses expressions and matches dates: its search can loop forever when clocks change. The search here
-visits each month of YEARS_MAX years at most once, and bisects the times of a day.
+`cronsim` is only used to parse expressions and match dates, because its search can loop forever when clocks change.
+The search in this module visits each month of the next YEARS_MAX years at most once, and bisects the times of a day.
 """
 
 import calendar
@@ -25,7 +26,7 @@ from tiflow.spec.model import CRON_CHARS_MAX, Millis
 if TYPE_CHECKING:
     from cronsim import CronSim
 
-YEARS_MAX = 50  #: how far a time is searched; February 29 is a Monday at least every 40 years
+YEARS_MAX = 50  #: how many years are searched; February 29 is a Monday at least every 40 years
 DAY_S = 86_400
 FORWARD, BACKWARD = 1, -1
 NICKNAMES = {
@@ -40,7 +41,7 @@ NICKNAMES = {
 
 
 def normalize(cron: str) -> str:
-    """Return the expression of a new schedule without a nickname, and with 7 for a Sunday that ends a range.
+    """Normalize the expression of a new schedule: expand nicknames, and write 7 for a Sunday that ends a range.
 
     Raises:
         InvalidArgument: The expression is invalid, or a step is longer than its field.
@@ -89,11 +90,13 @@ def last_fire_ms(cron: str, timezone: str, until_ms: Millis) -> Millis | None:
         InvalidArgument: The expression is invalid or the time zone is unknown.
     """
     at_s = _Times(cron, timezone).nearest(until_ms // 1_000, BACKWARD)
-    return None if at_s is None else at_s * 1_000
+    if at_s is None:
+        return None
+    return at_s * 1_000
 
 
 def schedule_of(job_id: str) -> str:
-    """Return the name in an id that has the form of `run_id`, perhaps followed by `_2`; "" for other ids."""
+    """Return the schedule name in an id that `run_id` generated, with or without a suffix like `_2`; else ""."""
     found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z(_\d+)?", job_id)
     return found[1] if found else ""
 
@@ -106,7 +109,7 @@ def run_id(schedule: str, at_ms: Millis) -> str:
 
 
 def time_in(job_id: str) -> Millis | None:
-    """Return the time in an id for which `schedule_of` finds a name; None if it is not a valid time."""
+    """Return the time in the id of a run (see `schedule_of`), or None if it is not a valid time."""
     try:
         at = datetime.fromisoformat(job_id.rpartition("-")[2].partition("_")[0])
     except ValueError:
@@ -125,7 +128,7 @@ def iso_local(at_ms: Millis, timezone: str) -> str:
 
 
 def parse_period(text: str, timezone: str) -> tuple[Millis, Millis]:
-    """Return the period [start, stop) of a whole date, or of a single time, which is local unless it has an offset.
+    """Return the period [start, stop) that a date or a single time covers. A time without an offset is local.
 
     Raises:
         InvalidArgument: The text is not in ISO 8601, or its year is out of range.
@@ -151,11 +154,12 @@ class _Times:
         self._line = line = _parse(cron)
         self._is_daily = len(cron.split()) == 5 and not any(field.startswith(("*", "?")) for field in line.parts[1:3])
         self._hours, self._minutes, self._seconds = sorted(line.hours), sorted(line.minutes), sorted(line.seconds)
-        self._indexes = range(len(line.hours) * len(line.minutes) * len(line.seconds))  #: of the times of a day
+        #: indexes of the firing times within a day
+        self._indexes = range(len(line.hours) * len(line.minutes) * len(line.seconds))
         self._days_of: dict[tuple[int, int], list[int]] = {}  #: matching days by first weekday and length of a month
 
     def nearest(self, from_s: int, direction: int) -> int | None:
-        """Return the first time from `from_s` on, in a direction; None: there is none."""
+        """Return the nearest firing time at or beyond `from_s` in the given direction, or None if there is none."""
         for day in self._days(_EPOCH + timedelta(from_s // DAY_S - 2 * direction), direction):
             if found := self._on(day, from_s, direction):
                 beyond = day + timedelta(direction)  # the days overlap if clocks go back across midnight
@@ -180,7 +184,8 @@ class _Times:
                     yield date(year, month, day)
 
     def _on(self, day: date, from_s: int, direction: int) -> list[int]:
-        """Return the nearest times of a local date: one before and one after a clock change, and one for its gap."""
+        """Return the nearest times on a local date: one on each side of a clock change, and one for a skipped
+        hour."""
         midnight_s = (day - _EPOCH).days * DAY_S  # as if the zone were UTC
         around = range(midnight_s - DAY_S, midnight_s + 2 * DAY_S)  # clocks change at most once in three days
         old_s, new_s = self._offset_s(around.start), self._offset_s(around.stop)
@@ -216,7 +221,7 @@ class _Times:
 
 
 def _parse(cron: str) -> "CronSim":
-    from cronsim import CronSim, CronSimError  # not earlier: tiflow-client lacks it
+    from cronsim import CronSim, CronSimError  # imported lazily because tiflow-client does not install it
 
     if len(cron) > CRON_CHARS_MAX:
         raise InvalidArgument(f"cron: must have at most {CRON_CHARS_MAX} characters, got {len(cron)}")

@@ -44,12 +44,16 @@ def describe(error: BaseException) -> str:
         text = redact(str(error))
     except BaseException:  # noqa: BLE001  the user's __str__
         text = "(its message cannot be printed)"
-    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+    if not text:
+        return type(error).__name__
+    return f"{type(error).__name__}: {text}"
 
 
 def describe_with(error: BaseException, remedy: str) -> str:
     """Like `describe`, followed by the remedy if there is one."""
-    return f"{describe(error)}; {remedy}" if remedy else describe(error)
+    if not remedy:
+        return describe(error)
+    return f"{describe(error)}; {remedy}"
 
 
 def describe_with_notes(error: BaseException) -> str:
@@ -70,21 +74,23 @@ def traceback_of(error: BaseException) -> str:
 def cut(text: str) -> str:
     """Redact an error text, shorten it to ERROR_CHARS_MAX, and escape lone surrogates, which UTF-8 cannot encode."""
     text = redact(text).encode("utf-8", "backslashreplace").decode()
-    return text if len(text) <= ERROR_CHARS_MAX else f"{text[: ERROR_CHARS_MAX - 1]}…"
+    if len(text) <= ERROR_CHARS_MAX:
+        return text
+    return f"{text[: ERROR_CHARS_MAX - 1]}…"
 
 
-# ---- why the result of a task that has succeeded cannot be read
+# ---- why the result of a successful task cannot be read
 
 COPIES_ARE_AWAY = (
-    "the task succeeded, but both machines with a copy of its result are away; start one of them with its data "
-    "directory, or submit the job again if their disks are lost: backups lack the large results of ended jobs"
+    "the task succeeded, but both machines with a copy of its result are offline; start one of them with its data "
+    "directory, or submit the job again if their disks are lost (backups omit the large results of ended jobs)"
 )
 
 
 def executor_is_away(name: str) -> str:
     return (
-        f"the task succeeded, but its result is on executor {name}, which is away; the result can be read when that "
-        "executor runs again with its data directory"
+        f"the task succeeded, but its result is on executor {name}, which is offline; the result can be read when "
+        "that executor runs again with its data directory"
     )
 
 

@@ -25,7 +25,7 @@ class InvalidField(InvalidArgument):
         return f"{self.key} = {show(self.value)}: {redact(self.reason)}"
 
     def within(self, key: str) -> "InvalidField":
-        """Return the same error for the job that has this one in the field `key`."""
+        """Return the same error for the enclosing job, whose field `key` holds the invalid job."""
         return InvalidField(f"{key}.{self.key}", self.reason, self.value)
 
     def in_file(self, path: str) -> InvalidArgument:

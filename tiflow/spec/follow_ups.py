@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import GroupSpec, JobSpec
 
-DEPTH_MAX = 3  #: follow-ups in a row
+DEPTH_MAX = 3  #: maximum length of a chain of follow-ups
 TOO_DEEP = f"at most {DEPTH_MAX} jobs can follow each other; use groups with `after` instead"
 
 
@@ -20,7 +20,7 @@ def follow_ups(spec: JobSpec) -> Iterator[tuple[str, JobSpec]]:
 
 
 def all_specs(spec: JobSpec) -> Iterator[JobSpec]:
-    """Yield a job, its follow-ups, and theirs."""
+    """Yield a job and, recursively, all of its follow-ups."""
     yield spec
     for _, follow_up in follow_ups(spec):
         yield from all_specs(follow_up)
@@ -32,7 +32,7 @@ def all_groups(spec: JobSpec) -> tuple[GroupSpec, ...]:
 
 
 def changed(spec: JobSpec, change: Callable[[JobSpec], JobSpec], depth: int = 0) -> JobSpec:
-    """Apply a function to each of `all_specs`. Raises InvalidField if they are nested too deeply."""
+    """Apply a function to a job and all of its follow-ups. Raises InvalidField if they are nested too deeply."""
     inner = {}
     for key, follow_up in follow_ups(spec):
         check_nesting(key, follow_up, depth + 1)

@@ -3,16 +3,16 @@
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Framework, GroupSpec, Python
 
-GANG_TASKS_MAX = 1_000  #: one entry of the log places all of them
-GANG_BROKEN = "gang"  #: the reason with which the leader stops the other members after one has ended without success
-#: the ports for rank 0. They are below the node ports of Kubernetes, and below the ports of outgoing connections
+GANG_TASKS_MAX = 1_000  #: a single log entry places the whole gang
+GANG_BROKEN = "gang"  #: the reason that the leader gives when it stops the other members after one did not succeed
+#: The ports for rank 0. They are below the NodePort range of Kubernetes, and below the ephemeral ports.
 PORTS = range(20_000, 29_400)
 
 
 def gang_variables(size: int, host: str, port: int) -> dict[str, str]:
-    """Return the environment variables that are the same for all members. `RANK` is the index of each.
+    """Return the environment variables that are the same for all members. Each member's `RANK` is its index.
 
-    Each member sees only its own GPUs, numbered from 0. So it is the only member of its "node", and the usual
+    Each member sees only its own GPUs, numbered from 0. It is therefore the only member of its "node", and the usual
     `torch.cuda.set_device(LOCAL_RANK)` selects a device that exists.
     """
     return {

@@ -10,8 +10,8 @@ from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL, Command, Framework
 NAME_CHARS_MAX = 512
 
 _NEEDS_CONTAINERS = Selector(CONTAINERS_LABEL, "exists")
-#: A registry has a dot or is localhost. So it cannot be taken for a transport such as `dir:` or `oci-archive:`, with
-#: which podman would read the files of the executor.
+#: A registry contains a dot or is localhost, so it cannot be mistaken for a transport such as `dir:` or
+#: `oci-archive:`, which would make podman read the executor's files.
 _REGISTRY = r"(?:localhost|[a-z0-9][a-z0-9-]*(?:\.[a-z0-9-]+)+)(?::[0-9]{1,5})?"
 _PART = r"[a-z0-9]+(?:(?:\.|__?|-+)[a-z0-9]+)*"
 _NAME = (
@@ -55,8 +55,11 @@ def check_image(group: GroupSpec, at: str = "") -> None:
 
 
 def with_selector(group: GroupSpec) -> GroupSpec:
-    """If a group has an image, let it select the executors that run containers and allow that image. Call this after
-    each change of the image or the selectors: it also drops the selector for an image that was replaced."""
+    """Restrict a group with an image to the executors that run containers and allow that image.
+
+    Call this after every change to the image or the selectors, because it also removes the selector of a replaced
+    image.
+    """
     selectors = tuple(one for one in group.selectors if one.op != "allows")
     if group.image:
         if _NEEDS_CONTAINERS not in selectors:

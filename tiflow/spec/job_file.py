@@ -5,8 +5,8 @@
     retries = 2                          # any of `options.Options`, with dashes
     max-failures = 5
 
-A job with several groups has a [[group]] table for each, with a `name` and perhaps `after`. Call options above the
-groups are the defaults of all groups. Paths are relative to the file. docs/job-files.md describes all keys.
+A job with several groups has a [[group]] table for each, with a `name` and an optional `after`. Call options above
+the groups are defaults for all groups. Paths are relative to the file. docs/job-files.md describes all keys.
 """
 
 import glob
@@ -69,7 +69,7 @@ from tiflow.spec.parse import master_work
 
 
 class AfterFile(Struct, frozen=True, forbid_unknown_fields=True):
-    """A table in `after`, which may also contain names."""
+    """A table in `after`. That list may also contain plain group names."""
 
     group: str | None = None  #: None: all groups above this one
     on: str = "success"
@@ -109,7 +109,7 @@ JobFile = _with_keys(
     ("group", tuple[GroupFile, ...], ()),  # type: ignore[valid-type]
 )
 _OWN_KEYS = [field.replace("_", "-") for field in TasksFile.__struct_fields__]
-#: the options that become one field of a job, and that field
+#: maps each option that sets a single field of a job to that field
 JOB_FIELDS = {
     "id": "id",
     "unique": "unique",
@@ -126,8 +126,8 @@ JOB_FIELDS = {
 def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
     """Read a job file in TOML.
 
-    Files that the job file names for its items (`items-glob`, `items-file`) are read when the job is submitted, or at
-    each run of a schedule.
+    The files that `items-glob` and `items-file` refer to are read when the job is submitted, or at each run of a
+    schedule.
 
     Example::
 
@@ -145,7 +145,7 @@ def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
             remedy.
     """
     path = os.fspath(path)
-    # of a symbolic link: the directory of the link
+    # If the file is a symbolic link, paths are relative to the directory of the link.
     return parse_job(read_toml(path, "job file"), path, Path(path).parent.resolve(), id)
 
 
@@ -156,22 +156,22 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
         path: Name of the file in errors.
         directory: Directory of the file. With None, the job comes from another machine: its paths must be absolute,
             and nothing on this machine is read.
-        depth: Number of jobs that this job follows.
+        depth: Number of jobs before this one in a chain of follow-ups.
 
     Raises:
         InvalidArgument: The content is invalid.
     """
     _check_all_keys(tree, path)
     if "delay" in tree:
-        tree = tree | {"delay": plain(tree["delay"])}  # TOML has times
-    decoder(JobFile)  # for threads
+        tree = tree | {"delay": plain(tree["delay"])}  # TOML has native date and time values
+    decoder(JobFile)  # makes the conversion below thread-safe
     try:
         file = msgspec.convert(tree, JobFile)
     except msgspec.ValidationError as error:
         raise type_error(error, tree, lambda key: f"{path}: {key}") from None
     at = f"{path}: "
     if file.config and not file.type:
-        raise InvalidArgument(f"{at}config: only job types have one; remove it, or set type")
+        raise InvalidArgument(f"{at}config: applies only to job types; remove it, or set type")
     if file.type:
         groups = [_job_master(file, tree, at, directory)]
     elif file.group:
@@ -207,10 +207,10 @@ def job_spec(groups: tuple[GroupSpec, ...], given: Mapping[str, Any], **fields: 
 
 
 def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
-    """Check options, and return the job with them. Call options apply to all of its groups.
+    """Check options, and return the job with them applied. Call options apply to all of its groups.
 
     Raises:
-        TypeError: There is no option with one of the names.
+        TypeError: An option name is unknown.
         InvalidArgument: An option has an invalid value, or does not apply to this job.
     """
     given = check_options(options, START._replace(is_retried=True))
@@ -235,7 +235,7 @@ def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
 def with_job_options(
     spec: JobSpec, given: Mapping[str, Any], directory: Path | None, at: str = "", depth: int = 0
 ) -> JobSpec:
-    """Return a job with the job options among `given`. `at` names the job file. Raises InvalidArgument."""
+    """Apply the job options in `given`. `at` identifies the job file in errors. Raises InvalidArgument."""
     spec = replace(spec, **{field: parsed(given, name) for name, field in JOB_FIELDS.items() if name in given})
     if "delay" in given:
         delay_ms, start_at_ms = parsed(given, "delay")
@@ -248,7 +248,7 @@ def with_job_options(
 
 
 def in_project(spec: JobSpec, project: str, default: str) -> JobSpec:
-    """Return the job in `project`; without one, in `default` unless the job or its id names a project."""
+    """Put a job into `project`. If that is empty, use `default`, unless the job or its id specifies a project."""
     check_type("project", project, str)
     if not project and spec.project == DEFAULT_PROJECT:
         project = project_in(spec.id, default)
@@ -258,7 +258,8 @@ def in_project(spec: JobSpec, project: str, default: str) -> JobSpec:
 def _follow_up(value: Any, key: str, directory: Path | None, priority: int, depth: int) -> JobSpec | None:
     """Convert the value of `on_failure` or `on_success`.
 
-    The follow-up inherits the priority of the first job. With a higher one, a hanging receiver could take all slots.
+    The follow-up inherits the priority of the first job. At a higher priority, a receiver that hangs could use up all
+    slots.
     """
     if isinstance(value, JobSpec):
         return value
@@ -282,14 +283,14 @@ def _follow_up(value: Any, key: str, directory: Path | None, priority: int, dept
 
 
 def _key(at: str, name: str) -> str:
-    """Return the name of an option for errors. Options have dashes in the job file that `at` names."""
+    """Return the name of an option for errors. If `at` refers to a job file, the name is written with dashes."""
     if not at:
         return name
     return at + name.replace("_", "-")
 
 
 def _checked(table: Mapping[str, Any], kinds: Mapping[str, Kind], place: Place, at: str) -> dict[str, Any]:
-    """Return the options of a table that are among `kinds`, after `check_options`."""
+    """Run `check_options` on the options of a table that are in `kinds`, and return the result."""
     options = {name: table.get(name.replace("_", "-")) for name in kinds}
     try:
         return check_options(options, place, lambda name: name.replace("_", "-"))
@@ -415,7 +416,9 @@ def command(argv: Sequence[str | os.PathLike[str]], cwd: str, result: str, direc
         return with_slashes(name) if is_resolved else str(Path(directory, name))
 
     words = [os.fspath(part) for part in argv]
-    program = absolute(words[0]) if words and "/" in with_slashes(words[0]) else "".join(words[:1])
+    program = "".join(words[:1])
+    if "/" in with_slashes(program):
+        program = absolute(program)
     return Command(argv=(program, *words[1:]), cwd=absolute(cwd) if cwd else "", result=result)
 
 

@@ -1,7 +1,7 @@
-"""Idempotency keys and fencing tokens, which other systems store. Decision 55 has the reasons.
+"""Idempotency keys and fencing tokens, which other systems store. See decision 55 for the rationale.
 
-A key is a hash of the key above it and of one element of a path. It contains no uid, revision or time of submission,
-because a restored cluster assigns those again. The paths are a part of the format:
+A key is a hash of its parent key and a path. It contains no uid, revision or submission time, because a restored
+cluster reassigns these values. The paths are part of the format:
 
     origin of the cluster ─┬─ project, "job", id, token        a submitted job
                            ├─ project, "run", schedule, time   a run of a schedule
@@ -11,8 +11,8 @@ because a restored cluster assigns those again. The paths are a part of the form
                            ├─ "task", group, `item_key`        the same, with `GroupSpec.keys_by_item`
                            └─ outcome, count                   a follow-up
 
-The fencing token of an attempt is the id of its placement. Ids count up in the replicated state. A state may have
-lost its newest part, so each leader first raises the counter to its wall clock in microseconds.
+The fencing token of an attempt is the id of its placement. These ids increase in the replicated state. Because the
+state may have lost its newest changes, each new leader first raises the counter to its wall clock in microseconds.
 """
 
 from hashlib import sha256
@@ -31,7 +31,7 @@ def derive_key(above: str, *path: str | int) -> str:
 
 
 def item_key(item: bytes | Raw) -> str:
-    """Return what identifies an encoded item. Its task gets this in TIFLOW_ITEM_KEY."""
+    """Return the identifier of an encoded item. The item's task receives it in TIFLOW_ITEM_KEY."""
     return sha256(item).hexdigest()[:KEY_CHARS]
 
 

@@ -28,9 +28,9 @@ _ITEM_KEY = re.compile(r"\{item(?:\.([^{}]+))?\}")
 
 @dataclass(frozen=True)
 class Limit:
-    """A named cap on concurrency or rate, which holds for all clients, jobs and executors of a project.
+    """A named cap on concurrency or rate that applies across all clients, jobs and executors of a project.
 
-    With neither `concurrency` nor `rate`, it refers to a limit that exists.
+    If neither `concurrency` nor `rate` is given, the object refers to an existing limit.
 
     Example::
 
@@ -40,11 +40,11 @@ class Limit:
         def send_invoice(customer, order): ...
 
     Args:
-        name: The name, which is unique in the project.
-        concurrency: Number of attempts that may run at the same time.
-        rate: Number of attempts that may start in any window, as in ``"10/s"``, ``"100/m"`` or ``"5/10s"``.
-        key: Name of a parameter of the function. Each value of that argument has a counter of its own. In commands
-            and job files, the key is ``"{item}"`` or ``"{item.FIELD}"``.
+        name: The name of the limit, which is unique in the project.
+        concurrency: The number of attempts that may run at the same time.
+        rate: The number of attempts that may start per time window, such as ``"10/s"``, ``"100/m"`` or ``"5/10s"``.
+        key: The name of one of the function's parameters. Each value of that argument is counted separately. In
+            commands and job files, the key is ``"{item}"`` or ``"{item.FIELD}"``.
 
     Raises:
         InvalidArgument: An argument is invalid.
@@ -61,7 +61,7 @@ class Limit:
 
 
 def as_table(limit: Limit) -> dict[str, Any]:
-    """Return a limit as a job file would have it."""
+    """Return a limit as a table of a job file."""
     return {name: value for name, value in asdict(limit).items() if value is not None}
 
 
@@ -86,7 +86,7 @@ def _parse_limit(entry: str | Mapping[str, Any], key: str) -> LimitSpec:
     table: Mapping[str, Any] = {"name": entry} if isinstance(entry, str) else entry
     for name, value in table.items():
         if name not in _FIELDS:
-            raise InvalidArgument(f"{key}.{name[:80]}: is not known; the names are {', '.join(_FIELDS)}")
+            raise InvalidArgument(f"{key}.{name[:80]}: is not known; valid names are {', '.join(_FIELDS)}")
         check_type(f"{key}.{name}", value, _FIELDS[name])
     if not table.get("name"):
         raise InvalidArgument(f'{key}.name: is missing; give the limit a name, such as "mail"')
@@ -101,10 +101,10 @@ def _parse_limit(entry: str | Mapping[str, Any], key: str) -> LimitSpec:
 
 
 def with_limits(group: GroupSpec, given: Mapping[str, Any]) -> GroupSpec:
-    """Return a group with the checked options `limit` and `concurrency`. Its new limits have no keys yet.
+    """Apply the checked options `limit` and `concurrency` to a group. The new limits have no keys yet.
 
-    `concurrency` is a limit with the name of the function. A command has no such name, so its limit has the name "",
-    and belongs to the group.
+    `concurrency` becomes a limit that is named after the function. A command has no function name, so its limit is
+    named "" and belongs to the group.
     """
     own_name = group.work.function if isinstance(group.work, Python) else ""
     named = [use for use in group.limits if use.limit.name != own_name]
@@ -126,7 +126,7 @@ def key_of(value: object, source: str = "the key") -> str:
     share a counter, as they must if one comes from Python and the other from a line of a file.
 
     Raises:
-        InvalidArgument: The type of the value has no reliable text.
+        InvalidArgument: The value's type has no stable text form.
     """
     return short_key(_text_of(value, source))
 
@@ -164,7 +164,7 @@ def _number_text(number: float | Decimal) -> str:
 
 
 def with_keys(group: GroupSpec, rows: Sequence[tuple[str, ...]]) -> GroupSpec:
-    """Return a group with keys. Each task has a row, with a key for each limit of the group that has keys."""
+    """Return a group with limit keys. `rows` has one row per task, with one key per keyed limit of the group."""
     if not group.limits:
         return group
     columns = zip(*rows, strict=True)
@@ -180,12 +180,12 @@ def with_keys(group: GroupSpec, rows: Sequence[tuple[str, ...]]) -> GroupSpec:
 
 
 def with_item_keys(group: GroupSpec) -> GroupSpec:
-    """Return a command or a group of a job file with the keys that its items give it. Raises InvalidArgument."""
+    """Derive the limit keys of a command or a job file group from its items. Raises InvalidArgument."""
     limits = [use.limit for use in group.limits if use.limit.key]
     if not limits:
         return group
     fields = [_field_of(limit) for limit in limits]
-    if group.items_from:  # the keys follow when the items have been read
+    if group.items_from:  # the keys are added once the items have been read
         return group
     if group.count and not group.items:
         raise InvalidArgument(f"limit.key = {show(limits[0].key)}: needs items; add them, or remove the key")

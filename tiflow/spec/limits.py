@@ -1,6 +1,6 @@
-"""Limits: named caps on concurrency and rate that hold across the whole cluster. Decision 71 has the reasons.
+"""Limits: named caps on concurrency and rate that apply across the whole cluster. See decision 71.
 
-A limit belongs to a project. If it has keys, each key has a counter of its own. Masters load no pickles, so the
+A limit belongs to a project. If it has keys, each key is counted separately. Masters never load pickles, so the
 client computes the key of each task and sends it as text.
 """
 
@@ -18,7 +18,7 @@ LIMITS_PER_GROUP_MAX = 8
 CONCURRENCY_MAX = 10_000_000
 RATE_COUNT_MAX = 100_000  #: the state keeps the time of each start within the window
 WINDOW_MS_MAX = 31 * 86_400_000
-JOB_PREFIX = "job:"  #: begins the names of the limits that belong to one group of one job
+JOB_PREFIX = "job:"  #: prefix of the names of limits that belong to one group of one job
 
 
 class Rate(Record, frozen=True):
@@ -35,14 +35,15 @@ NO_RATE = Rate(0, 0)
 
 
 class LimitSpec(Record, frozen=True):
-    """The definition of a limit. With neither `concurrency` nor `rate`, it refers to a limit that exists."""
+    """The definition of a limit. With neither `concurrency` nor `rate`, it refers to an existing limit."""
 
     #: unique in the project. With "", the limit belongs to the group that uses it, and is named `job:ID/GROUP`
     name: Annotated[str, Length(0, NAME_CHARS_MAX)]
     #: attempts that may run at the same time, per key; 0 means unlimited
     concurrency: Annotated[int, Between(1, CONCURRENCY_MAX, or_zero=True)] = 0
     rate: Rate | None = None  #: starts per window, per key; None means unlimited
-    #: where the keys come from, such as the name of an argument; "": the limit has no keys. Masters only show it
+    #: where the keys come from, such as an argument name; "" if the limit has no keys. Masters only display this
+    #: field
     key: Annotated[str, Length(0, NAME_CHARS_MAX)] = ""
 
     @property
@@ -70,8 +71,10 @@ def limit_id(project: str, name: str) -> str:
 
 
 def short_key(text: str) -> str:
-    """Return a valid key for any text. Different texts have different keys, because a text that is too long or not
-    printable gets a digest."""
+    """Return a valid key for any text.
+
+    A digest is added to a text that is too long or not printable, so different texts always produce different keys.
+    """
     if len(text) < KEY_CHARS_MAX and text.isprintable():
         return text
     digest = blake2b(text.encode(errors="surrogatepass"), digest_size=12).hexdigest()
@@ -88,7 +91,7 @@ def check_limit(limit: LimitSpec, at: str = "limit.") -> None:
     if limit.rate is not None:
         check_fields(limit.rate, f"{at}rate.")
     if limit.is_reference and not limit.name:
-        raise InvalidField(f"{at}name", "is missing; name a limit, or set its concurrency or rate")
+        raise InvalidField(f"{at}name", "is missing; specify an existing limit, or set concurrency or rate")
     if limit.name.startswith(JOB_PREFIX):
         raise InvalidField(f"{at}name", f"must not begin with {JOB_PREFIX}, which is reserved", limit.name)
 
@@ -113,4 +116,4 @@ def check_uses(uses: tuple[LimitUse, ...], count: int, at: str = "") -> None:
 def _check_keys(keys: tuple[str, ...], field: str) -> None:
     for key in keys:
         if type(key) is not str or len(key) > KEY_CHARS_MAX or not key.isprintable():
-            raise InvalidField(field, f"must be a text of at most {KEY_CHARS_MAX} printable characters", key)
+            raise InvalidField(field, f"must be a string of at most {KEY_CHARS_MAX} printable characters", key)

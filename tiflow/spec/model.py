@@ -19,8 +19,9 @@ TASKS_PER_JOB_MAX = 10_000_000
 SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 ATTEMPTS_MAX = 1_000_000
-QUOTA_MAX = 1_000_000_000  #: of the slots, tasks or jobs of a project
-#: number and size of the items up to which calls are appended to a group. Their results stay until it is dropped
+QUOTA_MAX = 1_000_000_000  #: upper bound of a project's quotas for slots, tasks and jobs
+#: Calls are appended to a group until its items reach this count or size. Results are kept until the group is
+#: dropped.
 APPENDED_CALLS_MAX, APPENDED_BYTES_MAX = 64, 16 << 10
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `GroupSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
@@ -28,15 +29,17 @@ DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_resu
 URL_CHARS_MAX = 2_000  #: length of the URL of a result in a shared store
 ERROR_CHARS_MAX = 1_000
 TRACEBACK_CHARS_MAX = 32 << 10
-# The next two are a part of the format: they also apply when a log or a snapshot is read.
-TEXT_CHARS_MAX = 200  #: of the text for the arguments or the result of a call; see `tiflow.python.texts`
-KEPT_TEXT_CHARS_MAX = 4_000  #: of the text that stands in for a large result or exception
+# The next two limits are part of the format: they also apply when a log or a snapshot is read.
+TEXT_CHARS_MAX = 200  #: length of the preview of a call's arguments or result; see `tiflow.python.texts`
+KEPT_TEXT_CHARS_MAX = 4_000  #: length of the preview that is shown for a large result or exception
 BLOCKED_MAX = 100  #: blocked tasks per executor, in addition to one per slot; each is a process
 NOT_STARTED = 1_000  #: exit code of a task whose process could not be started; real exit codes are at most 255
-EXECUTOR_FAULT = 1_001  #: exit code of a task whose executor has failed otherwise, for example to store its result
-#: exit code of a released call whose shared process has died or hung without a known culprit; it runs again alone
+#: exit code of a task whose executor failed in another way, for example while storing the result
+EXECUTOR_FAULT = 1_001
+#: exit code of a call that was released because its shared process died or hung with no known culprit; it reruns
+#: alone
 RUN_ALONE = 1_002
-STOPPED_WITH_GANG = 1_003  #: exit code of a task that was canceled only because another member of its gang had ended
+STOPPED_WITH_GANG = 1_003  #: exit code of a task that was canceled only because another member of its gang ended
 PREEMPTED = "preempted"  #: why the leader stops a task for a more urgent one, and the outcome of that attempt
 CALLS_PER_WORKER_MAX = 4_000
 DEVICE = 1_000  #: the amount of the resource `gpu` that is one whole device
@@ -121,11 +124,12 @@ class Command(Record, frozen=True, tag="command", tag_field="work"):
 
 
 class Program(Record, frozen=True):
-    """One version of the code of a client process, or one deployed version. Its jobs share worker processes."""
+    """One version of a client's code, or one deployed version. Jobs of the same program share worker processes."""
 
-    #: "": no other job shares the worker processes, as for job files, whose code may change at any time
+    #: If "", no other job shares the worker processes. This is the case for job files, whose code may change at any
+    #: time.
     id: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
-    #: the client's directories of installed packages, for the end of sys.path, if the worker runs the same `python`
+    #: the client's directories of installed packages, appended to sys.path if the worker runs the same `python`
     installed: tuple[str, ...] = ()
     python: str = ""  #: minor version of the client, for example 3.11; "" for a deployed version
     #: the selectors of an app, which also apply to the steps, children and calls that its functions submit
@@ -142,38 +146,39 @@ class CheckedRun(Record, frozen=True):
     id: str
     uid: int
     key: str
-    from_step: int = 0  #: the steps from this one on are left out; 0: none
+    from_step: int = 0  #: the first step to leave out, along with all later steps; 0 keeps all steps
 
 
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """Calls of Python functions, which run in reused worker processes.
 
-    The item of a task has its arguments (`tiflow.python.encoding`). Without items, the argument is the task's index.
+    The item of a task holds its arguments (`tiflow.python.encoding`). Without items, the argument is the task's
+    index.
     Only clients and worker processes load the pickles.
     """
 
-    function: str  #: module:qualified.name; with `functions`, it is only a name for users
+    function: str  #: module:qualified.name; if `functions` is set, this is only a display name
     path: tuple[str, ...] = ()  #: put in front of sys.path
     functions: tuple[bytes, ...] = ()  #: pickled functions; each item selects one of them, by default the first
     main: bytes = b""  #: the name and the package of the client's script (`tiflow.python.pickling.script`)
-    python: str = ""  #: minor version of the client's Python, for example 3.11, which the worker must have; "": any
-    cloudpickle: str = ""  #: the client's version of cloudpickle; the worker's must have the same major version
-    #: whether this is a workflow or one of its steps; the item has its arguments (`tiflow.spec.steps`)
+    python: str = ""  #: minor Python version of the client, such as 3.11, which the worker must match; "" accepts any
+    cloudpickle: str = ""  #: the client's cloudpickle version; the worker needs the same major version
+    #: whether this is a workflow or one of its steps; the item holds the arguments (`tiflow.spec.steps`)
     durable: bool = False
     #: the user's modules and, for a workflow, its function and `main` (`tiflow.python.code`); a blob is an attachment
     code: bytes | Blob = b""
     initializer: bytes = b""  #: pickled (function, arguments) that each worker process calls before its first call
     attached: bool = False  #: whether the calls belong to a client process, which reads their results as they arrive
-    #: a random name, known only to that client, under which executors offer it the output of the calls; "": none
+    #: a random name, known only to that client, under which executors serve it the output of the calls; may be ""
     reader: str = ""
     program: Program = Program()
-    #: if the caller knew only the name of `function`: the names of the call options that the caller has given. The
-    #: worker refuses a task whose decorator has further options, because it is too late to apply them
+    #: Set if the caller knew only the name of `function`: the names of the call options that the caller passed. The
+    #: worker rejects a task whose decorator sets other options, because it is too late to apply them.
     options: tuple[str, ...] | None = None
     #: APP/FUNCTION if this calls a function of an app in the job's project (`deployed.apps`). `program.id` is then
-    #: the version whose code the group has; "": it has none yet
+    #: the version whose code the group contains, or "" if the group has no code yet.
     deployed: str = ""
-    checks: CheckedRun | None = None  #: if set, this workflow takes no step, and only records a `steps.Verdict`
+    checks: CheckedRun | None = None  #: if set, this workflow runs no steps and only records a `steps.Verdict`
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):
@@ -184,16 +189,16 @@ class Framework(Record, frozen=True, tag="framework", tag_field="work"):
 
     type: Annotated[Id, Length(1, TYPE_CHARS_MAX)]
     kind: OptionalId = ""  #: kind of worker, chosen by the job master; "" for the job master itself
-    #: configuration of the job master, in msgpack. That of a worker is its item, and this is the digest of its
-    #: declaration, by which the job master recognizes it
+    #: For the job master, its configuration in msgpack. A worker's configuration is in its item, and this field holds
+    #: the digest of the worker's declaration, by which the job master recognizes the worker.
     config: bytes = b""
     path: tuple[str, ...] = ()  #: put in front of sys.path
 
 
 Work: TypeAlias = Command | Python | Framework
 MASTER_GROUP = "master"  #: name of the group whose only task is the job master
-GROUP_LABEL = "group"  #: its value is the name of the `ExecutorGroup` of an executor
-CONTAINERS_LABEL = "containers"  #: executors have it if they can run tasks with an image
+GROUP_LABEL = "group"  #: the label that holds the name of an executor's `ExecutorGroup`
+CONTAINERS_LABEL = "containers"  #: set on executors that can run tasks with an image
 IMAGES_LABEL = "images.allowed"  #: the patterns of the setting with this name, separated by spaces
 IMAGES_LABEL_CHARS_MAX = 4_096
 TYPE_LABEL = "job-type."  #: prefix of the labels for the job types that an executor has installed
@@ -205,13 +210,13 @@ def advertised(type: str) -> Selector:
 
 
 def is_automatic(label: str) -> bool:
-    """Whether executors set a label by themselves."""
+    """Whether executors set this label automatically."""
     names = ("python", "sandbox", "sandbox.kernel", CONTAINERS_LABEL, IMAGES_LABEL)
     return label in names or label.startswith(TYPE_LABEL)
 
 
 class ExecutorGroup(NamedTuple):
-    """Equal executors that an autoscaler starts and stops. The fields describe one of them."""
+    """Identical executors that an autoscaler starts and stops. The fields describe a single executor."""
 
     name: str
     slots: int
@@ -222,8 +227,8 @@ class ExecutorGroup(NamedTuple):
 class RetryPolicy(Record, frozen=True):
     """The rules for retries of failed tasks.
 
-    Fields that are None get their value when the job is submitted: from DEFAULT_RETRY for tasks, from DURABLE_RETRY
-    for the function of a workflow, and from `[job-backoff]` in the masters' settings for job masters. Workers get the
+    Fields that are None are filled in when the job is submitted: from DEFAULT_RETRY for tasks, from DURABLE_RETRY for
+    the function of a workflow, and from `[job-backoff]` in the masters' settings for job masters. Workers inherit the
     values of their job master.
     """
 
@@ -264,12 +269,12 @@ class RetryPolicy(Record, frozen=True):
         return replace(self, **{name: getattr(defaults, name) for name in names})
 
 
-_GROWTH_STEPS_MAX = 1_000  #: with a multiplier near 1, the backoff grows no longer after this many failures
+_GROWTH_STEPS_MAX = 1_000  #: even with a multiplier near 1, the backoff stops growing after this many failures
 
 DEFAULT_RETRY = RetryPolicy(1, 1.0, 2.0, 300.0, 0.0)  #: for tasks and commands
 #: default for job masters and workers, which may run for years: a failure must not end them
 MEMBER_RETRY = RetryPolicy(0, 1.0, 2.0, 60.0, 60.0)
-#: for crashes of the function of a workflow. They are counted from 0 again after each step
+#: for crashes of a workflow function. The count of crashes is reset after each step
 DURABLE_RETRY = RetryPolicy(10, 0.1, 2.0, 10.0, 0.0)
 
 
@@ -306,8 +311,7 @@ class Ulimits(Record, frozen=True):
     #: open files of each process
     open_files: Annotated[int, Between(16, 1 << 20, or_zero=True)] = 0
     # with less than 64 KiB, each write would start a new log file
-    #: size of the stdout, and of the stderr, that is kept; the oldest output is removed first. 0 means the executor's
-    #: own limit
+    #: size of stdout, and of stderr, that is kept; the oldest output is removed first. 0 uses the executor's limit
     output_bytes: Annotated[int, Between(64 << 10, 1 << 40, or_zero=True)] = 0
     #: niceness as in nice(2); 19 yields the processor to all other processes
     nice: Annotated[int, Between(0, 19)] = 0
@@ -322,7 +326,7 @@ class Attachment(Record, frozen=True, array_like=True):
     #: packages: the content of `Packages.file`
     role: Annotated[str, OneOf(("value", "items", "pack", "file", "packages"))] = "value"
     start: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
-    stop: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0  #: 0: all tasks need it
+    stop: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0  #: 0 means that all tasks need the blob
 
     def is_for(self, start: int, stop: int) -> bool:
         """Whether one of the tasks [start, stop) needs the blob."""
@@ -337,21 +341,21 @@ class OutputsOf(Record, frozen=True):
 
 
 class Files(Record, frozen=True):
-    """Files of the client that tasks get. The client sends them as attachments when it submits the job.
+    """Client files that tasks receive. The client sends them as attachments when it submits the job.
 
     `{item}` and `{index}` are replaced in `inputs`, `stdin` and `stdin_file`.
     """
 
-    base: str  #: absolute path to which `inputs` and `stdin_file` are relative; "": the job has no client machine
+    base: str  #: absolute path to which `inputs` and `stdin_file` are relative; "" if the job has no client machine
     working_dir: str = ""  #: absolute path of the project's directory
     inputs: Annotated[tuple[str, ...], Length(0, INPUTS_MAX)] = ()  #: patterns of further files
     outputs_of: Annotated[tuple[OutputsOf, ...], Length(0, GROUPS_PER_JOB_MAX)] = ()
     stdin: str = ""
     stdin_data: bytes = b""
     stdin_file: str = ""
-    #: whether the attachments have the files. Then relative paths in `GroupSpec.work` are relative to `start`
+    #: whether the attachments contain the files. If so, relative paths in `GroupSpec.work` are relative to `start`
     is_sent: bool = False
-    start: str = ""  #: where tasks start in their copy; "": at its top
+    start: str = ""  #: the directory within the copy in which tasks start; "" for the top level
     has_src: bool = False  #: whether the modules of `working_dir` are in its directory `src`
 
     @property
@@ -361,7 +365,7 @@ class Files(Record, frozen=True):
 
 
 class Packages(Record, frozen=True):
-    """The Python environment of tasks. At most one field is set; with none, it has no packages."""
+    """The Python environment of tasks. At most one field is set; if none is, the environment has no packages."""
 
     requirements: Annotated[tuple[str, ...], Length(0, REQUIREMENTS_MAX)] = ()  #: as in a requirements file
     #: path on the client of a requirements file, pyproject.toml or uv.lock. Its content is an attachment
@@ -370,7 +374,7 @@ class Packages(Record, frozen=True):
 
 
 class Cause(Record, frozen=True):
-    """What has started a job of `on_failure` or `on_success`. Its times are 0 if they do not apply."""
+    """The event that started an `on_failure` or `on_success` job. Times that do not apply are 0."""
 
     state: str  #: failed or succeeded; not-started if a schedule could not start its job
     job_id: str = ""
@@ -387,8 +391,8 @@ class ScheduledTime(Record, frozen=True):
     local: Annotated[str, Length(1, TOKEN_CHARS_MAX)]  #: in ISO 8601, with the offset of `timezone`
     timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
     run_id: str = ""
-    at_ms: Millis = 0  #: the same time; 0 for a run that was started by hand
-    until_ms: Millis = 0  #: the following time of the schedule
+    at_ms: Millis = 0  #: the same time as `local`; 0 for a run that was started manually
+    until_ms: Millis = 0  #: the next time of the schedule after this one
 
 
 class GroupSpec(Record, frozen=True):
@@ -397,7 +401,7 @@ class GroupSpec(Record, frozen=True):
     name: Id
     work: Work
     count: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 1
-    #: msgpack arrays of ITEMS_PER_BLOCK items, the last one shorter; with (), tasks get their index
+    #: msgpack arrays of ITEMS_PER_BLOCK items (the last may be shorter). Without items, tasks receive their index
     items: tuple[bytes, ...] = ()
     selectors: Annotated[tuple[Selector, ...], Length(0, SELECTORS_MAX)] = ()
     retry: RetryPolicy = RetryPolicy()
@@ -408,8 +412,8 @@ class GroupSpec(Record, frozen=True):
     placement: PlacementPolicy = PlacementPolicy()
     after: tuple[After, ...] = ()  #: groups that have to end before tasks of this group are placed
     ulimits: Ulimits = Ulimits()
-    #: directory in which tasks start on executors that have it. On others, or with "", each task starts in an empty
-    #: directory of its own, as `outputs` requires
+    #: The directory in which tasks start, if it exists on the executor. Otherwise, or if this is "", each task starts
+    #: in its own empty directory, which `outputs` requires.
     directory: str = ""
     #: patterns of the files that are kept with the job when a task has ended
     outputs: Annotated[tuple[str, ...], Length(0, OUTPUTS_MAX)] = ()
@@ -417,14 +421,14 @@ class GroupSpec(Record, frozen=True):
     #: `count` is 0 until then
     items_glob: str = ""
     items_file: str = ""  #: absolute path of a file whose lines are the items; also read later
-    #: environment variables whose values are secret, and where these are: PROJECT/NAME, or file:PATH on the executor
+    #: environment variables with secret values, each mapped to its source: PROJECT/NAME, or file:PATH on the executor
     secrets: Annotated[dict[str, str], Length(0, SECRETS_MAX)] = {}
     attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX)] = ()  #: see `Attachment`
-    files: Files | None = None  #: files of the client that tasks get
+    files: Files | None = None  #: client files that tasks receive
     packages: Packages | None = None  #: None: tasks run in the environment of their executor
-    cause: Cause | None = None  #: set by the masters in follow-ups; tasks get it in TIFLOW_EVENT
-    #: whether the key of a task depends on its item instead of its index. The masters set it if they have read
-    #: distinct items for the run of a schedule, because that run may find more or fewer items after a restore
+    cause: Cause | None = None  #: set by the masters in follow-ups; tasks receive it in TIFLOW_EVENT
+    #: Whether the key of a task depends on its item instead of its index. The masters set this if they read distinct
+    #: items for a scheduled run, because that run may find more or fewer items after a restore.
     keys_by_item: bool = False
     env: dict[str, str] = {}  #: environment variables; the executor expands `$NAME` in the values
     setup: str = ""  #: module:function that each worker process calls once, before it imports the code of the tasks
@@ -439,7 +443,7 @@ class GroupSpec(Record, frozen=True):
     gang: bool = False  #: whether all tasks start together or not at all, and restart together
     image: str = ""  #: name of the container image in which the tasks run; "": they run on the machine
     preemptible: bool = False  #: whether a more urgent task may stop an attempt, which then runs again
-    show_values: bool = True  #: whether users see texts for the arguments and the results of the tasks
+    show_values: bool = True  #: whether users see previews of the tasks' arguments and results
 
     @property
     def threads(self) -> int:
@@ -454,8 +458,10 @@ class GroupSpec(Record, frozen=True):
 
     @property
     def has_durable_result(self) -> bool:
-        """Whether the result survives power cuts and the loss of a machine before the task counts as succeeded. That
-        holds for a group of one task. Other groups, and the calls of a pool, are batches."""
+        """Whether the task succeeds only once its result can survive a power cut or the loss of a machine.
+
+        This is true for a group of one task. Other groups, and the calls of a pool, are batches.
+        """
         return self.count == 1 and not self.is_attached
 
     @property
@@ -471,7 +477,9 @@ class GroupSpec(Record, frozen=True):
     @property
     def checks(self) -> CheckedRun | None:
         """See `Python.checks`."""
-        return self.work.checks if type(self.work) is Python else None
+        if type(self.work) is not Python:
+            return None
+        return self.work.checks
 
     @property
     def items_from(self) -> str:
@@ -479,7 +487,7 @@ class GroupSpec(Record, frozen=True):
         return self.items_glob or self.items_file
 
 
-#: the options that become one field of a group, and that field
+#: maps each option that sets a single field of a group to that field
 GROUP_FIELDS = {
     "timeout": "timeout_ms",
     "grace": "grace_ms",
@@ -505,11 +513,11 @@ class Call(Record, frozen=True):
 
     positional: Annotated[int, Between(0, ARGUMENTS_MAX)] = 0  #: number of positional arguments of each task
     keywords: Annotated[tuple[str, ...], Length(0, ARGUMENTS_MAX)] = ()  #: names of the other arguments
-    #: for each argument, the keys that a limit would take from it, as in `LimitUse.keys`; empty if it cannot be a key
+    #: for each argument, the limit keys derived from it, as in `LimitUse.keys`; empty if it cannot be a key
     keys: tuple[tuple[str, ...], ...] = ()
     explicit: tuple[str, ...] = ()  #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"
-    overrides: GroupSpec | None = None  #: has the values of these fields
-    problem: str = ""  #: why the version to which the job is bound cannot run the call; "": it can
+    overrides: GroupSpec | None = None  #: holds the values of the `explicit` fields
+    problem: str = ""  #: why the version to which the job is bound cannot run the call; "" if it can
 
 
 class JobSpec(Record, frozen=True):
@@ -523,9 +531,9 @@ class JobSpec(Record, frozen=True):
     max_failures: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
     #: time limit from the submission, or from the end of its delay, to the end of the job; 0 means unlimited
     job_timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
-    #: time limit from the same time to the first placement of a task; 0 means unlimited
+    #: time limit from the submission, or from the end of its delay, until a task is first placed; 0 means unlimited
     queue_timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
-    #: how long the job is kept after its end; None: as `[archive]` in the settings of the masters says
+    #: how long the job is kept after it ends; None uses `[archive]` in the masters' settings
     keep_ms: Annotated[Millis | None, Between(0, KEEP_MS_MAX)] = None
     project: Id = DEFAULT_PROJECT  #: project whose quotas and share of the slots the job uses
     open: bool = False  #: whether groups can be added while the job runs, as in pools and framework jobs
@@ -533,25 +541,27 @@ class JobSpec(Record, frozen=True):
     client_ttl_ms: Annotated[Millis, Between(0, CLIENT_TTL_MS_MAX)] = 0
     #: job that starts in the same project when this one has failed, or when its schedule cannot start it
     on_failure: "JobSpec | None" = None
-    on_success: "JobSpec | None" = None  #: job that starts when this one has finished
-    is_call: bool = False  #: whether the job is one call, whose only item has the arguments; see `is_map`
-    call: Call | None = None  #: of a call by name; None also stands for one without arguments and options
-    #: time from the submission until the job may start; 0: none
+    on_success: "JobSpec | None" = None  #: job that starts when this one has succeeded
+    is_call: bool = False  #: whether the job is a single call, whose only item holds the arguments; see `is_map`
+    call: Call | None = None  #: set for a call by name; may be None if that call has no arguments and no options
+    #: time from the submission until the job may start; 0 means no delay
     delay_ms: Annotated[Millis, Between(0, DELAY_MS_MAX)] = 0
-    #: instead of `delay_ms`: the time before which the job does not start; 0: none
+    #: an alternative to `delay_ms`: the earliest time at which the job may start; 0 means no delay
     start_at_ms: Annotated[Millis, Between(0, START_AT_MS_MAX)] = 0
-    #: a submission joins the job of its project that has this key and has not ended, if there is one; "": none
+    #: if the project has an unfinished job with this key, a submission returns that job; "" means no key
     unique: Annotated[str, Length(0, UNIQUE_CHARS_MAX)] = ""
-    arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""  #: of a call or a workflow, as a text for users
-    #: of a map: the names of the first positional parameters of its function, for the texts of its items
+    arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""  #: a preview of the arguments of a call or a workflow
+    #: for a map, the names of the function's first positional parameters, used in the previews of its items
     parameters: Annotated[tuple[str, ...], Length(0, LABELS_MAX)] = ()
-    #: of a call by name: the text for the parameters that get `tiflow.SCHEDULED`. A deploy may change it
+    #: for a call by name, the preview of the parameters that receive `tiflow.SCHEDULED`. A deploy may change it
     scheduled_arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""
 
     @property
     def scheduled(self) -> ScheduledTime | None:
         """The time that the job is for, if a schedule has started it."""
-        return self.groups[0].scheduled if self.groups else None
+        if not self.groups:
+            return None
+        return self.groups[0].scheduled
 
     @property
     def framework(self) -> bool:
@@ -560,12 +570,15 @@ class JobSpec(Record, frozen=True):
 
     @property
     def durable(self) -> bool:
-        """Whether its job master is a function of `tiflow.workflow`."""
-        return bool(self.groups) and type(work := self.groups[0].work) is Python and work.durable
+        """Whether the job is a workflow, that is, its job master is a `tiflow.workflow` function."""
+        if not self.groups:
+            return False
+        work = self.groups[0].work
+        return type(work) is Python and work.durable
 
     @property
     def is_map(self) -> bool:
-        """Whether the result of the job is a list. A map has one even if it has a single item."""
+        """Whether the result of the job is a list. A map returns a list even if it has a single item."""
         if self.is_call or self.durable or self.framework:
             return False
         if len(self.groups) != 1:
@@ -600,7 +613,7 @@ class KeptResult(Struct, frozen=True, gc=False, array_like=True):
     sha256: Annotated[str, Meta(max_length=64)]
     url: Annotated[str, Meta(max_length=URL_CHARS_MAX)] = ""  #: URL in a shared store; "" if it is on the executor
     is_blob: bool = False  #: whether it is also a blob of the project, which is on two machines
-    #: what users see of the value, or the traceback of the exception; "": only its size
+    #: a preview of the value, or the traceback of the exception; if "", users see only the size
     text: Annotated[str, Meta(max_length=KEPT_TEXT_CHARS_MAX)] = ""
 
     @property

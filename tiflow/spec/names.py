@@ -1,9 +1,9 @@
-"""Job ids and schedule names, which are unique within their project. Decision 57 has the reasons.
+"""Job ids and schedule names, which are unique within their project. See decision 57 for the rationale.
 
-A caller writes `NAME` for a job or schedule of its current project, and `PROJECT:NAME` for any project. The masters
-store one *key* for both: `PROJECT:NAME`, or only `NAME` in the default project. `master.views.naming` converts the
-names in each request to keys, and the keys in each reply back to names. Everything behind it, from the replicated
-state to the archive and the executors, sees only keys.
+A caller writes `NAME` for a job or schedule in its current project, and `PROJECT:NAME` for any project. The masters
+store the same *key* for both forms: `PROJECT:NAME`, or just `NAME` in the default project. `master.views.naming`
+converts the names in each request to keys, and the keys in each reply back to names. Everything behind that layer,
+from the replicated state to the archive and the executors, sees only keys.
 """
 
 import re
@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import DEFAULT_PROJECT, Command, Framework, JobSpec, Python
 
-#: the current project of the caller whose request a master is handling; "": it has none
+#: the current project of the caller whose request a master is handling; "" if the caller has no current project
 current_project: ContextVar[str] = ContextVar("current_project", default=DEFAULT_PROJECT)
 
 
@@ -29,7 +29,9 @@ def bare(name: str) -> str:
 
 def qualified(name: str, project: str) -> str:
     """Return `PROJECT:NAME`, which means the same for every caller. With the project "", return the name."""
-    return f"{project}:{name}" if project and ":" not in name else name
+    if project and ":" not in name:
+        return f"{project}:{name}"
+    return name
 
 
 def key_of(project: str, bare_name: str) -> str:
@@ -40,7 +42,7 @@ def key_of(project: str, bare_name: str) -> str:
 
 
 def resolve(name: str, current: str) -> str:
-    """Return the key of an existing job or schedule, as a caller with this current project names it.
+    """Return the key of an existing job or schedule, given its name and the caller's current project.
 
     Raises:
         InvalidArgument: The name has no project, and the caller has no current project.
@@ -56,17 +58,17 @@ def resolve(name: str, current: str) -> str:
 
 
 def new_key(field: str, name: str, project: str) -> str:
-    """Return the key of a new job or schedule in a project. Raises InvalidArgument if its name has another one."""
+    """Return the key of a new job or schedule. Raises InvalidArgument if the name specifies a different project."""
     if project_in(name, project) != project:
         raise InvalidArgument(
-            f"{field} = {name[:260]}: names another project than {project[:140]}, to which it would belong; remove "
+            f"{field} = {name[:260]}: names a project other than {project[:140]}, to which it would belong; remove "
             "the project from the name"
         )
     return key_of(project, bare(name))
 
 
 def shown(key: str, current: str | None = None) -> str:
-    """Return the name of a key for a caller. `current` defaults to the project of the current request."""
+    """Return the name under which a caller sees a key. `current` defaults to the project of the current request."""
     if current is None:
         current = current_project.get()
     if not key:
@@ -95,5 +97,5 @@ def function_name(function: str) -> str:
 
 
 def id_prefix(name: str) -> str:
-    """Return the name of a function or a program as the beginning of a generated id."""
+    """Convert the name of a function or a program to the prefix of a generated id."""
     return re.sub(r"[^A-Za-z0-9_.-]", "", name).strip("_.-")[:60] or "job"

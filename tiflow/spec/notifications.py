@@ -1,4 +1,4 @@
-"""URLs and commands in `on_failure` and `on_success`, which are short forms of jobs, and the event that these get."""
+"""Converts URLs and commands in `on_failure` and `on_success` to jobs, and builds the event that these receive."""
 
 import json
 from typing import Any
@@ -13,7 +13,7 @@ from tiflow.spec.names import bare
 SECRET = "secret:"  #: prefix of a URL that is the value of a secret
 URL_VARIABLE, EVENT_VARIABLE = "WEBHOOK_URL", "TIFLOW_EVENT"
 _COMMAND = {"retries": 9}
-_URL = {"name": "webhook", "retries": 299, "timeout": "20s"}  #: about a day
+_URL = {"name": "webhook", "retries": 299, "timeout": "20s"}  #: retries for about a day
 
 
 def is_job_file(value: Any) -> bool:
@@ -33,7 +33,9 @@ def as_job_file(value: Any, key: str) -> dict[str, Any]:
         return _COMMAND | {"argv": value}
     table = {"url": value} if isinstance(value, str) else dict(value)
     if "url" not in table:
-        return table if "group" in table or "type" in table else _COMMAND | table
+        if "group" in table or "type" in table:
+            return table
+        return _COMMAND | table
     url = table.pop("url")
     for other in ("type", "argv", "function", "items", "items-glob", "items-file", "count", "secrets", "group"):
         if other in table:
@@ -50,15 +52,19 @@ def as_job_file(value: Any, key: str) -> dict[str, Any]:
 
 
 def kind_of(follow_up: JobSpec | None) -> str:
-    """Describe a follow-up in a word, which tells no secret."""
+    """Describe a follow-up in one word, without revealing secrets."""
     if follow_up is None:
         return ""
     work = follow_up.groups[0].work if len(follow_up.groups) == 1 else None
-    return "URL" if getattr(work, "function", "") == WEBHOOK else "command" if isinstance(work, Command) else "job"
+    if getattr(work, "function", "") == WEBHOOK:
+        return "URL"
+    if isinstance(work, Command):
+        return "command"
+    return "job"
 
 
 def is_url(url: Any) -> bool:
-    """Whether a webhook can have this URL."""
+    """Whether this is a valid URL for a webhook."""
     if not isinstance(url, str) or len(url) > URL_CHARS_MAX or not all("!" <= char <= "~" for char in url):
         return False
     try:
@@ -72,7 +78,9 @@ def event_variables(cause: Cause, job_key: str, project: str) -> dict[str, str]:
     """Return the environment variables of the tasks of the follow-up with this key."""
     what = {"succeeded": "has finished", "failed": "has failed"}.get(cause.state)
     text = f"Job {cause.job_id} {what}" if what else f"Schedule {cause.schedule} could not start its job"
-    text = (f"{text}: {cause.error}" if cause.error else text).replace("\0", "")
+    if cause.error:
+        text += f": {cause.error}"
+    text = text.replace("\0", "")
     fields = {name: None if value == 0 else value for name, value in asdict(cause).items()}
     fields |= {"job_id": bare(cause.job_id), "schedule": bare(cause.schedule)}
     event = {"delivery_id": job_key, "text": text, "project": project, **fields}

@@ -1,7 +1,8 @@
-"""The options of calls and jobs, which have the same names in Python, job files, `--set` and REST.
+"""The options of calls and jobs. An option has the same name in Python, job files, `--set` and the REST API.
 
-`check_options` checks them for the `Place` where they are used, and `with_call_options` writes them into a group. The
-options of a whole job are written by `job_file.with_job_options`, because a follow-up can be a job file.
+`check_options` validates options for the `Place` where they are used, and `with_call_options` applies them to a
+group. Options that affect a whole job are applied by `job_file.with_job_options`, because a follow-up can be a job
+file.
 """
 
 import difflib
@@ -57,94 +58,163 @@ UNLIMITED_RETRIES = -1
 
 
 class Options(TypedDict, total=False):
-    """The options of calls and jobs. Each option can be left out, and None restores its default.
+    """The options of calls and jobs. Every option can be omitted, and passing None restores its default.
 
-    Durations are seconds, strings such as ``"30s"``, or timedeltas. Sizes are bytes or strings such as ``"4GiB"``.
-    An option that cannot apply where it is used raises InvalidArgument.
+    A duration is a number of seconds, a string such as ``"30s"``, or a timedelta. A size is a number of bytes or a
+    string such as ``"4GiB"``. Setting an option where it does not apply raises InvalidArgument.
     """
 
-    #: how often a call runs again after an exception, a non-zero exit code, a crash or a timeout; 0 by default, and
-    #: -1 means unlimited. A call whose executor is lost always runs again
+    #: The number of times a call is retried after an exception, a non-zero exit code, a crash or a timeout. The
+    #: default is 0, and -1 retries forever. Long-running jobs retry forever by default. A call whose executor is lost
+    #: always runs again, and this does not count as a retry.
     retries: int | None
-    #: retry only these exception types with their subclasses, or only these exit codes of a command
+    #: The exception types to retry, including their subclasses, or the exit codes to retry for a command. By default,
+    #: all failures are retried. Crashes and timeouts are retried regardless of this option. It requires `retries`.
     retry_on: Failure | Sequence[Failure] | None
-    backoff: Duration | None  #: delay before the first retry, which doubles for each further retry; 1 s by default
-    backoff_max: Duration | None  #: longest delay; by default 5 minutes, or `backoff` if that is longer
-    timeout: Duration | None  #: run time limit of each attempt; unlimited by default
-    #: time between SIGTERM and SIGKILL for a stopped attempt (5 s), or for a canceled workflow to clean up (5 min)
+    #: The delay before the first retry, as a duration. The delay doubles with each retry, up to `backoff_max`. The
+    #: default is 1 second. This option requires `retries`.
+    backoff: Duration | None
+    #: The longest delay between two attempts, as a duration. The default is 5 minutes (1 minute for long-running
+    #: jobs), or `backoff` if that is longer. This option requires `retries`.
+    backoff_max: Duration | None
+    #: The maximum run time of each attempt, as a duration. An attempt that runs longer is stopped and counts as a
+    #: failure. By default, there is no limit.
+    timeout: Duration | None
+    #: How long a stopped attempt may take to clean up between SIGTERM and SIGKILL, as a duration. The default is 5
+    #: seconds. For a workflow, this is the time allowed for cleanup after a cancellation, and the default is 5
+    #: minutes.
     grace: Duration | None
-    cpu: float | str | None  #: cores that each call needs
-    memory: int | str | None  #: memory that each call needs
-    gpu: float | None  #: GPUs that each call gets: whole devices, or a part of one such as 0.25
-    resources: Mapping[str, float | str] | None  #: other resources that each call needs, such as ``{"license": 1}``
-    selectors: Sequence[str] | None  #: conditions on the labels of executors, such as ``["zone=eu", "gpu"]``
-    #: how calls are distributed over the executors: ``strategy``, ``spread_over`` and ``max_per_executor``
+    #: The number of CPU cores to reserve for each call, such as ``2``, ``0.5`` or ``"500m"`` (thousandths of a core).
+    #: By default, a call takes one slot of an executor and reserves no cores.
+    cpu: float | str | None
+    #: The memory to reserve for each call, as a size such as ``"4GiB"``. By default, no memory is reserved. The
+    #: reservation only decides where the call fits; use `ulimits` to stop calls that use too much memory.
+    memory: int | str | None
+    #: The number of GPUs to assign to each call: a whole number of devices, or a fraction of one device such as
+    #: ``0.25``. The default is 0.
+    gpu: float | None
+    #: Custom resources to reserve for each call, such as ``{"license": 1}``. A call runs only on an executor that has
+    #: these amounts free. By default, no custom resources are reserved.
+    resources: Mapping[str, float | str] | None
+    #: Conditions on executor labels, such as ``["zone=eu", "gpu"]``. A call runs only on an executor that meets all
+    #: of the conditions. By default, any executor can run it.
+    selectors: Sequence[str] | None
+    #: How calls are distributed across executors. ``strategy`` is ``"spread"`` (the default), which distributes calls
+    #: evenly, or ``"binpack"``, which fills the fullest executors first. ``spread_over`` is a label, such as
+    #: ``"zone"``, across whose values the calls are balanced. ``max_per_executor`` limits how many of the calls run
+    #: on one executor at a time, and is unlimited by default.
     placement: Mapping[str, str | int] | None
-    #: what each attempt may use: the sizes ``memory`` and ``output``, and the numbers ``open_files`` and ``nice``
+    #: Limits that are enforced on each attempt. ``memory`` is the size that all of its processes may use together.
+    #: ``output`` is the size of stdout, and of stderr, that is kept. ``open_files`` is the number of files that each
+    #: process may have open. ``nice`` lowers the CPU priority, from 0 to 19. By default, only the executor's own
+    #: limits apply.
     ulimits: Mapping[str, int | str] | None
-    #: a list such as ``["numpy==2.*"]``, a requirements file, pyproject.toml, uv.lock, or the path or name of an
-    #: environment on the executors. By default, calls use the packages of the executor or of the calling task
+    #: The Python packages that calls run with. This is a list of requirements such as ``["numpy==2.*"]``, the path of
+    #: a requirements file, pyproject.toml or uv.lock, or the path or name of an environment on the executors. By
+    #: default, calls use the executor's packages, or the packages of the task that submits them.
     packages: Sequence[str] | Path | None
-    #: container image in which the calls run, such as ``"python:3.12-slim"``. For a function, it needs the same minor
-    #: version of Python as the executor. By default, functions use the image of the calling task
+    #: The container image in which calls run, such as ``"python:3.12-slim"``. To run a function, the image must
+    #: contain the same minor version of Python as the executor. By default, a function uses the image of the task
+    #: that submits it, if any, and otherwise runs without a container.
     image: str | None
-    #: environment variables. ``$NAME`` and ``${NAME}`` are variables of the executor, and ``$$`` is a dollar
+    #: Extra environment variables for each call. In the values, ``$NAME`` and ``${NAME}`` expand to the executor's
+    #: variables, and ``$$`` is a literal dollar sign. By default, no variables are added.
     env: Mapping[str, str] | None
-    secrets: Mapping[str, str] | None  #: environment variables with secret values, such as ``{"DB": "payroll/db"}``
-    #: directory to send, without the files that .gitignore lists. Calls run in a copy of it and import from there
+    #: Environment variables whose values are read from secrets. Each entry maps a variable to ``"PROJECT/NAME"``, as
+    #: in ``{"DB": "payroll/db"}``, or to ``"file:/PATH"`` for a file on the executor. By default, no secrets are
+    #: passed.
+    secrets: Mapping[str, str] | None
+    #: A local directory to upload, excluding the files that .gitignore lists. Calls run in a copy of this directory
+    #: and import modules from it. By default, no directory is uploaded.
     working_dir: Path | None
-    inputs: Sequence[Path] | None  #: patterns of further files to send, such as ``["data/*.csv", "{item}"]``
-    outputs: Sequence[str] | None  #: patterns of files to keep with the job. Each call starts in an empty directory
-    output: (
-        Literal["show", "log"] | None
-    )  #: whether submitted calls print their output in this process, or only log it
-    setup: str | None  #: ``"module:function"`` that each worker process calls once, before it imports your code
-    #: limits that each attempt acquires first: a `Limit`, the name of an existing limit, or a list of these
+    #: Glob patterns of additional local files to upload for the calls, such as ``["data/*.csv", "{item}"]``. By
+    #: default, no additional files are uploaded.
+    inputs: Sequence[Path] | None
+    #: Glob patterns of the files to keep with the job after each call ends. With this option, each call starts in its
+    #: own empty directory. By default, no files are kept.
+    outputs: Sequence[str] | None
+    #: Where the output of `submit` and `map` calls goes. With ``"show"`` (the default), the output is logged and also
+    #: printed by the calling process. With ``"log"``, it is only logged.
+    output: Literal["show", "log"] | None
+    #: A function, written as ``"module:function"``, that each worker process calls once before it imports your code,
+    #: such as ``"django:setup"``. By default, no function is called.
+    setup: str | None
+    #: The concurrency and rate limits that each attempt must acquire before it starts. Pass a `Limit`, the name of an
+    #: existing limit, or a list of these. By default, no limits apply.
     limit: Limit | str | Sequence[Limit | str] | None
-    #: maximum number of calls of the function that run at the same time in the project; of a command, in its job
+    #: The maximum number of calls of the function that run at the same time across the project. For a command, the
+    #: maximum applies to the tasks of its group in one job. By default, there is no maximum.
     concurrency: int | None
-    #: how many calls of an ``async def`` function share one process, one event loop, one slot, and one share of
-    #: `cpu`, `memory` and `gpu`; 1 by default
+    #: The number of calls of an ``async def`` function that run concurrently in one worker process. These calls share
+    #: one event loop, one slot, and one reservation of `cpu`, `memory` and `gpu`. The default is 1, and the maximum
+    #: is 4,000.
     calls_per_worker: int | None
-    keep_warm: Duration | None  #: how long an idle worker process waits for the next call; 10 minutes by default
-    isolated: bool | None  #: whether each call runs in a new process
-    #: whether all tasks of `start_map` or of a command start together and restart together. Each task gets ``RANK``
-    #: and the other variables that ``torch.distributed`` reads
+    #: How long an idle worker process waits for the next call before it exits, as a duration. The default is 10
+    #: minutes.
+    keep_warm: Duration | None
+    #: If True, each call runs in a new process. The default is False, which reuses worker processes.
+    isolated: bool | None
+    #: If True, all tasks of a `start_map` job or of a command start together and restart together. Each task receives
+    #: ``RANK`` and the other environment variables that ``torch.distributed`` reads. The default is False.
     gang: bool | None
-    #: whether a task of higher priority may stop a running attempt to take its place. The task then runs again, and
-    #: this does not count as a failure
+    #: If True, a task with a higher priority may stop a running attempt and take its place. The stopped task runs
+    #: again later, and this does not count as a failure. The default is False.
     preemptible: bool | None
-    #: whether the dashboard, the command line and REST show short texts for the arguments and the result, with
-    #: secrets masked; True by default. The steps and children of a workflow inherit this option
+    #: If True (the default), the dashboard, the command line and the REST API show short previews of the arguments
+    #: and the result, with secrets masked. The steps and child workflows of a workflow inherit this option.
     show_values: bool | None
 
-    id: str | None  #: id of the job; generated by default
-    #: key of the job in its project. While a job with this key has not ended, `start` returns that job instead of
-    #: starting a second one, whatever the function, the arguments and the other options are
+    #: The id of the job, which must be unique in its project. By default, an id is generated.
+    id: str | None
+    #: A key that prevents duplicate jobs in a project. While a job with this key is unfinished, `start` returns that
+    #: job instead of starting another one, even if the function, the arguments or the other options differ. By
+    #: default, a job has no key.
     unique: str | None
-    #: the job starts after this duration, or at this time: a datetime with a time zone, or one in ISO 8601
+    #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
+    #: string, and must include a time zone. By default, the job starts as soon as possible.
     delay: Duration | datetime | None
-    project: str | None  #: project whose quotas the job uses; by default the project of the connection
-    priority: int | None  #: 0 to 100; jobs with a higher priority run first; 50 by default
-    labels: Mapping[str, str] | None  #: free text for finding the job
-    deadline: Duration | None  #: the job fails if it has not ended this long after its submission and `delay`
-    expires: Duration | None  #: the job fails if it has not started this long after its submission and `delay`
-    max_failures: int | None  #: the job fails as soon as this many calls have failed; by default all calls run
-    keep: Duration | None  #: how long the ended job is kept; by default 7 days after success and 30 after failure
-    on_failure: FollowUp | None  #: URL to notify, or command or job to run, when the job has failed
-    on_success: FollowUp | None  #: URL to notify, or command or job to run, when the job has succeeded
+    #: The project that the job belongs to, and whose quotas it uses. The default is the project of the connection.
+    project: str | None
+    #: The priority of the job, from 0 to 100. Jobs with a higher priority run first. The default is 50.
+    priority: int | None
+    #: Key-value pairs by which you can filter lists of jobs, such as ``{"team": "billing"}``. By default, no labels
+    #: are added.
+    labels: Mapping[str, str] | None
+    #: The time limit for the whole job, as a duration counted from its submission or from the end of its `delay`. The
+    #: job fails if it has not ended by then. By default, there is no limit.
+    deadline: Duration | None
+    #: How long the job may wait to start, as a duration counted from its submission or from the end of its `delay`.
+    #: The job fails if none of its tasks has been placed on an executor by then. By default, there is no limit.
+    expires: Duration | None
+    #: The job fails as soon as this many calls have failed their last attempt. The default is 0, which lets all calls
+    #: run regardless of failures.
+    max_failures: int | None
+    #: How long the job is kept after it ends, as a duration. The default comes from the masters' settings: normally 7
+    #: days after a success and 30 days after a failure.
+    keep: Duration | None
+    #: A URL to notify, or a command, job or workflow to run, when the job fails. By default, nothing happens.
+    on_failure: FollowUp | None
+    #: A URL to notify, or a command, job or workflow to run, when the job succeeds. By default, nothing happens.
+    on_success: FollowUp | None
 
-    cron: str | None  #: when a deployed function starts, such as ``"30 2 * * *"``
-    timezone: str | None  #: time zone of `cron`; UTC by default
-    overlap: Literal["skip", "allow", "replace"] | None  #: what happens if the previous run has not ended
-    missed: Literal["skip", "run-once"] | None  #: what happens to the runs that were due while the cluster was down
+    #: A cron expression, such as ``"30 2 * * *"``, that runs a deployed function on a schedule. By default, the
+    #: function runs only when it is called.
+    cron: str | None
+    #: The IANA time zone in which `cron` is evaluated, such as ``"Europe/Berlin"``. The default is UTC.
+    timezone: str | None
+    #: What happens when a run is due while the previous run has not ended. ``"skip"`` (the default) skips the new
+    #: run, ``"allow"`` lets both run, and ``"replace"`` cancels the previous run.
+    overlap: Literal["skip", "allow", "replace"] | None
+    #: What happens to runs that were due while the cluster was down. ``"skip"`` (the default) skips them, and
+    #: ``"run-once"`` starts a single run in place of all of them.
+    missed: Literal["skip", "run-once"] | None
 
 
 # ---- the values of the options
 
 
 class InputGroup(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
-    """A table in `inputs`, which names an earlier group of a job file."""
+    """A table in `inputs` that refers to an earlier group of a job file."""
 
     group: str
     same_index: bool = False
@@ -217,7 +287,7 @@ def _gpu(value: float, key: str) -> int:
 
 
 def _table(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str) -> dict[str, Any]:
-    """Parse the value of an option that has keys of its own, after `_check_names`."""
+    """Parse the value of an option that is a table. `_check_names` must have checked its keys."""
     parsed = {}
     for written, value in table.items():
         name = written.replace("-", "_")
@@ -325,11 +395,12 @@ FOLLOW_UPS = ("on_failure", "on_success")
 class Place(NamedTuple):
     """A way to run something, and the options that apply to it."""
 
-    name: str  #: for errors
+    name: str  #: how errors refer to this place
     options: frozenset[str]
-    remedy: str = "remove it"  #: what to do about another option
+    remedy: str = "remove it"  #: the remedy in the error for an option that does not apply here
     is_retried: bool = False  #: whether `retries` has a default other than 0
-    has_many_groups: bool = False  #: whether the calls are sent in many groups, which a limit per group cannot span
+    #: whether the calls are split into many groups, which a per-group limit cannot span
+    has_many_groups: bool = False
 
 
 _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS)
@@ -371,14 +442,15 @@ WORKER = Place("a worker", _RETRY | _NEEDS, is_retried=True)
 def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[str], str] = str) -> dict[str, Any]:
     """Check options, and return those that are not None.
 
-    The values are returned as a job file would have them: paths and exception types become strings, timedeltas become
-    seconds, and tuples become lists. Follow-ups are not changed; they are checked when the job is built.
+    The values are returned in the form that they take in a job file: paths and exception types become strings,
+    timedeltas become seconds, and tuples become lists. Follow-ups are returned unchanged; they are checked when the
+    job is built.
 
     Args:
         key_of: Returns the name of an option as the user wrote it, for errors.
 
     Raises:
-        TypeError: There is no option with one of the names.
+        TypeError: An option name is unknown.
         InvalidArgument: An option has an invalid value, or does not apply to the place.
     """
     given = {}
@@ -433,7 +505,7 @@ _REMEDIES = {
 def _suggest(name: str, known: Sequence[str]) -> str:
     if near := difflib.get_close_matches(name, known, n=2):
         return f"did you mean {' or '.join(near)}?"
-    return f"the names are {', '.join(known)}"
+    return f"valid names are {', '.join(known)}"
 
 
 def plain(value: Any) -> Any:
@@ -458,7 +530,7 @@ def plain(value: Any) -> Any:
 def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[str], str]) -> None:
     for name in NEED_RETRIES:
         if name in given and "retries" not in given and not place.is_retried:
-            raise InvalidArgument(f"{key_of(name)}: has no effect alone; add retries = 3, for example")
+            raise InvalidArgument(f"{key_of(name)}: has no effect without retries; add retries = 3, for example")
     if place is TASK and "retry_on" in given and int in map(type, parsed(given, "retry_on")):
         raise InvalidArgument(
             f"retry_on = {show(given['retry_on'])}: must be exception types; only commands have exit codes"
@@ -476,8 +548,8 @@ def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[st
         for name in ("isolated", "outputs"):
             if given.get(name):
                 raise InvalidArgument(
-                    f"{key_of('calls_per_worker')} = {given['calls_per_worker']}: conflicts with {name}, for which "
-                    "each call needs a process to itself; remove one of them"
+                    f"{key_of('calls_per_worker')} = {given['calls_per_worker']}: conflicts with {name}, which "
+                    "requires a separate process for each call; remove one of them"
                 )
     for name in _AMOUNTS:
         if name in given and name in given.get("resources", ()):
@@ -496,7 +568,7 @@ _AMOUNTS = ("cpu", "memory", "gpu")
 
 
 def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str | None) -> GroupSpec:
-    """Return a group with the call options among `given`, which `check_options` has returned.
+    """Return a copy of the group with the call options in `given` applied. `given` comes from `check_options`.
 
     Args:
         directory: Absolute path to which relative paths refer; None if the job comes from another machine.
@@ -524,7 +596,7 @@ def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str
 
 
 def retry_policy(given: Mapping[str, Any]) -> RetryPolicy:
-    """Convert the checked options for retries. Fields without an option are not set."""
+    """Convert the checked retry options to a policy. Fields whose option was not given stay unset."""
     fields: dict[str, Any] = {}
     if "retries" in given:
         fields["attempts"] = given["retries"] + 1  # UNLIMITED_RETRIES becomes 0, which is unlimited in the model
@@ -546,7 +618,7 @@ def _resources(group: GroupSpec, given: Mapping[str, Any]) -> dict[str, int]:
 
 def _files(files: Files | None, given: Mapping[str, Any], directory: str | None) -> Files | None:
     if directory == "":
-        raise InvalidArgument("the current directory was removed, so no files can be sent; change to another")
+        raise InvalidArgument("cannot send files: the current directory was removed; change to another directory")
     empty = Files(directory or "", is_sent=directory is None)
     files = files or empty
     if "working_dir" in given:

@@ -1,4 +1,4 @@
-"""The rules for the packages of a group, and the files that name them."""
+"""Validates the packages of a group, and the files that list them."""
 
 import re
 
@@ -9,7 +9,7 @@ from tiflow.spec.rules import check_fields
 
 #: The blob of a group is a msgpack map of files. INDEX has the URL of the default index that SETTINGS name
 REQUIREMENTS, CONSTRAINTS, SETTINGS, INDEX = "requirements.txt", "constraints.txt", "uv.toml", "index"
-PYTHONS = "requires-python"  #: the file with this value of the project
+PYTHONS = "requires-python"  #: the file that holds the project's `requires-python` value
 #: the directory with the local projects (`client.local_projects`), their files, and the module that builds them
 TREE, PROJECT, LOCK, BACKEND = "local", "pyproject.toml", "uv.lock", "tiflow_backend"
 #: a requirement with a relative path
@@ -19,7 +19,7 @@ LOCAL = re.compile(
 )
 FILES_MAX = 1_000
 FILES_BYTES_MAX = 16 << 20
-CHARS_MAX = 4_096  #: of a requirement or a path
+CHARS_MAX = 4_096  #: maximum length of a requirement or a path
 BUILDING = "builds the environment"  #: what an executor does; see `exec.prepare.step.doing`
 _DESCRIBED_CHARS_MAX = 120
 
@@ -32,7 +32,9 @@ def files_of(group: GroupSpec) -> Blob | None:
 def describe(packages: Packages) -> str:
     text = packages.prebuilt or packages.file.rpartition("/")[2] or f"[{', '.join(packages.requirements)}]"
     text = redact(text)
-    return text if len(text) <= _DESCRIBED_CHARS_MAX else f"{text[:_DESCRIBED_CHARS_MAX]}…"
+    if len(text) <= _DESCRIBED_CHARS_MAX:
+        return text
+    return f"{text[:_DESCRIBED_CHARS_MAX]}…"
 
 
 def check_packages(group: GroupSpec, packages: Packages, at: str) -> None:
@@ -50,12 +52,12 @@ def check_packages(group: GroupSpec, packages: Packages, at: str) -> None:
         if re.fullmatch(r"[A-Z_][A-Z0-9_]*=[^=].*", text):
             raise InvalidField(key, "is not a package; environment variables go into env", text)
         if LOCAL.fullmatch(text):
-            raise InvalidField(key, "is a local path; write it into a requirements file, and name that file", text)
+            raise InvalidField(key, "is a local path; put it into a requirements file, and specify that file", text)
     if ":" in packages.prebuilt:  # it becomes a part of PATH
         raise InvalidField(key, "must be a path without a colon", packages.prebuilt)
 
 
 def check_sent(group: GroupSpec) -> None:
-    """Raise InvalidField if a group still names a file of the client."""
+    """Raise InvalidField if a group still refers to a file on the client."""
     if group.packages is not None and group.packages.file and files_of(group) is None:
         raise InvalidField("packages", "must be read by the client; list the packages instead", group.packages.file)

@@ -130,12 +130,12 @@ def parse_packages(value: str | list[str], directory: str | None) -> Packages:
     given = f"packages = {value!r:.80}"
     if isinstance(value, list):
         if file := next(filter(_is_known_file, value), None):
-            raise InvalidArgument(f'{given}: has a file; write packages = "{file}", without a list')
+            raise InvalidArgument(f'{given}: contains a file; write packages = "{file}", without a list')
         return Packages(requirements=tuple(value))
     if value.endswith((".yml", ".yaml")) and value != "ruamel.yaml":
         raise InvalidArgument(
-            f"{given}: files of conda are not supported; list the packages, or create the environment on the "
-            "executors and name its path"
+            f"{given}: conda files are not supported; list the packages, or create the environment on the "
+            "executors and specify its path"
         )
     if os.path.basename(value) in ("Pipfile", "setup.py", "setup.cfg"):
         raise InvalidArgument(f"{given}: this format is not supported; export it to a requirements file")

@@ -1,7 +1,8 @@
 """The placeholders `{item}`, `{index}`, `{scheduled_at}` and `{scheduled_date}` of commands.
 
-An item is data. In the script of `sh -c` or `python -c`, most punctuation would make it code, and a space would split
-it. Quoting cannot prevent that, because the right quotes depend on the context. So such items are refused.
+An item is data. Inside the script of `sh -c` or `python -c`, most punctuation would turn an item into code, and a
+space would split it. Quoting cannot prevent this, because the right quotes depend on the context, so such items are
+rejected.
 """
 
 import re
@@ -47,7 +48,8 @@ def fill_time(template: str, scheduled: ScheduledTime | None) -> str:
 def expand(key: str, template: str, variables: Mapping[str, str], fill: Callable[[str], str] = str) -> str:
     """Replace `$NAME`, `${NAME}` and `$$` in the value of the variable `key` of the option `env`.
 
-    `fill` is applied to the text between them, so neither an item nor the value of a variable is expanded again.
+    `fill` is applied only to the text between these references, so neither an item nor a variable's value is expanded
+    again.
 
     Raises:
         ValueError: A variable is not set.
@@ -68,7 +70,7 @@ def expand(key: str, template: str, variables: Mapping[str, str], fill: Callable
 
 
 def has_any(template: str) -> bool:
-    """Whether a text depends on the task."""
+    """Whether a text contains a placeholder whose value depends on the task."""
     return bool(_PLACEHOLDER.search(template))
 
 

@@ -1,8 +1,8 @@
-"""Records, of which the log and snapshots consist, and the format version that introduced each part of them.
+"""The base class of the records in the log and in snapshots, and the tracking of their format versions.
 
-Fields with their default value are not written, so older masters can read a record unless it uses a newer command,
-field or value. The leader refuses such records until the upgrade is finalized (`check_format`). So a new command,
-field or value has to declare the format that introduced it:
+Fields that have their default value are not written, so older masters can read a record unless it uses a newer
+command, field or value. The leader rejects such records until the upgrade is finalized (`check_format`). Every new
+command, field or value must therefore declare the format that introduced it:
 
     class Ulimits(Record, frozen=True):
         nice: Annotated[int, Since(2)] = 0
@@ -79,14 +79,14 @@ def check_format(record: Record, format: int) -> None:
 
 
 def clear_newer_fields(record: Record, format: int) -> None:
-    """Reset the fields of a new record that masters of a format version do not know, because they do not set them."""
+    """Reset the fields of a new record that are newer than `format`, because older masters do not set them."""
     for _, _, part, field in tuple(_introduced_after(record, format)):
         if field is not None:
             force_setattr(part, field.name, _default(field))
 
 
 def share_defaults(record: Record) -> None:
-    """Replace values that equal a field's default by the default object, because msgspec only omits that one."""
+    """Replace values that equal a field's default with the default object, because msgspec compares by identity."""
     for name, default, holds_records in _compared_fields(type(record)):
         value = getattr(record, name)
         if value is default:
@@ -109,7 +109,9 @@ def _introduced_after(record: Record, format: int) -> Iterator[tuple[int, str, R
             continue
         since = _since(field)
         if since is not None and since.format > format and (not since.values or value in since.values):
-            what = f"{kind.__name__}.{field.name}" + f" = {value!r}" * bool(since.values)
+            what = f"{kind.__name__}.{field.name}"
+            if since.values:
+                what += f" = {value!r}"
             yield since.format, what, record, field
         elif any(_kinds(field.type)):
             for part in _records_in(value):
@@ -120,7 +122,9 @@ def _records_in(value: Any) -> Iterable[Record]:
     """Return the records in the value of a field. It avoids isinstance, which takes 1 us per call here."""
     if type(value) is dict:
         return [record for entry in value.values() for record in _records_in(entry)]
-    return value if type(value) in (tuple, list) else () if value is None else (value,)
+    if value is None:
+        return ()
+    return value if type(value) in (tuple, list) else (value,)
 
 
 @cache
@@ -168,4 +172,6 @@ def _is_compared(field: FieldInfo) -> bool:
 
 
 def _default(field: FieldInfo) -> Any:
-    return field.default if field.default_factory is NODEFAULT else field.default_factory()
+    if field.default_factory is NODEFAULT:
+        return field.default
+    return field.default_factory()

@@ -89,7 +89,9 @@ class _Text(Rule, frozen=True):
     def check(self, key: str, value: Any) -> None:
         if isinstance(value, dict):
             value = (*value, *value.values())
-        for text in value if isinstance(value, tuple | list) else (value,):
+        elif not isinstance(value, tuple | list):
+            value = (value,)
+        for text in value:
             if not isinstance(text, str):
                 raise InvalidField(key, f"must be a string, not {type(text).__name__}", text)
             if "\0" in text:
@@ -112,7 +114,7 @@ def check_id(key: str, value: str) -> None:
 
 
 def check_fields(record: Record, at: str = "") -> None:
-    """Check the fields of a record, but not those of records in it. `at` is a prefix for the names of the fields.
+    """Check the fields of a record, without descending into nested records. `at` prefixes field names in errors.
 
     Raises:
         InvalidField: A field breaks one of its rules, or a string is not valid text.
@@ -138,8 +140,10 @@ def _rules(kind: type[Record]) -> tuple[tuple[str, Any, tuple[Rule, ...]], ...]:
 
 
 def _if_valid(default: Any, rules: tuple[Rule, ...]) -> Any:
+    if default in (None, NODEFAULT):
+        return default
     try:
-        for rule in rules if default not in (None, NODEFAULT) else ():
+        for rule in rules:
             rule.check("", default)
     except InvalidField:
         return None
@@ -151,7 +155,7 @@ _TEXTS = (str, tuple[str, ...], dict[str, str])
 
 
 def is_generated_id(job_id: str) -> bool:
-    """Whether a job id has the form of those that clients generate (`ids.new_id`)."""
+    """Whether a job id looks like an id that a client generated (`ids.new_id`)."""
     found = _GENERATED_ID.fullmatch(job_id.rpartition("-")[2])
     return found is not None and found[2] == check_character(found[1])
 

@@ -29,7 +29,8 @@ LABELS_KEPT = 20_000  #: cached matches per pattern: twice the maximum number of
 REGEX_SIZE_MAX = 300  #: instructions of a compiled pattern; a match takes at most this many steps per character
 UNICODE_CLASSES_MAX = 4  #: per pattern; each takes up to 0.3 ms to parse
 REPETITIONS_MAX = 2_000  #: sum of the counts in a pattern, which RE2 expands before it checks the size
-#: memory for checking a pattern, enough for 1,300 instructions. The time to compile can be quadratic in their number
+#: memory for checking a pattern, enough for 1,300 instructions. Compile time can be quadratic in the instruction
+#: count
 _CHECK_BYTES = 16 << 10
 
 
@@ -50,7 +51,7 @@ def selects(selector: Selector, label: str | None) -> bool:
 
 def allows_image(patterns: Iterable[str], name: str) -> bool:
     """Whether one of the glob patterns of `images.allowed` matches the full name of an image."""
-    # separately, because "*.example.com/*" must not match "other.org/a.example.com/b"
+    # The parts are matched separately, because "*.example.com/*" must not match "other.org/a.example.com/b".
     registry, _, path = name.partition("/")
     for pattern in patterns:
         registries, _, paths = pattern.partition("/")
@@ -68,12 +69,13 @@ def show(selector: Selector) -> str:
 def check_regex(field: str, pattern: str) -> None:
     """Raise InvalidField unless a pattern compiles and is small enough.
 
-    This is for submissions, and not for `apply`, because the answer may depend on the release of RE2. A pattern that
-    does not compile on a later leader matches nothing.
+    Use this for submissions but not in `apply`, because the answer may depend on the RE2 release. A pattern that does
+    not compile on a later leader matches nothing.
     """
     if not 1 <= len(pattern) <= REGEX_CHARS_MAX:
         raise InvalidField(field, f"the regex must have 1 to {REGEX_CHARS_MAX} characters, got {len(pattern)}")
-    if (classes := pattern.lower().count(r"\p")) > UNICODE_CLASSES_MAX:
+    classes = pattern.lower().count(r"\p")
+    if classes > UNICODE_CLASSES_MAX:
         reason = f"must have at most {UNICODE_CLASSES_MAX} Unicode classes, got {classes}; use ranges of characters"
         raise InvalidField(field, f"the regex {pattern[:80]!r} {reason}")
     if sum(map(int, re.findall(r"[{,]([0-9]+),?}", pattern.replace(r"\x{", "")))) > REPETITIONS_MAX:
@@ -150,7 +152,7 @@ def _regex(pattern: str) -> _Regex:
 
 
 def matching(pattern: str, labels: Iterable[str | None], steps: Steps) -> list[str | None] | None:
-    """Return the labels that a pattern matches, or None if `steps` was not enough.
+    """Return the labels that a pattern matches, or None if the `steps` budget ran out.
 
     Matches are cached, so a later call with the same arguments may succeed.
     """
@@ -172,7 +174,9 @@ def matching(pattern: str, labels: Iterable[str | None], steps: Steps) -> list[s
 
 def _text(error: Exception) -> str:
     text = error.args[0] if error.args else error
-    return text.decode(errors="replace") if isinstance(text, bytes) else str(text)
+    if isinstance(text, bytes):
+        return text.decode(errors="replace")
+    return str(text)
 
 
 _OPS: dict[str, Callable[[str | None, tuple[str, ...]], bool]] = {

@@ -1,6 +1,6 @@
 """The steps of workflows, and the messages between their processes and the leader.
 
-A step is something that the function of a job does once: a call of a task, another job, a sleep, or a wait for a
+A step is something that a workflow function does once: it calls a task, runs another job, sleeps, or waits for a
 signal. Steps are numbered from 1, in the order in which the function begins them.
 """
 
@@ -21,14 +21,14 @@ SIGNAL: Final = "signal"
 START: Final = "start"  #: starts a job that does not belong to the workflow
 CANCEL: Final = "cancel"  #: cancels the step in `needs`
 CANCELED: Final = "canceled"  #: the position at which `Canceled` was raised in the function
-#: `continue_as_new`, whose outcome has the new arguments. This step ends one round, and becomes step 1 of the next
+#: `continue_as_new`, whose outcome holds the new arguments. This step ends one round and becomes step 1 of the next
 CONTINUE: Final = "continue"
 END: Final = "end"  #: the outcome of the function, unless the result of its task is sufficient
 
-ANY: Final = -1  #: as the number of an awaited step: whichever ends next
+ANY: Final = -1  #: as the number of an awaited step, means whichever step ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
 FORCE: Final = "force"  #: the name of a CANCEL that also stops a running call
-# The next six are a part of the format: they also apply when a log or a snapshot is read.
+# The next six limits are part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
 UNCOMPARED_MAX = 16
@@ -37,7 +37,7 @@ ERROR_CHARS_MAX = 1_000
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
 BEGIN_MAX = 1_000  #: steps in one request
 REQUEST_BYTES_MAX = 2 << 20
-PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000  #: of one reply
+PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000  #: limits of one reply
 LINGER_MS_MIN = 50  #: for workflows whose replay is short
 LINGER_MS_MAX = 2_000
 GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up
@@ -51,18 +51,18 @@ Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 
 def check_signal_name(name: object) -> None:
     if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
-        raise InvalidArgument(f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters")
+        raise InvalidArgument(f"name = {name!r:.80}: must be a string of 1 to {NAME_CHARS_MAX} printable characters")
 
 
 def signal_token(name: str, key: object) -> str:
     """Return the token of a signal that has an idempotency key. Raises InvalidArgument."""
     if not (isinstance(key, str) and key and key.isprintable()):
-        raise InvalidArgument(f"key = {key!r:.80}: must be a text of one or more printable characters")
+        raise InvalidArgument(f"key = {key!r:.80}: must be a string of one or more printable characters")
     return derive_key("signal", name, key)
 
 
 def workflow_warnings(uncompared: Sequence[str] = (), unreceived: Sequence[tuple[str, int]] = ()) -> tuple[str, ...]:
-    """Describe the classes that a replay cannot compare, and the names and numbers of the signals that were left."""
+    """Return warnings about classes that a replay cannot compare, and about signals that were never received."""
     warnings = []
     if uncompared:
         warnings.append(
@@ -76,33 +76,35 @@ def workflow_warnings(uncompared: Sequence[str] = (), unreceived: Sequence[tuple
 
 
 class StepSpec(Record, frozen=True):
-    """What the function asks for. A replay must ask for the same `kind`, `name` and `digest`."""
+    """A step as the workflow function requests it. A replay must request the same `kind`, `name` and `digest`."""
 
     number: Number
     kind: Annotated[
         str, Meta(pattern=f"^({CALL}|{JOB}|{SLEEP}|{SIGNAL}|{START}|{CANCEL}|{CANCELED}|{CONTINUE}|{END})$")
     ]
-    name: Name = ""  #: of the task, the job or the signal
-    digest: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  #: of the arguments
-    line: Name = ""  #: FILE:LINE of the function that has begun it
-    #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all
+    name: Name = ""  #: name of the task, the job or the signal
+    digest: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  #: digest of the arguments
+    line: Name = ""  #: FILE:LINE at which the workflow function began the step
+    #: The steps that must end before a call starts. For END, the failures and timeouts that a retry keeps; if the
+    #: tuple is full, a retry keeps all of them.
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
-    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep
+    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: duration of a sleep
     ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
     round: Annotated[int, Meta(ge=0, le=1 << 50)] = 0  #: how often the job had continued as new before this step
-    #: whether it follows `Canceled`. It must not get the key of a call that was interrupted before it was recorded
+    #: Whether the step comes after `Canceled`. Such a step must not reuse the key of a call that was interrupted
+    #: before it was recorded.
     is_cleanup: bool = False
     generation: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many `Renewal`s include this step
     #: the classes of the arguments whose content is not a part of `digest`
     uncompared: Annotated[tuple[Name, ...], Meta(max_length=UNCOMPARED_MAX)] = ()
-    #: of END and CONTINUE: the signal steps that no future has taken, because their waits timed out or lost a race
+    #: for END and CONTINUE, the signal steps that no future claimed, because their waits timed out or lost a race
     unclaimed: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
-    #: the arguments of a call or a job, as a text for users. None: neither they nor its result are shown
+    #: a preview of the arguments of a call or a job. If None, neither the arguments nor the result are shown
     arguments: Annotated[str, Meta(max_length=TEXT_CHARS_MAX)] | None = None
 
     @property
     def series(self) -> str:
-        """What the steps have in common that `ordinal` counts."""
+        """The name of the series of steps within which `ordinal` counts."""
         series = f"{self.kind}/{self.name}"
         if self.is_cleanup:
             series = f"cleanup/{series}"
@@ -112,8 +114,11 @@ class StepSpec(Record, frozen=True):
 
     @property
     def path(self) -> str:
-        """What its key depends on. After a restore, the function may wait more or less often before it comes to this
-        step, or take another branch, so `number` would be wrong."""
+        """The path from which the step's idempotency key is derived.
+
+        It does not use `number`, because after a restore the function may wait more or less often, or take another
+        branch, before it reaches this step.
+        """
         path = f"{self.series}/{self.ordinal}"
         if self.generation:
             path += f"/{self.generation}"
@@ -137,18 +142,18 @@ class StepSpec(Record, frozen=True):
 
     @property
     def is_full(self) -> bool:
-        """Whether `needs` can have no further step."""
+        """Whether `needs` has reached its maximum length."""
         return len(self.needs) == NEEDS_MAX
 
 
 class Outcome(Record, frozen=True):
     """How a step has ended."""
 
-    #: the value or the exception, for `calls.decode`. Empty for a sleep, and for errors
-    #: that are no exceptions, such as a crash
+    #: the value or the exception, for `calls.decode`. Empty for a sleep, and for errors that are not exceptions, such
+    #: as a crash
     data: Data = b""
-    error: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""  #: "": it has succeeded
-    #: if `data` is a blob: what users see of the value, or the traceback of the exception
+    error: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""  #: "" if the step succeeded
+    #: if `data` is a blob, a preview of the value, or the traceback of the exception
     text: Annotated[str, Meta(max_length=KEPT_TEXT_CHARS_MAX)] = ""
     #: if the step was skipped: the step that has failed. A replay raises the exception of that step, which is
     #: stored only once, however many steps depend on it
@@ -169,33 +174,37 @@ JOB_CANCELED: Final = Outcome(error="the workflow was canceled")
 
 
 class Step(Record, frozen=True):
-    """A step in the replicated state. After its end, only its measured times change. Times are wall clock."""
+    """A step in the replicated state. Once it has ended, only its measured times change. Times are wall-clock."""
 
     spec: StepSpec
     order: int  #: increases within its job whenever a step begins or ends
     began_at_ms: Millis
-    attempt: int  #: that has ended it; before that, the first one of its task
+    attempt: int  #: the attempt that ended the step; until then, the first attempt of its task
     outcome: Outcome | None = None
     ended_at_ms: Millis = 0
-    group: str = ""  #: with `index`: the task that runs it; "": it has none
+    group: str = ""  #: with `index`, identifies the task that runs the step; "" if no task does
     index: int = 0
     met: int = 0  #: position of the first of `spec.needs` that had not ended when they were last checked
     child_uid: int = 0
     child_id: str = ""
-    arrival: int = 0  #: of a signal that has arrived: its position among all signals to the job, from 1
-    started_at_ms: Millis = 0  #: start of the first attempt of a call; 0: none has started
+    arrival: int = 0  #: for a signal that has arrived, its position among all signals to the job, from 1
+    started_at_ms: Millis = 0  #: start of the first attempt of a call; 0 if no attempt has started
     ran_ms: Millis = 0  #: run time of its attempts that have ended
-    running_since_ms: Millis = 0  #: start of the attempt that runs; 0: none is known to run
+    running_since_ms: Millis = 0  #: start of the running attempt; 0 if no attempt is known to be running
 
     @property
     def due_at_ms(self) -> Millis | None:
-        """When its time is over; None: it has no time, or has ended."""
-        return None if self.outcome or self.spec.wait_ms is None else self.began_at_ms + self.spec.wait_ms
+        """The time at which the step's timer expires; None if the step has no timer or has ended."""
+        if self.outcome or self.spec.wait_ms is None:
+            return None
+        return self.began_at_ms + self.spec.wait_ms
 
     @property
     def needed(self) -> int:
-        """The step for which its task waits now; 0: none."""
-        return self.spec.needs[self.met] if self.outcome is None and self.met < len(self.spec.needs) else 0
+        """The number of the step that this step's task is waiting for, or 0."""
+        if self.outcome is None and self.met < len(self.spec.needs):
+            return self.spec.needs[self.met]
+        return 0
 
 
 def outcome_if_skipped(inputs: Iterable[Step]) -> Outcome | None:
@@ -244,36 +253,38 @@ class Crash(Record, frozen=True):
 
 
 class StepRequest(Record, frozen=True):
-    """What a process of a job asks of the leader. Repeating it does no harm.
+    """A request from one of a workflow's processes to the leader. It is safe to repeat.
 
-    The job master begins steps, and gets those that have changed. The task of a step ends it, or without `outcome`
-    gets its step and then those that it needs.
+    The job master sends it to begin steps, and receives the steps that have changed. The task of a step sends it with
+    an `outcome` to end the step. Without an `outcome`, the task receives its own step, followed by the steps it
+    needs.
     """
 
-    after: Annotated[int, Meta(ge=0)] = 0  #: the last known `Step.order`; for the task of a step, how many it has
+    #: the last known `Step.order`; for the task of a step, the number of steps received so far
+    after: Annotated[int, Meta(ge=0)] = 0
     begin: Annotated[tuple[StepSpec, ...], Meta(max_length=BEGIN_MAX)] = ()
-    outcome: Outcome | None = None  #: of the only step in `begin`, or of the task's own
+    outcome: Outcome | None = None  #: the outcome of the only step in `begin`, or of the task's own step
     group: GroupSpec | None = None  #: has a task for each step in `begin`
-    has_failed: bool = False  #: whether the job master has run the only task of `group` once, which counts
+    #: whether the only task of `group` already failed once in the job master, which counts as an attempt
+    has_failed: bool = False
     child: JobSpec | None = None  #: the job of the only step in `begin`
-    awaits: Annotated[int, Meta(ge=ANY, le=1 << 32)] = 0  #: a step whose end the reply must have; 0: none
-    #: how long the process waits for that. Then the job is suspended, and the process must exit
+    awaits: Annotated[int, Meta(ge=ANY, le=1 << 32)] = 0  #: a step whose end the reply must include; 0 for none
+    #: how long the process waits for that step. After this time, the job is suspended and the process must exit
     linger_ms: Annotated[int, Meta(ge=0, le=LINGER_MS_MAX)] = 0
-    run_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = (
-        0  #: how long the step of `outcome` or `has_failed` has run in the job master
-    )
-    need: Need | None = None  #: with `awaits`: the job also continues when its project has this room
+    #: how long the step of `outcome` or `has_failed` ran in the job master
+    run_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
+    need: Need | None = None  #: with `awaits`, the job also resumes once its project has this much quota free
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
     no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
 
 
 class StepReply(Record, frozen=True):
     steps: tuple[Step, ...] = ()  #: by `order`, for the job master
-    more: bool = False  #: whether further ones did not fit
+    more: bool = False  #: whether more steps did not fit into the reply
     must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
     error: str = ""  #: why the request was rejected
-    is_full: bool = False  #: whether it was rejected for a limit, so that it may succeed after steps have ended
-    need: Need | None = None  #: what its project has no room for, if that limit is a quota
+    is_full: bool = False  #: whether the request hit a limit, and so may succeed after steps have ended
+    need: Need | None = None  #: if that limit is a quota, the amounts that did not fit into it
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
     crash: Crash | None = None  #: for the job master, until the step is recorded
     losses: int = 0  #: for the job master: how often it was lost with its executor since its last step began
@@ -291,7 +302,7 @@ class RunInput(Record, frozen=True):
 
 
 class StepFilter(Record, frozen=True):
-    """Selects steps for a page. See `tiflow.master.views.step_pages`."""
+    """Selects the steps of a page. See `tiflow.master.views.step_pages`."""
 
     state: StepState = ""
     series: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: only the series of the step with this number
@@ -301,7 +312,7 @@ class StepFilter(Record, frozen=True):
 
 
 class Fold(Struct, frozen=True):
-    """A series of steps for which its first step stands. Users see the names of its fields, so it is no `Record`."""
+    """A series of steps, represented by its first step. It is not a `Record` because users see its field names."""
 
     counts: dict[str, int]  #: the number of its steps in each state
     ended_at_ms: Millis | None  #: the end of the last step; None while steps are waiting or running
@@ -311,12 +322,12 @@ class StepPage(Record, frozen=True):
     """Steps of a job, for clients."""
 
     steps: tuple[Step, ...] = ()  #: by number
-    next: int = 0  #: first number of the next page; 0: there is none
+    next: int = 0  #: first step number of the next page; 0 on the last page
     total: int = 0
-    signals: dict[str, int] = {}  #: how many have come with each name that no step has taken yet
-    states: dict[
-        int, tuple[str, int]
-    ] = {}  #: `StepInfo.state` and the attempt of those that have not ended, by number
+    #: by name, the number of signals that have arrived but that no step has consumed yet
+    signals: dict[str, int] = {}
+    #: by number, the `StepInfo.state` and the attempt of each step that has not ended
+    states: dict[int, tuple[str, int]] = {}
     counts: dict[str, int] = {}  #: by state, the steps that match the rest of the filter
     folds: dict[int, Fold] = {}  #: by the number of the first step
     links: dict[int, tuple[int, ...]] = {}  #: if the page is folded: the entries whose futures each entry takes

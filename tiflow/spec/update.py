@@ -1,4 +1,4 @@
-"""The differences between two descriptions of a long-running job, and which of them an update may have."""
+"""Compares two specs of a long-running job, and decides which differences an update may contain."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -11,12 +11,12 @@ from tiflow.spec.names import shown
 
 #: keys of the job file, apart from [config] and the retry policy, that only take effect when a process starts
 _UPDATABLE = ("path", "timeout", "grace", "ulimits", "files", "attachments")
-#: the fields of the job model whose options have other names
+#: the fields of the job model whose options are named differently
 _KEYS = {"attempts": "retries", "job_timeout_ms": "deadline", "queue_timeout_ms": "expires"}
 
 
 def master_of(spec: JobSpec) -> Framework:
-    """Return the work of the job master. Raises FailedPrecondition if the job has none."""
+    """Return the work of the job master. Raises FailedPrecondition if the job has no job master."""
     work = spec.groups[0].work if spec.groups else None
     if not isinstance(work, Framework):
         raise FailedPrecondition(
@@ -76,6 +76,8 @@ def _differing_fields(old: Struct, new: Struct, *ignored: str) -> Iterator[str]:
 def _config(spec: JobSpec) -> dict[str, Any]:
     data = master_of(spec).config
     try:
-        return msgpack.decode(data, type=dict[str, Any]) if data else {}
+        if not data:
+            return {}
+        return msgpack.decode(data, type=dict[str, Any])
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(f"config: must be a table of keys and values ({error})") from None

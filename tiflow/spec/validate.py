@@ -1,6 +1,6 @@
 """Validates jobs: in the client, for quick errors, and on the leader, before a job enters the log.
 
-The rules for single fields are in their annotations (`rules`). This module has those that involve several fields.
+The rules for single fields are in their annotations (`rules`). This module checks the rules that span several fields.
 """
 
 import re
@@ -78,7 +78,7 @@ def _check_follow_up(spec: JobSpec, project: str) -> None:
     if spec.id:
         raise InvalidField("id", "is derived from the id of the job that it follows; remove it", spec.id)
     if spec.project not in (DEFAULT_PROJECT, project):
-        raise InvalidField("project", "must be that of the job that it follows; remove it", spec.project)
+        raise InvalidField("project", "must match the project of the job that it follows; remove it", spec.project)
     if spec.unique:
         raise InvalidField("unique", "does not apply to a follow-up, which starts once; remove it", spec.unique)
     if spec.client_ttl_ms or spec.is_pool:
@@ -120,7 +120,8 @@ def _check_one(spec: JobSpec) -> None:
     _check_framework(spec)
     _check_durable(spec)
     _check_after(spec.groups, places)
-    if (tasks := sum(group.count for group in spec.groups)) > TASKS_PER_JOB_MAX:
+    tasks = sum(group.count for group in spec.groups)
+    if tasks > TASKS_PER_JOB_MAX:
         raise InvalidField("groups", f"must have at most {TASKS_PER_JOB_MAX} tasks in total, got {tasks}")
     if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
         reason = 'cancels the groups with on = "failure" before they can run; remove it, or notify with a follow-up'
@@ -128,7 +129,7 @@ def _check_one(spec: JobSpec) -> None:
 
 
 def _is_callers_field(path: str) -> bool:
-    """Whether `calls.bind` may copy this field. Nothing checks the job that results from it."""
+    """Whether `calls.bind` may copy this field. The resulting job is not validated again."""
     field, _, part = path.partition(".")
     if field == "retry":
         return part in RetryPolicy.__struct_fields__
@@ -262,7 +263,8 @@ def _check_items(group: GroupSpec, at: str) -> None:
         check_items(group.items, f"{at}items")
         if isinstance(group.work, Command):
             check_texts(group.items, f"{at}items")
-        if (count := items_count(group.items)) != group.count:
+        count = items_count(group.items)
+        if count != group.count:
             raise InvalidField(f"{at}count", f"differs from the number of items, {count}", group.count)
 
 
@@ -318,12 +320,13 @@ def check_resources(resources: Mapping[str, int], key: str) -> None:
 
 
 def _check_gpu(group: GroupSpec, at: str) -> None:
-    """Raise InvalidField if no devices can match the amount of a group, or if the group chooses devices itself."""
+    """Raise InvalidField if no devices can satisfy a group's `gpu` amount, or if the group selects devices itself."""
     amount = group.resources.get("gpu", 0)
     if amount > DEVICE and amount % DEVICE:
         reason = "must be a whole number of devices, or a part of one device such as 0.25"
         raise InvalidField(f"{at}gpu", reason, amount / DEVICE)
-    if group.gang and amount % DEVICE:  # the parts may fit in sum, but on no device until other members have ended
+    # the fractions may fit in total, yet on no single device until other members have ended
+    if group.gang and amount % DEVICE:
         raise InvalidField(f"{at}gpu", "must be a whole number of devices in a gang", amount / DEVICE)
     # a task may pass on its whole environment, and the executor then replaces the variables that describe that task
     is_copy = "TIFLOW_JOB_ID" in group.env
@@ -336,7 +339,7 @@ def _check_gpu(group: GroupSpec, at: str) -> None:
 
 
 def _check_shared_process(group: GroupSpec, at: str) -> None:
-    """Refuse what a call can only have in a process of its own."""
+    """Reject the options that require each call to have its own process."""
     key, work, files = f"{at}calls_per_worker", group.work, group.files or Files("")
     if not isinstance(work, Python):
         raise InvalidField(key, "only the calls of an async def task can share a process", group.calls_per_worker)
@@ -372,7 +375,10 @@ def check_files(group: GroupSpec, at: str = "") -> None:
     files, work = group.files, group.work
     assert files is not None
     check_fields(files, at)
-    for key, path in (("base", files.base or "/" * files.is_sent), ("working_dir", files.working_dir or "/")):
+    base = files.base
+    if not base and files.is_sent:
+        base = "/"
+    for key, path in (("base", base), ("working_dir", files.working_dir or "/")):
         if not path.startswith("/") or "\0" in path:
             raise InvalidField(f"{at}{key}", "must be an absolute path", path)
     if files.start and not packs.is_below(files.start):
@@ -385,14 +391,14 @@ def check_files(group: GroupSpec, at: str = "") -> None:
     if stdins > 1:
         raise InvalidField(f"{at}stdin", "cannot be both a text and a file; remove one of them")
     if stdins and not isinstance(work, Command):
-        raise InvalidField(f"{at}stdin", "only commands have it; pass the data as an item, or in inputs")
+        raise InvalidField(f"{at}stdin", "applies only to commands; pass the data as an item, or in inputs")
     if "\0" in files.stdin_file:
         raise InvalidField(f"{at}stdin_file", "must be the name of a file", files.stdin_file)
-    for pattern in files.inputs if group.is_attached or isinstance(work, Framework) else ():
-        if placeholders.has_any(pattern):
-            raise InvalidField(
-                f"{at}inputs", "submitted calls and long-running jobs have no items; name the files", pattern
-            )
+    if group.is_attached or isinstance(work, Framework):
+        for pattern in files.inputs:
+            if placeholders.has_any(pattern):
+                reason = "submitted calls and long-running jobs have no items; list the files explicitly"
+                raise InvalidField(f"{at}inputs", reason, pattern)
 
 
 def _check_retry_on(group: GroupSpec, key: str) -> None:
@@ -441,7 +447,9 @@ def _check_durable(spec: JobSpec) -> None:
 
 
 def _check_sources(group: GroupSpec, groups: Mapping[str, GroupSpec], key: str) -> None:
-    for source in group.files.outputs_of if group.files else ():
+    if not group.files:
+        return
+    for source in group.files.outputs_of:
         earlier = groups[source.group]
         if not earlier.outputs:
             raise InvalidField(key, "this group keeps no files; set its outputs", source.group)

@@ -68,7 +68,7 @@ def failure(raised: Raised) -> Outcome:
 
 
 def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> dict[str, str]:
-    """Return the variables from which `tiflow.current` describes an attempt."""
+    """Return the variables that `tiflow.current` reads to describe an attempt."""
     return {
         "TIFLOW_JOB_ID": job_id,
         "TIFLOW_JOB_KEY": job_key,
@@ -82,8 +82,8 @@ def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> di
 def as_attempt(variables: dict[str, str], group: GroupSpec, function: Callable[[], T]) -> T:
     """Call a function with new context variables, as a worker process would.
 
-    The function runs in the caller's thread, where it sees the database transaction of the test. Only a thread with
-    a running event loop is avoided, because a task may start a loop of its own.
+    The function runs in the caller's thread, where it sees the test's database transaction. Another thread is used
+    only if the caller's thread is running an event loop, because a task may start its own loop.
     """
 
     def attempt() -> T:
@@ -99,7 +99,7 @@ def as_attempt(variables: dict[str, str], group: GroupSpec, function: Callable[[
 
 
 async def to_test_thread(function: Callable[[], T]) -> T:
-    """Call a function outside the event loop. With Django, choose the thread that has the transaction of the test."""
+    """Call a function outside the event loop. With Django, use the thread that holds the test's transaction."""
     if "django.db" not in sys.modules:
         return await asyncio.to_thread(function)
     from asgiref.sync import sync_to_async

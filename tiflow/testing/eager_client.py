@@ -35,7 +35,7 @@ from tiflow.testing.eager_calls import EagerCall, to_test_thread
 from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerJob, EagerMasters
 from tiflow.views.records import JobUpdate
 
-#: options that are checked, but need files or machines, or start other jobs
+#: options that are validated but otherwise ignored, because they need files or machines, or start other jobs
 _NOT_APPLIED = ("packages", "working_dir", "inputs", "limit", "concurrency", *FOLLOW_UPS)
 
 
@@ -56,8 +56,8 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
             assert send_invoice.start("ada", 7).result() == "sent"
 
     Raises:
-        AssertionError: A call has failed, and the test has not looked at its job or future. This is raised at the
-            end of the block, with the exception of the call as its cause.
+        AssertionError: A call failed, and the test never checked its job or future. This is raised at the end of the
+            block, with the call's exception as its cause.
     """
     if now is not None and now.tzinfo is None:
         raise InvalidArgument(f"now = {now}: has no time zone; add one")
@@ -70,7 +70,7 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
         yield client
     except BaseException as error:
         for name, failure in client._runner.unread():
-            error.add_note(f"tiflow: before this, {name} has failed: {describe(failure)}")
+            error.add_note(f"tiflow: before this, {name} failed: {describe(failure)}")
         raise
     finally:
         connect.substitute = outer
@@ -89,7 +89,7 @@ class EagerClient(Client):
 
     def __init__(
         self, now: datetime | None = None
-    ) -> None:  # it has none of the settings and channels of a connection
+    ) -> None:  # deliberately skips the settings and channels of a real connection
         self._eager = EagerMasters(now)
         self._runner = _Runner(self)
         self._masters = cast("Any", self._eager)
@@ -99,9 +99,10 @@ class EagerClient(Client):
         self._attach()
 
     def skip_time(self, duration: float | str | timedelta | None = None) -> None:
-        """Move the simulated clock forward, and run what becomes due, in order.
+        """Move the simulated clock forward, and run everything that becomes due, in order.
 
-        Without a duration, it moves until each delayed job has started and the next timer of each workflow has ended.
+        Without a duration, the clock moves until every delayed job has started and the next timer of every workflow
+        has fired.
         """
         if duration is None:
             self._eager.run_until(max(self._eager.due_times(), default=0))
@@ -144,7 +145,7 @@ class EagerClient(Client):
 
 
 class _OutcomeReader(OutcomeReader):
-    """Takes outcomes from the job, because rows have room only for small ones."""
+    """Reads outcomes directly from the job, because result rows can only hold small outcomes."""
 
     def __init__(self, job: EagerJob) -> None:
         super().__init__(cast("Any", None))
@@ -233,7 +234,7 @@ class _Runner:
         return Job(self._client, job.spec.id, job.uid)
 
     def unread(self) -> list[tuple[str, BaseException]]:
-        """Return the name and the exception of each failure that the test has not looked at."""
+        """Return the name and the exception of each failure that the test has not checked."""
         found = []
         for name, future in self._failed:
             error = standard.Future.exception(future)
@@ -253,7 +254,7 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
     work = Python(f"{function.__module__}:{function.__qualname__}")
     spec = job_spec((group_spec("main", Python("any:function"), applied),), applied, is_call=is_call)
     submission.check(replace(spec, id=spec.id or "any"))
-    # The limits only serve the rule that a plain call must not escape them.
+    # The limits are only needed to enforce the rule that a plain call must not bypass them.
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
     group = replace(spec.groups[0], work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:

@@ -1,4 +1,4 @@
-"""Stands in for the masters: it keeps jobs in memory, runs them, and answers the requests of ordinary `Job`s."""
+"""A substitute for the masters. It keeps jobs in memory, runs them, and answers the requests of ordinary `Job`s."""
 
 import os
 import pickle
@@ -34,14 +34,14 @@ from tiflow.views.records import (
 
 NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
 EXECUTOR = "eager"
-SKIPS_MAX = 10_000  #: timers that one wait skips; a workflow may poll for a signal without end
+SKIPS_MAX = 10_000  #: maximum number of timers that one wait skips, since a workflow may poll for a signal forever
 
 
 @dataclass
 class EagerJob:
     spec: JobSpec
     uid: int
-    calls: list[EagerCall]  #: a workflow has one, which only holds its arguments and its outcome
+    calls: list[EagerCall]  #: a workflow has a single call, which only holds its arguments and its outcome
     submitted_at_ms: int
     key: str = field(default_factory=lambda: os.urandom(16).hex())
     workflow: EagerWorkflow | None = None
@@ -63,7 +63,8 @@ class EagerJob:
 
     @property
     def unread_failure(self) -> Outcome | None:
-        """A failure that the test has not seen. It cannot see that a canceled workflow has failed to clean up."""
+        """A failure that the test has not seen. A failed cleanup of a canceled workflow is never visible to the
+        test."""
         if self.state == "failed" and not self.is_read:
             return self.failures[0]
         outcome = self.workflow.outcome if self.workflow else None
@@ -73,7 +74,7 @@ class EagerJob:
 
     @property
     def due_at_ms(self) -> int | None:
-        """The end of its delay, or of the next timer of a workflow."""
+        """The time at which the job's delay ends, or at which the next timer of a workflow fires."""
         if self.state == "waiting":
             return self.spec.start_at_ms or self.submitted_at_ms + self.spec.delay_ms
         if self.workflow is None or self.ended_at_ms is not None:
@@ -121,7 +122,9 @@ class EagerJob:
             return b""
         args, kwargs = pickle.loads(self.calls[0].arguments)
         data = encode_plain([list(args), kwargs])
-        return msgpack.encode([msgpack.Ext(ARGUMENTS, data)]) if data else b""
+        if not data:
+            return b""
+        return msgpack.encode([msgpack.Ext(ARGUMENTS, data)])
 
     def attempt_log(self) -> JobStory:
         group, at_ms = self.spec.groups[0].name, self.started_at_ms or 0
@@ -151,7 +154,7 @@ class EagerMasters:
         self.jobs: dict[str, EagerJob] = {}
         self.store = MemoryStore()
         self._uids = count(1)
-        self._workflows: dict[int, EagerJob] = {}  #: those that have started and not ended, by uid
+        self._workflows: dict[int, EagerJob] = {}  #: the workflows that are running, by uid
 
     # ---- running jobs
 
@@ -161,7 +164,7 @@ class EagerMasters:
             known = self.jobs[spec.id]
             if _what_is_called(known.calls) == _what_is_called(calls):
                 return known
-            raise AlreadyExists(f"job {spec.id} exists already, with another function or other arguments")
+            raise AlreadyExists(f"job {spec.id} already exists with a different function or different arguments")
         if spec.unique:
             for known in list(self.jobs.values()):
                 if known.spec.unique == spec.unique and known.ended_at_ms is None:
@@ -183,7 +186,7 @@ class EagerMasters:
             return None
         child = self.add(spec, [call], item)
         if item is not None and item.is_child:
-            child.is_read = True  # its parent gets its exception
+            child.is_read = True  # the exception is passed to the parent
         return child
 
     def _run(self, job: EagerJob) -> None:
@@ -202,7 +205,7 @@ class EagerMasters:
             job.end("failed" if job.failures else "succeeded", self.now_ms)
 
     def _advance_workflows(self) -> None:
-        """Run all workflows as far as possible. The end of one may be what another one waits for."""
+        """Run all workflows as far as possible. A workflow may be waiting for another workflow to end."""
         has_changed = True
         while has_changed:
             has_changed = False
@@ -227,7 +230,7 @@ class EagerMasters:
         return [at_ms for at_ms in times if at_ms is not None]
 
     def run_until(self, until_ms: int) -> None:
-        """Move the clock to a time, with a stop wherever something is due."""
+        """Move the clock to a time, stopping whenever something is due."""
         while (due_at_ms := min(self.due_times(), default=until_ms + 1)) <= until_ms:
             self.now_ms = max(self.now_ms, due_at_ms)
             self._advance_workflows()
@@ -287,7 +290,7 @@ class EagerMasters:
         yield JobUpdate(job.info(), tuple(row for row in job.rows() if row.row >= request.from_row))
 
     def close(self) -> None:
-        """There is no connection."""
+        """Do nothing, since there is no connection to close."""
 
     def find(self, id: str, uid: int = 0) -> EagerJob:
         job = self.jobs.get(id)

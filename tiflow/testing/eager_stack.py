@@ -1,4 +1,4 @@
-"""A stack of its own for the function of a workflow, which can then wait without running its `finally` blocks."""
+"""A separate stack for a workflow function, so that the function can wait without running its `finally` blocks."""
 
 import threading
 from collections.abc import Callable
@@ -28,7 +28,7 @@ class Stack:
             self._end.result()
 
     def call(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Make a call in the thread of the test, which has its database transaction."""
+        """Call a function in the test's thread, which holds the test's database transaction."""
         future: Future[Any] = Future()
         self._requests.put(partial(_resolve, future, partial(function, *args)))
         return future.result()

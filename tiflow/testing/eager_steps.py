@@ -1,8 +1,9 @@
-"""Runs a workflow in this process. The replay is the real one; this module takes the part of the leader.
+"""Runs a workflow in this process. It uses the real replay code, and plays the role of the leader.
 
-A workflow on a cluster may be replayed at any wait. Here it is replayed at its 1st, 2nd, 4th, 8th … wait, which finds
-functions that take other steps each time, and keeps the total work linear in the number of steps. A wait inside
-`with` or before `finally` is the exception: a cluster gives up the process there, and this module pauses the thread.
+On a cluster, a workflow may be replayed at any wait. Here it is replayed at its 1st, 2nd, 4th, 8th … wait. This
+detects functions that take different steps each time, and keeps the total work linear in the number of steps. A wait
+inside `with` or before `finally` is the exception: a cluster abandons the process there, and this module pauses the
+thread.
 """
 
 from collections import Counter, defaultdict, deque
@@ -81,7 +82,9 @@ class MemoryStore(Store):
         return blob
 
     def read(self, data: Data) -> bytes:
-        return self._blobs[data] if isinstance(data, Blob) else data
+        if isinstance(data, Blob):
+            return self._blobs[data]
+        return data
 
 
 @dataclass
@@ -120,7 +123,7 @@ class EagerWorkflow:
         self._signals: defaultdict[str, deque[tuple[int, Outcome]]] = defaultdict(deque)
         self._functions: dict[tuple[str, tuple[bytes, ...]], Callable[..., Any]] = {}
         self._replays = self._waits = self._arrivals = 0
-        self._stack: Stack | None = None  #: of the replay that runs or is paused
+        self._stack: Stack | None = None  #: stack of the replay that is running or paused
         self._is_outdated = False  #: whether that replay must not go on
         self._cancel_order = self._grace_until_ms = 0  #: see `Job.cancel_order`
         self._awaited = 0  #: as `StepRequest.awaits`, while the workflow is suspended
@@ -163,7 +166,7 @@ class EagerWorkflow:
         return [self._steps[number].spec.name for number in self._open if self._steps[number].spec.kind == SIGNAL]
 
     def due_at_ms(self) -> int | None:
-        """Return when its next timer or its grace period ends."""
+        """Return the time at which the workflow's next timer fires or its grace period ends."""
         if self.is_replaying:
             return None
         timers = (self._steps[number].due_at_ms for number in self._open)
@@ -227,20 +230,20 @@ class EagerWorkflow:
         return msgpack.encode(reply)
 
     def mark_step(self, number: int) -> None:
-        """A crash would end the test, so no step is charged."""
+        """Do nothing: a crash would end the test, so there is no need to attribute it to a step."""
 
     def is_success(self, error: SystemExit) -> bool:
         return not error.code
 
     def retire(self) -> None:
-        """All replays share this process."""
+        """Do nothing: all replays share this process."""
 
     def leave(self, error: str = "") -> Never:
         if error and not self.is_leaving:
             self.outcome = Outcome.of_error(error)
         self.is_leaving = self._is_outdated = True
         if self._stack is not None and stack_has_handlers():
-            self._stack.pause()  # for good
+            self._stack.pause()  # never resumed
         raise Leaving
 
     # ---- steps
@@ -314,7 +317,8 @@ class EagerWorkflow:
         self._is_outdated = True
 
     def _settle(self, awaited: int, after: int) -> bool:
-        """Run the ready steps. Return whether the awaited one has ended, or with ANY, one after the order `after`."""
+        """Run the ready steps. Return whether the awaited step has ended or, for ANY, any step since order
+        `after`."""
         known = -1
         while known != len(self._changes):
             known = len(self._changes)
@@ -328,7 +332,7 @@ class EagerWorkflow:
         return awaited not in self._open
 
     def _run_ready_steps(self) -> None:
-        """A step needs only earlier steps, so one pass is enough."""
+        """Run the steps whose inputs are ready. A step needs only earlier steps, so one pass is enough."""
         for number in sorted(self._open):
             spec = self._steps[number].spec
             if spec.kind == SIGNAL and self._signals[spec.name]:

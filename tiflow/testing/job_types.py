@@ -105,14 +105,14 @@ class Job:
             master: Class of the job master.
             config: Its configuration, as in [config] of a job file.
             executors: Names of the executors.
-            retries: How often failed members are started again. By default, always. With 0, the first error ends
-                the job.
+            retries: How many times a failed member is restarted. The default is unlimited. With 0, the first error
+                ends the job.
             backoff: Delay before the first retry.
             backoff_max: Longest delay before a retry.
             latency_s: Duration of each call from a member to another member or to the masters.
-            faults: Probability that such a call is lost, and that its response is lost. The runtime retries lost
-                calls, except those of `Member.request`.
-            rng: Decides which calls are lost. By default, each run loses the same ones.
+            faults: Probability that such a call is lost, and also the probability that its response is lost. The
+                runtime retries lost calls, except for `Member.request`.
+            rng: Decides which calls are lost. By default, every run loses the same calls.
         """
         self.error = ""
         self.log: list[str] = []
@@ -189,12 +189,17 @@ class Job:
     def status(self) -> dict[str, Any]:
         """The newest status that the job master reported."""
         report = self._tasks[MASTER].report
-        return msgpack.decode(report.status) if report is not None and report.status else {}
+        if report is None or not report.status:
+            return {}
+        status: dict[str, Any] = msgpack.decode(report.status)
+        return status
 
     def samples(self, name: str = MASTER) -> tuple[Sample, ...]:
-        """Return the metrics of a member; none if it is not running. The default is the job master."""
+        """Return the metrics of a member, by default the job master. The result is empty if it is not running."""
         task = self._tasks[name]
-        return task.report.samples if task.report is not None and task.process is not None else ()
+        if task.report is None or task.process is None:
+            return ()
+        return task.report.samples
 
     # ---- waiting
 
@@ -241,7 +246,7 @@ class Job:
     # ---- faults and commands
 
     def kill(self, name: str = MASTER) -> None:
-        """Kill the process of a member, by default of the job master. The attempt has failed."""
+        """Kill the process of a member, by default the job master. The attempt counts as failed."""
         self._end(self._tasks[name], Outcome(error="killed by SIGKILL"))
 
     def lose(self, executor: str) -> None:
@@ -269,7 +274,7 @@ class Job:
         self._place_all()
 
     def cancel(self) -> None:
-        """Cancel the job: all members are stopped for good."""
+        """Cancel the job: all members are stopped permanently."""
         self._end_job("canceled")
 
     async def update(self, config: Mapping[str, Any]) -> None:
@@ -280,10 +285,11 @@ class Job:
             if answer.status != 200:
                 raise InvalidArgument(f"config: {answer.body.decode()}")
         master.config = data
-        for task in list(self._tasks.values()) if self.state in ("paused", "failed", "canceled") else ():
-            if task.kind and task.state != "succeeded":
-                task.state = "canceled"
-                self._remove(task)
+        if self.state in ("paused", "failed", "canceled"):
+            for task in list(self._tasks.values()):
+                if task.kind and task.state != "succeeded":
+                    task.state = "canceled"
+                    self._remove(task)
         self._stop_task(master, UPDATED)
 
     def retry(self) -> None:
@@ -336,7 +342,9 @@ class Job:
             self._end(task, outcome)
 
     def _class_of(self, task: "_Task") -> type[Member]:
-        return self._master.kinds_by_name()[task.kind] if task.kind else self._master
+        if not task.kind:
+            return self._master
+        return self._master.kinds_by_name()[task.kind]
 
     def _end(self, task: "_Task", outcome: Outcome) -> None:
         """Handle the end of an attempt."""
@@ -471,7 +479,8 @@ class Job:
             self._update_job()
 
     def _stop(self, name: str, *, remove: bool) -> None:
-        if (task := self._tasks.get(name)) is None:
+        task = self._tasks.get(name)
+        if task is None:
             return
         if task.state not in _ENDED_STATES:
             task.digest = b""
@@ -570,7 +579,7 @@ class _Task(Struct, eq=False):
 
 
 class _Process:
-    """One attempt of a member, and its port. After its death, its calls get no answers."""
+    """One attempt of a member, and its port. Once the process has died, its calls are never answered."""
 
     def __init__(self, job: Job, task: _Task, about: About, rows: Sequence[WorkerRow], log: Any) -> None:
         self.task = task
@@ -579,7 +588,7 @@ class _Process:
         self._job = job
         self._dead: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.handler = Runtime(job._class_of(task), about, rows, lambda _: self, log)
-        self.work = asyncio.create_task(self.handler.run_attempt())  # noqa: TID251  stands for a process
+        self.work = asyncio.create_task(self.handler.run_attempt())  # noqa: TID251  represents a process
 
     def die(self) -> None:
         if not self._dead.done():
@@ -647,7 +656,9 @@ class _Checkpoints(dict[str, Any]):
     """Checkpoints by key, as Python values."""
 
     def encoded(self, key: str) -> bytes | None:
-        return msgpack.encode(self[key]) if key in self else None
+        if key not in self:
+            return None
+        return msgpack.encode(self[key])
 
     def put(self, key: str, value: bytes | None) -> None:
         if value is None:

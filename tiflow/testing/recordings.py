@@ -1,4 +1,4 @@
-"""Replays a run of a cluster against the code of this process, with the check that `tiflow job upgrade` makes."""
+"""Replays a run from a cluster against the local code, using the same check as `tiflow job upgrade`."""
 
 import inspect
 import pickle
@@ -54,19 +54,19 @@ class _LocalProcess:
         raise AssertionError("a check has no leader")
 
     def mark_step(self, number: int) -> None:
-        """No step runs."""
+        """Do nothing: a check runs no steps."""
 
     def is_success(self, error: SystemExit) -> bool:
         return not error.code
 
     def retire(self) -> None:
-        """The process belongs to the test."""
+        """Do nothing: the process belongs to the test."""
 
     def leave(self, error: str = "") -> Never:
         self.verdicts.append(Verdict(error=error))
         self.is_leaving = True
         if stack_has_handlers():
-            self.stack.pause()  # for good
+            self.stack.pause()  # never resumed
         raise Leaving
 
 
@@ -92,7 +92,7 @@ def record(job: Job[Any]) -> bytes:
 
 
 def replay(workflow: Function, run: Job[Any] | bytes) -> None:
-    """Check that a workflow takes the steps that a run has recorded. No task runs, and the run does not change.
+    """Check that a workflow takes the same steps as a recorded run. No task runs, and the run is not changed.
 
     A canceled run is replayed up to its cancellation. The steps of children are not compared; replay each child with
     its own workflow. A run contains pickles, so only replay runs that you trust.
@@ -103,11 +103,12 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
 
     Args:
         workflow: The new code.
-        run: A job in any state, or what `record` has returned for it.
+        run: A job in any state, or the result of `record` for that job.
 
     Raises:
-        AssertionError: The workflow takes another step, and the message names both lines. Or the workflow raises an
-            exception that the run has not raised.
+        AssertionError: The workflow takes a different step, or raises an exception that the recorded run did not
+        raise.
+            For a different step, the message gives the source lines of both steps.
     """
     if isinstance(run, Job):
         run = record(run)
@@ -148,7 +149,7 @@ def _project_of(function: Callable[..., Any]) -> Path:
 
 
 def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> Arguments:
-    """A call by name has its arguments in one of the encodings of tasks."""
+    """Decode the arguments of a run. A call by name stores them in one of the encodings that tasks use."""
     if not isinstance(item, msgpack.Ext):
         return convert(item, Arguments)
     pickled = call_parts(item.data)[2]

@@ -1,4 +1,4 @@
-"""What is wrong with a cluster, and what to type next."""
+"""Derives the alerts of a cluster: what is wrong, and which command to run next."""
 
 from collections.abc import Iterator
 from shlex import quote
@@ -10,7 +10,7 @@ from tiflow.views.records import HoldInfo, MetadataInfo, UpgradeInfo
 from tiflow.views.upgrade import obstacles, pending_upgrade
 
 CRITICAL, WARNING, INFO = "critical", "warning", "info"
-#: by the state of a problem: the verb, and the commands for one and for all
+#: for each problem state: the verb, the command that shows one problem, and the command that lists them all
 _PROBLEMS = {
     "gone": ("is gone", "executor get", "executor list"),
     "unhealthy": ("is unhealthy", "executor get", "executor list"),
@@ -25,7 +25,7 @@ _PROBLEMS = {
 
 def alerts_of(overview: ClusterOverview) -> tuple[Alert, ...]:
     """Return the alerts, the most severe first."""
-    stale = " --stale" * overview.stale
+    stale = " --stale" if overview.stale else ""
     found = [*_masters(overview), *_storage(overview), *_executors(overview)]
     found += (_problem(one, stale) for one in overview.problems)
     for state in filter(_PROBLEMS.__contains__, overview.more):
@@ -87,14 +87,11 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
         join += " --addr 0.0.0.0:10241 --advertise-addr ITS_IP:10241"
     if overview.open_join is not None and not overview.open_join.closed:
         join += " --open-join"
-    is_drained = overview.executors["draining"] or overview.executors["drained"]
-    text, command = (
-        ("all executors are drained", "tiflow executor drain --undo NAME")
-        if is_drained
-        else ("no executor is alive", join)
-    )
+    text, command = "no executor is alive", join
+    if overview.executors["draining"] or overview.executors["drained"]:
+        text, command = "all executors are drained", "tiflow executor drain --undo NAME"
     if waiting := overview.tasks_waiting:
-        text += f"; tasks that wait: {waiting:,}"
+        text += f"; waiting tasks: {waiting:,}"
     yield Alert(CRITICAL if waiting else WARNING, "executors", text, command)
 
 
@@ -117,15 +114,18 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
         command = f"tiflow token create {quote(token.name)} --role ROLE"
         yield Alert(WARNING, "tokens", text, command, token.expires_at_ms)
     if overview.hold is not None:
+        level, text = INFO, f"hold: {describe_hold(overview.hold)}"
         names = ", ".join(overview.hold.unconfirmed)
-        text = f"hold: {describe_hold(overview.hold)}" + (f"; not confirmed by {names}" if names else "")
-        yield Alert(WARNING if names else INFO, "hold", text, "tiflow status -o wide")
+        if names:
+            level = WARNING
+            text += f"; not confirmed by {names}"
+        yield Alert(level, "hold", text, "tiflow status -o wide")
     if overview.format and not overview.stale and (upgrade := pending_upgrade(overview.format, overview.masters)):
         command = "tiflow raft status -o wide" if obstacles(upgrade) else "tiflow cluster finalize-upgrade"
         yield Alert(INFO, "upgrade", f"upgrade {describe_upgrade(upgrade)}", command)
     current = {one.version for one in overview.masters if one.reachable}
-    if others := [
-        f"{count} on {name or 'unknown'}" for name, count in overview.versions.items() if name not in current
-    ]:
-        text = f"executors run another release than the masters ({', '.join(sorted(current))}): {', '.join(others)}"
+    others = [f"{count} on {name or 'unknown'}" for name, count in overview.versions.items() if name not in current]
+    if others:
+        releases = ", ".join(sorted(current))
+        text = f"executors run a different release than the masters ({releases}): {', '.join(others)}"
         yield Alert(INFO, "versions", text, "tiflow executor list -o wide")

@@ -1,4 +1,4 @@
-"""What clients see of apps. It has no values of variables and no URLs of webhooks, which may be secret."""
+"""The records that describe apps to clients. They omit variable values and webhook URLs, which may be secret."""
 
 from msgspec import Struct
 
@@ -7,44 +7,46 @@ from tiflow.views.records import JobInfo
 
 
 class CallStats(Struct, frozen=True):
-    """The calls of a function in a span of time. Durations are rounded down by at most an eighth, and are None if
-    nothing was measured."""
+    """Statistics on the calls of a function over a time span.
 
-    from_ms: Millis  #: the start of the span, or the later time from which the leader knows the calls
+    Durations are rounded down by at most an eighth, and are None if nothing was measured.
+    """
+
+    from_ms: Millis  #: start of the span, or the later time at which the leader's records of the calls begin
     per_s: float  #: calls that ended, per second
     succeeded: int  #: calls that returned
     failed: int  #: calls that failed after their last retry
-    queued_max: int | None  #: the longest queue among samples that are a few seconds apart; None: there is no sample
+    queued_max: int | None  #: longest queue length, sampled every few seconds; None if there are no samples
     wait_p50_ms: Millis | None  #: median time from ready to placed on an executor
-    wait_p95_ms: Millis | None  #: 95th percentile of that time
+    wait_p95_ms: Millis | None  #: 95th percentile of the time from ready to placed
     run_p50_ms: Millis | None  #: median running time of an attempt, or of a whole workflow
-    run_p95_ms: Millis | None  #: 95th percentile of that time
+    run_p95_ms: Millis | None  #: 95th percentile of the running time
 
 
 class FunctionInfo(Struct, frozen=True):
     """A function of the current version of an app."""
 
-    name: str  #: its name without the app
+    name: str  #: name of the function, without the app
     kind: str  #: task or workflow
     target: str  #: module:qualified.name
-    signature: str  #: its parameters as text
-    cron: str = ""  #: when it starts by itself; "" if it has no schedule
-    limits: tuple[str, ...] = ()  #: the names of the limits that its calls acquire
-    summary: str = ""  #: the first paragraph of its docstring
-    queued: int | None = None  #: calls that wait to run now; None in a list of apps
-    stats: CallStats | None = None  #: its recent calls; None in a list of apps, and if no leader has answered
+    signature: str  #: parameters of the function, as text
+    cron: str = ""  #: cron expression of the function's schedule; "" if it has no schedule
+    limits: tuple[str, ...] = ()  #: names of the limits that the function's calls acquire
+    summary: str = ""  #: first paragraph of the function's docstring
+    queued: int | None = None  #: number of calls that are waiting to run; None in a list of apps
+    stats: CallStats | None = None  #: statistics on recent calls; None in a list of apps, or if no leader answered
 
 
 class ParameterInfo(Struct, frozen=True):
     """A parameter of a function."""
 
-    name: str  #: its name, without stars
+    name: str  #: name of the parameter, without leading stars
     kind: str  #: positional_only, positional_or_keyword, var_positional, keyword_only or var_keyword
-    type: str  #: its type hint without `None`, such as int, date or list[str]
-    is_required: bool  #: whether each call must pass it
+    type: str  #: type hint without `None`, such as int, date or list[str]
+    is_required: bool  #: whether every call must pass this parameter
     takes_none: bool  #: whether the type hint includes `None`
     choices: tuple[str, ...]  #: the values of a `Literal` or an enum, as JSON
-    default: str  #: the source code of its default; "" if it has none, and for viewers
+    default: str  #: source code of the default value; "" if there is no default, or if the caller is only a viewer
 
 
 class FunctionError(Struct, frozen=True):
@@ -52,9 +54,10 @@ class FunctionError(Struct, frozen=True):
 
     message: str  #: the error, with … for the parts that differ
     count: int  #: number of calls
-    ids: tuple[str, ...]  #: the failed jobs that have these calls, the newest first
+    ids: tuple[str, ...]  #: ids of the failed jobs that contain these calls, newest first
     examples: tuple[JobInfo, ...]  #: the first of these jobs, each with the error of its call as `error`
-    #: the jobs that can be retried at once, so that these calls run again. For a child, it is the outermost workflow
+    #: ids of the jobs that can be retried right away to run these calls again. A child workflow is represented by its
+    #: outermost workflow
     retry_ids: tuple[str, ...]
     retry_note: str  #: why `retry_ids` do not cover all of `ids`, and what to do instead; "" if they do
 
@@ -62,37 +65,38 @@ class FunctionError(Struct, frozen=True):
 class FunctionDetails(FunctionInfo, frozen=True, kw_only=True):
     """A function with its parameters, its recent calls and its failures."""
 
-    app: str  #: name of its app
-    project: str  #: project of its jobs
-    version: str  #: id of the current version of its app
-    parameters: tuple[ParameterInfo, ...]  #: in the order of its definition
+    app: str  #: name of the function's app
+    project: str  #: project in which the function's jobs run
+    version: str  #: id of the current version of the app
+    parameters: tuple[ParameterInfo, ...]  #: parameters, in the order in which they are defined
     from_ms: Millis  #: the start of `history`
     period_ms: Millis  #: the length of each period of `history`
-    history: tuple[CallStats | None, ...]  #: `stats` by period, the oldest first. None: the leader does not know
-    errors: tuple[FunctionError, ...]  #: the calls in its newest failed jobs by error, the most frequent first
+    #: `stats` for each period, oldest first; None for periods that the leader has no data for
+    history: tuple[CallStats | None, ...]
+    errors: tuple[FunctionError, ...]  #: calls of the newest failed jobs, grouped by error, most frequent first
     warning: str  #: why `errors` may be incomplete; "" if it is complete
 
 
 class VersionInfo(Struct, frozen=True):
     """A version of an app."""
 
-    id: str  #: a digest of its files and settings
-    deployed_at_ms: Millis  #: when it last became current
-    by: str  #: who made it current
-    size_bytes: int  #: size of its files
-    jobs: int  #: jobs that use it and have not ended
+    id: str  #: digest of the version's files and settings
+    deployed_at_ms: Millis  #: time at which the version last became current
+    by: str  #: name of the user who made the version current
+    size_bytes: int  #: total size of the version's files
+    jobs: int  #: number of unfinished jobs that use the version
 
 
 class AppInfo(Struct, frozen=True):
     """A deployed app."""
 
     name: str  #: name of the app
-    project: str  #: project of its jobs
+    project: str  #: project in which the app's jobs run
     version: str  #: id of the current version
-    revision: int  #: grows with each deploy and rollback
+    revision: int  #: counter that increases with each deploy and rollback
     functions: tuple[FunctionInfo, ...]  #: the functions of the current version, ordered by name
     versions: tuple[VersionInfo, ...]  #: the current version, and then the earlier ones, newest first
-    jobs: int  #: jobs of its functions that have not ended
+    jobs: int  #: number of unfinished jobs of the app's functions
 
 
 class Change(Struct, frozen=True):
@@ -101,7 +105,7 @@ class Change(Struct, frozen=True):
     action: str  #: add, change or remove
     kind: str  #: function, schedule, limit or setting
     name: str  #: name of that function, schedule, limit or setting
-    detail: str = ""  #: what was added or has changed, for people
+    detail: str = ""  #: human-readable description of what was added or changed
 
 
 class Deployment(Struct, frozen=True):

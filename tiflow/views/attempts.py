@@ -9,7 +9,7 @@ from tiflow.views.records import CheckpointInfo, Ended, JobEvent, JobInfo, TaskI
 from tiflow.views.steps import JobSteps
 from tiflow.views.usage import Usage
 
-ATTEMPTS_MAX = 5_000  #: in one answer
+ATTEMPTS_MAX = 5_000  #: maximum number of attempts in one reply
 
 
 class Attempt(Struct, frozen=True, gc=False):
@@ -21,31 +21,32 @@ class Attempt(Struct, frozen=True, gc=False):
     tasks: int  #: number of tasks
     attempt: int  #: number of the attempt; 0 in a merged bar of a timeline
     outcome: str  #: placed, running, succeeded, failed, canceled, lost, released, preempted or result-lost
-    placed_at_ms: Millis | None = None  #: when the executor got the tasks
+    placed_at_ms: Millis | None = None  #: time at which the tasks were placed on the executor
     started_at_ms: Millis | None = None  #: start of the first task
     ended_at_ms: Millis | None = None  #: end of the last task
     duration_ms: float | None = None  #: run time per task
     cpu_s: float | None = None  #: CPU time per task
     memory_bytes: int | None = None  #: highest resident memory
-    exit_code: int | None = None  #: of a command; -N if signal N killed it
-    reason: str = ""  #: why it did not succeed
-    gpus: str = ""  #: the devices of an ended attempt, as in CUDA_VISIBLE_DEVICES; "" if it had none
+    exit_code: int | None = None  #: exit code of a command; -N if signal N killed it
+    reason: str = ""  #: why the attempt did not succeed
+    gpus: str = ""  #: GPUs that an ended attempt used, as in CUDA_VISIBLE_DEVICES; "" if it used no GPUs
 
 
 class TaskAttempts(Struct, frozen=True):
     """A task and its attempts."""
 
-    task: TaskInfo  #: current state
-    attempts: tuple[Attempt, ...]  #: oldest first
-    missing: dict[str, str]  #: by name of an executor: why its measurements are missing
+    task: TaskInfo  #: current state of the task
+    attempts: tuple[Attempt, ...]  #: attempts of the task, oldest first
+    missing: dict[str, str]  #: why measurements are missing, by executor name
 
 
 class Timeline(Struct, frozen=True):
-    """The attempts of a job, in the order of their starts."""
+    """The attempts of a job, ordered by start time."""
 
-    bars: tuple[Attempt, ...]
-    omitted: int  #: bars beyond the limit that have different executors or outcomes, and so cannot be merged
-    missing: dict[str, str]  #: as in `TaskAttempts`
+    bars: tuple[Attempt, ...]  #: one bar per attempt, or per set of merged attempts
+    #: number of bars over the limit that could not be merged, because their executors or outcomes differ
+    omitted: int
+    missing: dict[str, str]  #: why measurements are missing, by executor name
 
 
 class ErrorGroup(Struct, frozen=True):
@@ -53,37 +54,37 @@ class ErrorGroup(Struct, frozen=True):
 
     message: str  #: the error, with … for the parts that differ
     count: int  #: number of tasks
-    executors: dict[str, int]  #: number of tasks by executor, for the 20 executors with the most
+    executors: dict[str, int]  #: number of failed tasks by executor, for the 20 executors with the most failures
     example: str  #: error of the first task
-    group: str  #: its group
-    index: int  #: its index
-    item: str = ""  #: its arguments, as in `TaskInfo.item`
+    group: str  #: group of the first task
+    index: int  #: index of the first task
+    item: str = ""  #: arguments of the first task, as in `TaskInfo.item`
 
 
 class JobErrors(Struct, frozen=True):
     """The tasks of a job that failed after their last retry."""
 
-    errors: tuple[ErrorGroup, ...]  #: the most frequent first, but after the error that has broken a gang
-    omitted: int  #: failed tasks that are in none of these
+    errors: tuple[ErrorGroup, ...]  #: errors, most frequent first; an error that broke a gang comes before all others
+    omitted: int  #: number of failed tasks that `errors` does not cover
 
 
 class JobDetails(JobInfo, frozen=True):
     """The state of a job with its errors, steps and checkpoints, from `Job.info(details=True)`."""
 
-    errors: JobErrors = JobErrors((), 0)  #: its failed tasks, grouped by their errors
+    errors: JobErrors = JobErrors((), 0)  #: failed tasks of the job, grouped by error
     steps: JobSteps | None = None  #: a page of the steps of a workflow; None for other jobs, and after they expire
-    checkpoints: tuple[CheckpointInfo, ...] = ()  #: the checkpoints of a long-running job, for submitters
+    checkpoints: tuple[CheckpointInfo, ...] = ()  #: checkpoints of a long-running job; requires the submitter role
 
 
 class JobHistory(Struct, frozen=True):
-    """What has happened to a job and its tasks, from `Job.history`. Iterating over it yields its `events`."""
+    """The history of a job and its tasks, from `Job.history`. Iterating over it yields its `events`."""
 
     events: tuple[JobEvent, ...]  #: events of the whole job, oldest first
-    tasks: tuple[TaskStep, ...]  #: placements, starts and ends of its tasks, oldest first
+    tasks: tuple[TaskStep, ...]  #: placements, starts and ends of the job's tasks, oldest first
     omitted: int = 0  #: number of older entries of `tasks` that are no longer kept
-    attempts: tuple[Attempt, ...] = ()  #: the measured attempts in the order of their starts, if requested
-    attempts_omitted: int = 0  #: as `Timeline.omitted`
-    missing: dict[str, str] = {}  #: by name of an executor: why its measurements are missing
+    attempts: tuple[Attempt, ...] = ()  #: measured attempts, ordered by start time; only if requested
+    attempts_omitted: int = 0  #: number of attempts that were left out, as in `Timeline.omitted`
+    missing: dict[str, str] = {}  #: why measurements are missing, by executor name
     ends: tuple[Ended, ...] = ()  #: ends of tasks with a result or an error, oldest first, if requested
 
     def __iter__(self) -> Iterator[JobEvent]:
@@ -100,9 +101,10 @@ class PlacedTask(Struct, frozen=True):
     state: str  #: placed or running
     placed_at_ms: Millis  #: time of the placement
     placement: int  #: number of the placement, which the tasks of a batch share
-    work: str = ""  #: its function, or the beginning of its command without what looks like a secret
-    requested: dict[str, int] = {}  #: the resources that it needs, in the units of `ExecutorInfo.capacity`
-    usage: Usage | None = None  #: what it uses, and its GPUs; None if unknown, as in its first seconds
-    image: str = ""  #: its container image; "" if it has none
-    gang_size: int = 0  #: number of tasks in its gang, in which `index` is its rank; 0 if it is not in a gang
-    preemptible: bool = False  #: whether a more urgent task may stop it
+    work: str = ""  #: the task's function, or the start of its command with secrets masked
+    requested: dict[str, int] = {}  #: resources that the task needs, in the units of `ExecutorInfo.capacity`
+    #: current resource usage and GPUs; None if unknown, as in the first seconds of the task
+    usage: Usage | None = None
+    image: str = ""  #: container image of the task; "" if it does not run in a container
+    gang_size: int = 0  #: size of the task's gang, in which `index` is its rank; 0 if it is not in a gang
+    preemptible: bool = False  #: whether a more urgent task may stop this task

@@ -13,11 +13,11 @@ HISTORIES_MAX: Final = 20
 
 
 class HostInfo(Struct, frozen=True, omit_defaults=True):
-    """What a process knows about itself and its machine. None: it does not know, or does not use it."""
+    """What a process reports about itself and its machine. None means that a value is unknown or does not apply."""
 
     name: str = ""
     address: str = ""
-    error: str = ""  #: why it has not answered
+    error: str = ""  #: why the process did not answer
     version: str = ""
     python: str = ""
     kernel: str = ""
@@ -25,16 +25,16 @@ class HostInfo(Struct, frozen=True, omit_defaults=True):
     files_max: int | None = None
     disk_free_bytes: int | None = None
     disk_reserve_bytes: int = 0
-    fsync_ms: float | None = None  #: 99 % of the syncs took at most this long
-    cgroups: str | None = None  #: "on", "off" by its settings, or why tasks have no cgroups
-    certificate_end_ms: Millis | None = None  #: of its certificate or its CA
+    fsync_ms: float | None = None  #: 99th percentile of the duration of fsync
+    cgroups: str | None = None  #: "on", "off" if disabled in the settings, or the reason why tasks have no cgroups
+    certificate_end_ms: Millis | None = None  #: expiry time of the process's certificate or of its CA
     certificate_is_due: bool = False  #: whether the renewal is overdue
-    authority: str = ""  #: fingerprint of the CA that has signed its certificate
-    trusted: tuple[str, ...] = ()  #: fingerprints of the CAs that it trusts
-    secret_keys: tuple[str, ...] = ()  #: ids of the keys for secrets that a master has
+    authority: str = ""  #: fingerprint of the CA that signed the process's certificate
+    trusted: tuple[str, ...] = ()  #: fingerprints of the CAs that the process trusts
+    secret_keys: tuple[str, ...] = ()  #: ids of the keys with which a master can decrypt secrets
     set_aside: tuple[str, ...] = ()  #: ids of up to HISTORIES_MAX other histories whose data is in its data directory
     settings: dict[str, Any] | None = None  #: without secrets; only for administrators
-    log: str | None = None  #: the end of its own log; only for administrators
+    log: str | None = None  #: last lines of the process's log; only for administrators
 
 
 class Finding(Struct, frozen=True):
@@ -45,8 +45,8 @@ class Finding(Struct, frozen=True):
     check: str
     status: str  #: ok, warn, fail or unknown
     kind: str  #: cluster, master, executor, client, or machine (the one on which the check runs)
-    names: tuple[str, ...]  #: of the masters or executors, the worst first
-    message: str  #: what was found; of measured values, the worst
+    names: tuple[str, ...]  #: names of the affected masters or executors, worst first
+    message: str  #: what was found; for measurements, the worst value
     remedy: str = ""  #: what to do; "" if there is nothing to do
 
 
@@ -54,5 +54,5 @@ class Diagnosis(Struct, frozen=True):
     """The result of `client.admin.diagnose`."""
 
     healthy: bool  #: whether no check has failed
-    findings: tuple[Finding, ...]  #: the worst first
-    missing: tuple[str, ...] = ()  #: what the bundle lacks, and why
+    findings: tuple[Finding, ...]  #: results of the checks, worst first
+    missing: tuple[str, ...] = ()  #: what is missing from the support bundle, and why

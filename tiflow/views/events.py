@@ -4,7 +4,7 @@ from msgspec import Struct
 
 from tiflow.spec.model import Millis
 
-KEPT_MAX = 10_000  #: events that each master keeps, in its memory
+KEPT_MAX = 10_000  #: number of events that each master keeps in memory
 
 
 class ClusterEvent(Struct, frozen=True):
@@ -13,13 +13,13 @@ class ClusterEvent(Struct, frozen=True):
     at_ms: Millis  #: time of the change
     kind: str  #: what has changed: job, executor, schedule, leader, or the stream of events itself
     name: str  #: id of the job; name of the executor, the schedule or the leader; "" for the stream
-    #: job: submitted, started, succeeded, failed, canceled, or another `JobEvent.kind`; executor: joined, stopped,
-    #: lost, drained or undrained; schedule: blocked; leader: elected or lost; stream: disconnected, connected, or
-    #: reset if events may be missing
+    #: What happened. For a job: submitted, started, succeeded, failed, canceled, or another `JobEvent.kind`. For an
+    #: executor: joined, stopped, lost, drained or undrained. For a schedule: blocked. For the leader: elected or
+    #: lost. For the stream: disconnected, connected, or reset if events may be missing.
     change: str
     message: str = ""  #: details
-    project: str = ""  #: of the job or the schedule
-    by: str = ""  #: caller of the command that caused the event; "" if it is not known, or was tiflow itself
+    project: str = ""  #: project of the job or the schedule
+    by: str = ""  #: caller of the command that caused the event; "" if unknown, or if tiflow itself caused it
     revision: int | None = None  #: revision of the change; None for the leader and the stream
 
 
@@ -27,6 +27,7 @@ class EventBatch(Struct, frozen=True):
     """A message of `WatchEvents`."""
 
     events: tuple[ClusterEvent, ...]
-    revision: int | None = None  #: up to which all events were sent; None: the next message continues this one
+    #: revision up to which all events were sent; None if the next message continues this one
+    revision: int | None = None
     leader: str = ""  #: as in `MasterInfo`
-    has_gap: bool = False  #: whether the master lacks events between the requested revision and these
+    has_gap: bool = False  #: whether events are missing between the requested revision and this batch

@@ -1,4 +1,4 @@
-"""Selects executors from their list."""
+"""Filters and looks up executors in a list."""
 
 from collections.abc import Collection, Iterable, Mapping
 
@@ -9,12 +9,12 @@ STATES = ("alive", "draining", "drained", "gone")
 
 
 def matches(executor: ExecutorInfo, states: Collection[str], labels: Mapping[str, str]) -> bool:
-    """Whether it has one of the states, if there are any, and all labels."""
+    """Whether an executor has all of the labels and is in one of the states. Empty `states` match any state."""
     return (not states or executor.state in states) and labels.items() <= executor.labels.items()
 
 
 def by_name(executors: Iterable[ExecutorInfo]) -> dict[str, ExecutorInfo]:
-    """Return for each name the executor that has it now, or had it last."""
+    """Map each name to the executor that registered under it most recently."""
     return {one.name: one for one in sorted(executors, key=lambda one: (one.name, one.incarnation))}
 
 

@@ -12,7 +12,10 @@ def majority_of(masters: Sequence[MasterInfo]) -> int:
 
 
 def leader_of(masters: Sequence[MasterInfo]) -> MasterInfo | None:
-    """Return the leader that has answered. One of an earlier term, or without a majority, is about to step down."""
+    """Return the current leader, if it answered.
+
+    A leader from an earlier term, or without a majority, is about to step down and is ignored.
+    """
     if sum(master.reachable for master in masters) < majority_of(masters):
         return None
     newest = max(master.term for master in masters)
@@ -22,7 +25,9 @@ def leader_of(masters: Sequence[MasterInfo]) -> MasterInfo | None:
 def role_of(master: MasterInfo, masters: Sequence[MasterInfo]) -> str:
     if master.role == "leader" and master is not leader_of(masters):
         return "ex-leader"
-    return "learner" if master.learner else master.role
+    if master.learner:
+        return "learner"
+    return master.role
 
 
 def can_vote(master: MasterInfo) -> bool:
@@ -51,7 +56,7 @@ def diagnose(masters: Sequence[MasterInfo]) -> str:
     if leader is None:
         return "no leader: an election is in progress; retry in a second"
     if leader.restoring:
-        return f"the leader {leader.name} first restores jobs from the metadata database; check that it is up"
+        return f"the leader {leader.name} is still restoring jobs from the metadata database; check that it is up"
     if leader.disk in ("low", "full"):
         shortage = disk_shortage(leader)
         return f"the disk of the leader {leader.name} is {shortage}; free space: it accepts no new work"
@@ -72,12 +77,12 @@ def _why_not_formed(reachable: Sequence[MasterInfo], down: Sequence[str]) -> str
     if len(forming) < len(reachable):
         return ""
     if down:
-        return f"the cluster has not formed yet, which needs all of its masters once; start {', '.join(down)}"
-    return "the cluster is forming; if that lasts, check in the logs that all masters have the same peers"
+        return f"the cluster has not formed yet, which needs all of its masters to be up; start {', '.join(down)}"
+    return "the cluster is forming; if this persists, check in the logs that all masters have the same peers"
 
 
 def alone_warning(addresses: Sequence[str]) -> str:
-    """Return a warning if a cluster with masters at these addresses serves other machines with only one; else ""."""
+    """Return a warning if the cluster has a single master that serves other machines, or else ""."""
     if len(addresses) != 1 or is_local_address(addresses[0]):
         return ""
     return (
@@ -87,7 +92,7 @@ def alone_warning(addresses: Sequence[str]) -> str:
 
 
 def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[str]:
-    """Yield what is wrong with the masters although they have a leader."""
+    """Yield warnings about the masters of a cluster that has a leader."""
     if (leader := leader_of(masters)) is None:
         return
     if alone := alone_warning([one.address for one in masters]):
@@ -99,8 +104,9 @@ def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[str]:
         forming = [one.name for one in masters if one.role == "forming"]
         lacking += [f"master {name} waits for masters that have other peers, which its log names" for name in forming]
         majority = majority_of(masters)
-        needed = f"{majority} of {', '.join(voters)}" if len(voters) > majority else " and ".join(voters)
-        advice = "" if len(voters) > majority else ", so do not stop them"
+        needed, advice = " and ".join(voters), ", so do not stop them"
+        if len(voters) > majority:
+            needed, advice = f"{majority} of {', '.join(voters)}", ""
         if forming and advice:
             advice = ", so begin a `tiflow cluster hold` before you restart them with the new peers"
         yield f"{', '.join(lacking)}; a majority needs {needed}{advice}"

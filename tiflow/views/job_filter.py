@@ -20,7 +20,7 @@ Matcher: TypeAlias = Callable[[str, str, str, Mapping[str, str], int, str], bool
 
 
 class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A job must match all fields that are set, and any of their states, types and projects."""
+    """A filter for jobs. A job must match every field that is set, and one value of `state`, `type` and `project`."""
 
     state: Annotated[tuple[State, ...], Meta(max_length=100)] = ()
     type: _Texts = ()
@@ -48,8 +48,10 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
         return parse_labels(self.label, "label")
 
     def matcher(self) -> Matcher:
-        """Return a test for all fields except `state`. It takes no `JobInfo`, which is expensive to create.
-        Raises InvalidArgument."""
+        """Return a predicate for all fields except `state`. Raises InvalidArgument.
+
+        The predicate takes plain values, because a `JobInfo` is expensive to create.
+        """
         from tiflow.spec.cron import schedule_of  # slow to import
 
         types, projects, wanted_labels = set(self.type), set(self.project), self.labels().items()

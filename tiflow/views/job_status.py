@@ -27,8 +27,10 @@ class JobStatus(Struct, frozen=True):
 
     @classmethod
     def of(cls, job: JobInfo) -> "JobStatus":
-        """Return the status of a job from `Job.info`. It is empty unless the job master runs: it would be stale."""
-        return cls.parse(job.members[0].status) if job.members and job.members[0].state == "running" else cls()
+        """Return the status of a job from `Job.info`. It is empty, not stale, while the job master is not running."""
+        if not job.members or job.members[0].state != "running":
+            return cls()
+        return cls.parse(job.members[0].status)
 
 
 def _valid(value: Any, shape: Any) -> Any:

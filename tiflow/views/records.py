@@ -19,7 +19,7 @@ _Amount = Annotated[int, Meta(ge=0, le=10**18)] | Annotated[float, Meta(ge=0, le
 
 
 class Progress(Struct, frozen=True):
-    """How far a piece of work is, as a task or the job master of a long-running job reports it."""
+    """The progress of a piece of work, as reported by a task or by the job master of a long-running job."""
 
     done: _Amount  #: amount of work that is done
     total: _Amount | None  #: whole amount, which may be an estimate; None if it is unknown
@@ -38,7 +38,9 @@ class Progress(Struct, frozen=True):
     @property
     def estimate(self) -> str:
         """The time that is left, as text; "" if it is unknown."""
-        return "" if self.left_s is None else f"about {span(max(1, round(self.left_s)))} left"
+        if self.left_s is None:
+            return ""
+        return f"about {span(max(1, round(self.left_s)))} left"
 
     def __str__(self) -> str:
         """For example `copying 250 of 1,000 rows (25%), about 12s left`."""
@@ -49,7 +51,9 @@ class Progress(Struct, frozen=True):
 
 
 def _number(amount: float) -> str:
-    return f"{amount:,.0f}" if amount >= 100 else f"{amount:.3g}"
+    if amount >= 100:
+        return f"{amount:,.0f}"
+    return f"{amount:.3g}"
 
 
 class GroupProgress(Struct, frozen=True):
@@ -80,10 +84,10 @@ class MemberInfo(Struct, frozen=True):
 
 
 class MemberReply(Struct, frozen=True):
-    """The answer of a job master or a worker to a request."""
+    """The response of a job master or a worker to a request."""
 
     status: int  #: HTTP status
-    body: bytes  #: content of the answer
+    body: bytes  #: body of the response
 
 
 class JobChange(Struct, frozen=True):
@@ -92,8 +96,8 @@ class JobChange(Struct, frozen=True):
     id: str  #: job id
     state: str  #: state of the job
     changed: tuple[str, ...] = ()  #: keys of the job file that have changed, for example "config.workers"
-    #: whether the job master has yet to check the new [config], because it is not running or `path` has changed. It
-    #: does so when it starts, and the job fails if it refuses
+    #: Whether the job master has not checked the new [config] yet, because it is not running or `path` has changed.
+    #: The job master checks the config when it starts, and the job fails if the config is rejected.
     unchecked: bool = False
 
 
@@ -109,20 +113,20 @@ def decode_status(report: bytes) -> dict[str, Any]:
 
 
 class FollowUpInfo(Struct, frozen=True):
-    """The job that `on_failure` or `on_success` has started. A notification was delivered when it is succeeded."""
+    """The job that `on_failure` or `on_success` started. A notification has been delivered once this job succeeds."""
 
     id: str  #: job id; "" if it could not be started
     state: str  #: as in `JobInfo.state`; not-started; or Unknown, for example because it was deleted
-    reason: str = ""  #: why it has not finished: its latest error, and what it waits for
-    is_notification: bool = False  #: whether it delivers the event to a URL; lists of jobs leave these out
-    attempts: int = 0  #: of a notification: the attempts that have started
-    group: str = ""  #: of a notification: the group whose only task has its log
+    reason: str = ""  #: why the follow-up has not finished: its latest error, and what it is waiting for
+    is_notification: bool = False  #: whether the job delivers the event to a URL; lists of jobs omit notifications
+    attempts: int = 0  #: for a notification, the number of attempts that have started
+    group: str = ""  #: for a notification, the group whose only task holds the delivery log
 
 
 class Acknowledged(Struct, frozen=True):
-    """Who has acknowledged a failure, and when."""
+    """The acknowledgement of a failure."""
 
-    by: str  #: name of the caller
+    by: str  #: name of the user who acknowledged the failure
     at_ms: Millis  #: time of the acknowledgement
 
 
@@ -131,12 +135,12 @@ class Filter(Struct, frozen=True):
 
     name: str  #: disk, connected, drain, selector, capacity, slots, resource, max-per-executor or lost
     wants: str  #: required value, as in a job file, for example "gpu=1"
-    removes: int  #: executors that do not meet this condition
-    leaves: int  #: executors that meet this condition and all previous ones
+    removes: int  #: number of executors that do not meet this condition
+    leaves: int  #: number of executors that meet this condition and all previous ones
 
 
 class Explanation(Struct, frozen=True):
-    """The reasons why tasks of a group wait. If `waiting` is 0, it is what a running task or job waits for."""
+    """Why the tasks of a group are waiting. If `waiting` is 0, it explains what a running task or job waits for."""
 
     group: str  #: name of the group
     waiting: int  #: waiting tasks
@@ -146,15 +150,15 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
     candidates: int  #: executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: paused, delay, dependency, quota (of slots), limit, room, backoff, secret, step (of a workflow) or
-    #: job-master, if `held` is set; otherwise executors if none can run a task now, or placement if tasks are about
-    #: to be placed
+    #: If `held` is set: paused, delay, dependency, quota (of slots), limit, room, backoff, secret, step (of a
+    #: workflow) or job-master. Otherwise "executors" if no executor can run a task now, or "placement" if tasks are
+    #: about to be placed.
     cause: str = ""
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
     signal: str = ""  #: name of the signal for which a workflow waits; "" if it waits for something else
     has_timer: bool = False  #: whether a sleep or a timeout of the workflow is running, which will wake it
-    reserved: tuple[str, ...] = ()  #: names of the executors that keep room free for these tasks
+    reserved: tuple[str, ...] = ()  #: names of the executors that are reserving capacity for these tasks
     limit: str = ""  #: name of the limit that holds the tasks back, if `cause` is limit
 
     @property
@@ -167,18 +171,20 @@ class Repair(Struct, frozen=True):
     """How `Job.retry` or `Job.upgrade` continues a workflow."""
 
     version: str = ""  #: version of the app in which the workflow continues; "" if it is not deployed
-    previous: str = ""  #: version that it had before; "" also in the reply to a repeated request
+    #: version that the workflow used before; "" if it is not deployed, or if the request was a repeat
+    previous: str = ""
     from_step: int = 0  #: number of the step from which all steps are repeated; 0 if none was given
     new_keys: int = 0  #: number of repeated steps that get new idempotency keys
-    signals: tuple[str, ...] = ()  #: names of the signals that repeated steps had received, and wait for again
-    repeated: dict[str, int] = {}  #: number of the recorded steps that a retry repeats, for up to 50 names
+    signals: tuple[str, ...] = ()  #: names of the signals that the repeated steps had received and now wait for again
+    #: by step name, the number of recorded steps that a retry repeats, for up to 50 names
+    repeated: dict[str, int] = {}
 
 
 class JobInfo(Struct, frozen=True):
     """The state and the progress of a job."""
 
     id: str = ""  #: id that the user chose, or a generated one
-    uid: int = 0  #: unique number of the submission; a later job with the same id has another one
+    uid: int = 0  #: unique number of the submission; a later job with the same id gets a different uid
     state: str = ""  #: waiting, running, pausing, paused, canceling, canceled, succeeded or failed
     type: str = ""  #: command, python, calls, workflow, notification, or the job type of a long-running job
     project: str = ""  #: project whose quotas the job uses
@@ -186,38 +192,42 @@ class JobInfo(Struct, frozen=True):
     submitted_at_ms: Millis = 0  #: time of the submission
     started_at_ms: Millis | None = None  #: time of the first placement of a task; None before that
     ended_at_ms: Millis | None = None  #: end of the job; None before that
-    waiting: tuple[str, ...] = ()  #: reasons why tasks wait; in lists at most one, and only if no task runs
-    error: str = ""  #: reason of an early failure; from `Job.info` also the error of the first failed task
-    dropped: GroupProgress = GroupProgress()  #: calls of `submit` that are no longer listed in `groups`
+    #: reasons why tasks are waiting. Lists of jobs give at most one reason, and only if no task is running
+    waiting: tuple[str, ...] = ()
+    error: str = ""  #: why the job failed early. `Job.info` also reports the error of the first failed task here
+    #: task counts for the `submit` calls that are no longer listed in `groups`
+    dropped: GroupProgress = GroupProgress()
     members: tuple[MemberInfo, ...] = ()  #: job master and workers of a long-running job; only from `Job.info`
     revision: int = 0  #: revision of the last change
-    result_rows: int = 0  #: number of recorded ends of tasks
+    result_rows: int = 0  #: number of task completions that have been recorded
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
     labels: dict[str, str] = {}  #: labels of the job
-    data_bytes: int | None = None  #: size of its large values, items and files; only from `Job.info`
-    follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Job.info`
+    data_bytes: int | None = None  #: size of the job's large values, items and files; only from `Job.info`
+    follow_up: FollowUpInfo | None = None  #: job that `on_failure` or `on_success` started; only from `Job.info`
     parent: str = ""  #: id of the workflow of which this job is a step; only from `Job.info`
-    explanations: tuple[Explanation, ...] = ()  #: why tasks wait, as data; `waiting` has their summaries
-    preparing: tuple[str, ...] = ()  #: what executors do before tasks can start; `waiting` includes these lines
+    #: why tasks are waiting, as structured data; `waiting` contains the summaries
+    explanations: tuple[Explanation, ...] = ()
+    #: what executors are preparing before tasks can start; `waiting` includes these lines
+    preparing: tuple[str, ...] = ()
     is_map: bool = False  #: whether `Job.result` returns a list: the job has items, or several tasks
     #: APP/FUNCTION for a call by name, MODULE:FUNCTION for other Python jobs with one function, the label `function`
     #: for the calls of a script, and otherwise ""
     function: str = ""
-    version: str = ""  #: for a call by name: the version of the app in the last attempt; "" before the first one
+    version: str = ""  #: for a call by name, the app version that the last attempt used; "" before the first attempt
     #: the newest report of the running task, workflow or job master. None if there is none, and for jobs with several
     #: tasks, whose reports are in `TaskInfo.progress`
     progress: Progress | None = None
-    start_at_ms: Millis | None = None  #: end of the `delay` of the job; None if it had none
+    start_at_ms: Millis | None = None  #: time at which the job's `delay` ends; None if the job has no delay
     unique: str = ""  #: the option `unique` of the job
-    repair: Repair | None = None  #: only for workflows, and only from `Job.retry` and `Job.upgrade`
-    #: of a workflow: values that a replay cannot compare, and signals that the ended job has never received
+    repair: Repair | None = None  #: how the workflow continues; only set by `Job.retry` and `Job.upgrade`
+    #: for a workflow, warnings about values that a replay cannot compare, and about signals that it never received
     warnings: tuple[str, ...] = ()
     scheduled_at: str = ""  #: the time that a run of a schedule is for, in ISO 8601 with the schedule's offset
-    #: the sum over its running tasks that were measured; None if there are none. Only from `Job.info`
+    #: total usage of the running tasks that were measured; None if there are none. Only from `Job.info`
     usage: Usage | None = None
-    follows: str = ""  #: of a follow-up: id of the job whose end has started it; "" if a schedule has
-    failed_revision: int = 0  #: revision at which a task or the whole job has last failed; 0 if none has
-    acknowledged: Acknowledged | None = None  #: of its newest failure; only from `Job.info`
+    follows: str = ""  #: for a follow-up, id of the job whose end started it; "" if a schedule started it
+    failed_revision: int = 0  #: revision of the latest failure of a task or of the whole job; 0 if nothing has failed
+    acknowledged: Acknowledged | None = None  #: acknowledgement of the job's latest failure; only from `Job.info`
     command: str = ""  #: the command line of a job that runs one command, shortened and with secrets masked
     #: the arguments of a started call or of a workflow as a short text, such as ``region='asia', rows=[1, 2]``, with
     #: secrets masked. Like `result`, it is "" with the option ``show_values=False``
@@ -234,7 +244,7 @@ class JobInfo(Struct, frozen=True):
 
     @property
     def durable(self) -> bool:
-        """Whether the job is a function of `tiflow.workflow`. Its numbers of tasks say nothing about its progress."""
+        """Whether the job is a workflow. The task counts of a workflow do not indicate its progress."""
         return self.type == "workflow"
 
     @property
@@ -314,8 +324,9 @@ class Ended(Struct, frozen=True):
     memory_bytes: int = 0  #: highest resident memory of a single task; 0 if unknown
     row: int = 0  #: position among the ends of the job
     address: str = ""  #: address from which the executor serves large results; "" if it is gone
-    results: bytes = b""  #: msgpack array of a `model.Result` for each task; b"" if they have none
-    exception: bytes = b""  #: the `model.Result` with what each of them has raised; b"" for other ends
+    results: bytes = b""  #: msgpack array with a `model.Result` for each task; b"" if the tasks returned no results
+    #: a `model.Result` that holds the exception that each of the tasks raised; b"" if they did not raise
+    exception: bytes = b""
 
 
 class Placed(Struct, frozen=True):
@@ -340,7 +351,7 @@ class PoolInfo(Struct, frozen=True):
     state: str
     error: str = ""
     kept: tuple[str, ...] = ()  #: groups that could not be dropped because they have not ended
-    preparing: tuple[str, ...] = ()  #: what executors do before calls can start
+    preparing: tuple[str, ...] = ()  #: what executors are preparing before calls can start
     added: int = 0  #: number of the last addition of a group or of calls
 
 
@@ -355,13 +366,14 @@ class ProjectInfo(Struct, frozen=True):
     running: int  #: tasks that are placed on an executor or running
     waiting: int  #: waiting tasks
     jobs: int  #: jobs that have not ended, without follow-ups, which do not count for the quota
-    data_bytes_max: int = 0  #: its own quota of data; 0 if it has that of the masters, ``data.quota``
-    data_quota_bytes: int = 0  #: the quota of data that applies
-    #: data that its unfinished jobs, schedules and clients need, without copies; None if unknown
+    data_bytes_max: int = 0  #: data quota that is set for this project; 0 if it uses the masters' ``data.quota``
+    data_quota_bytes: int = 0  #: data quota in effect
+    #: size of the data that the project's unfinished jobs, schedules and clients need, not counting replicas; None if
+    #: unknown
     data_bytes: int | None = None
-    memory_bytes_max: int = 0  #: its own quota of the masters' memory; 0 if it has the default quota
-    memory_quota_bytes: int = 0  #: the quota of memory that applies
-    memory_bytes: int = 0  #: memory of the masters that its jobs, results, steps, schedules and secrets take
+    memory_bytes_max: int = 0  #: quota of the masters' memory that is set for this project; 0 if it uses the default
+    memory_quota_bytes: int = 0  #: memory quota in effect
+    memory_bytes: int = 0  #: memory that the project's jobs, results, steps, schedules and secrets use on the masters
 
 
 class RunInfo(Struct, frozen=True):
@@ -377,19 +389,19 @@ class BackfillInfo(Struct, frozen=True):
     """The progress of the newest backfill of a schedule."""
 
     state: str  #: running, ended or stopped; `ScheduleInfo.history` shows which times have failed
-    total: int  #: number of its times
-    started: int  #: number of the runs that it has started
-    running: int  #: number of its runs that have not ended
+    total: int  #: number of scheduled times that the backfill covers
+    started: int  #: number of runs that the backfill has started
+    running: int  #: number of the backfill's runs that have not ended
     concurrency: int  #: maximum of `running`
-    next_at_ms: Millis | None  #: the time that its next run is for; None if no time is left
+    next_at_ms: Millis | None  #: scheduled time of the next run; None if no runs are left
     error: str = ""  #: why the next run cannot start, or why a deploy has stopped the backfill
 
 
 class PeriodInfo(Struct, frozen=True):
-    """Consecutive times of a schedule whose last runs have ended in the same way."""
+    """Consecutive scheduled times whose latest runs had the same outcome."""
 
-    start_at_ms: Millis  #: the first of the times
-    stop_at_ms: Millis  #: the first time after them
+    start_at_ms: Millis  #: first scheduled time of the period
+    stop_at_ms: Millis  #: first scheduled time after the period
     state: str  #: succeeded, failed (which includes canceled), or unknown for the oldest times
 
 
@@ -399,24 +411,25 @@ class ScheduleInfo(Struct, frozen=True):
     name: str  #: name of the schedule
     cron: str  #: cron expression
     timezone: str  #: name of the time zone in which `cron` is evaluated
-    overlap: str  #: skip, allow or replace, if the previous run has not ended
-    missed: str  #: skip or run-once, for times without a leader
+    overlap: str  #: what happens if the previous run has not ended: skip, allow or replace
+    missed: str  #: what happens to runs that were due while there was no leader: skip or run-once
     paused: bool  #: whether the schedule is paused
     next_at_ms: Millis | None  #: time of the next run; None if the schedule is paused or never fires again
     last_at_ms: Millis | None  #: latest time at which the schedule fired; None if it never did
-    note: str  #: outcome at that time, for example why no run was started
+    note: str  #: what happened at `last_at_ms`, for example why no run was started
     created_at_ms: Millis  #: time of the creation
     runs: tuple[RunInfo, ...] = ()  #: the latest runs, newest first
     times_ms: tuple[Millis, ...] = ()  #: times of the next runs, if requested
-    project: str = ""  #: project of its runs
+    project: str = ""  #: project in which the runs are started
     follow_up: str = ""  #: id of the newest job that `on_failure` has started because a run could not start
     app: str = ""  #: name of the app that declares the schedule; "" for the schedule of a job file
-    on_failure: str = ""  #: what follows a run that has failed: "URL", "command" or "job"; "": nothing
-    on_success: str = ""  #: the same for a run that has succeeded
+    on_failure: str = ""  #: kind of follow-up for a failed run: "URL", "command" or "job"; "" if there is none
+    on_success: str = ""  #: kind of follow-up for a successful run, as in `on_failure`
     outcome: str = ""  #: what happened at `last_at_ms`: started, missed, skipped, postponed, failed or rejected
     backfill: BackfillInfo | None = None  #: the newest backfill
-    history: tuple[PeriodInfo, ...] = ()  #: how its times have ended, oldest first; left out in lists of schedules
-    function: str = ""  #: the function that its runs call, as in `JobInfo.function`
+    #: outcomes of past scheduled times, oldest first; omitted in lists of schedules
+    history: tuple[PeriodInfo, ...] = ()
+    function: str = ""  #: function that the runs call, as in `JobInfo.function`
     grid: ScheduleGrid | None = None  #: only from `tiflow schedule get`; see `Schedules.grid`
 
 
@@ -430,13 +443,14 @@ class TaskInfo(Struct, frozen=True):
     executor: str = ""  #: name of the executor of that attempt; "" if there is none
     address: str = ""  #: address of the executor; "" if there is none
     reason: str = ""  #: why the task failed, was skipped, or waits for other groups; "" otherwise
-    #: CPU time of the last attempt; None if unknown. Short tasks of a batch share their sum
+    #: CPU time of the last attempt; None if unknown. Short tasks in a batch are each given a share of the batch's
+    #: total
     cpu_s: float | None = None
     memory_bytes: int | None = None  #: highest resident memory of that attempt or batch; None if unknown
     item: str = ""  #: the arguments of a call or the item of a command, as a short text with secrets masked
     duration_ms: float | None = None  #: run time of an ended task, or the average of its batch; None if unknown
-    exit_code: int | None = None  #: of an ended command; -N if signal N killed it; None if unknown
-    missing: str = ""  #: why these two are unknown, for example because the executor is gone
+    exit_code: int | None = None  #: exit code of an ended command; -N if signal N killed it; None if unknown
+    missing: str = ""  #: why `duration_ms` and `exit_code` are unknown, for example because the executor is gone
     progress: Progress | None = None  #: the newest report of the running attempt; None if there is none
     usage: Usage | None = None  #: what the running attempt uses; None in its first seconds, and after its end
     result: str = ""  #: the result of a call that has succeeded, as a short text with secrets masked
@@ -488,12 +502,13 @@ class JobStory(Struct, frozen=True):
 
 
 class ReservedRoom(Struct, frozen=True):
-    """Room that an executor keeps free for large tasks or a gang, so that smaller tasks do not overtake them."""
+    """Capacity that an executor reserves for large tasks or a gang, so that smaller tasks do not overtake them."""
 
-    job_id: str  #: id of the job that gets the room first; "" if it belongs to a project that you may not see
-    tasks: int  #: number of tasks for which the room is kept
+    job_id: str  #: id of the job that gets the capacity first; "" if it belongs to a project that you may not see
+    tasks: int  #: number of tasks for which the capacity is reserved
     resources: dict[str, int]  #: what these tasks need together, in the units of `ExecutorInfo.capacity`
-    free_in_ms: Millis | None  #: time until the room is free at the latest; None if tasks without a timeout use it
+    #: maximum time until the capacity is free; None if tasks without a timeout are using it
+    free_in_ms: Millis | None
 
 
 class ExecutorInfo(Struct, frozen=True):
@@ -504,35 +519,39 @@ class ExecutorInfo(Struct, frozen=True):
     address: str  #: address, as ``host:port``
     state: str  #: alive, draining, drained (it has no tasks, and its data is safe elsewhere) or gone
     connected: bool = True  #: whether the executor has a session with the leader
-    slots: int = 1  #: tasks that run at the same time
-    running: int = 0  #: tasks that are placed on the executor
+    slots: int = 1  #: number of tasks that can run at the same time
+    running: int = 0  #: number of tasks that are placed on the executor
     labels: dict[str, str] = {}  #: labels for the selectors of jobs
     incarnation: int = 0  #: revision of the latest registration; a restarted executor registers again
     registered_at_ms: Millis = 0  #: time of the registration
     version: str = ""  #: release of tiflow
     capacity: dict[str, int] = {}  #: resources, with cpu and gpu in thousandths and memory in bytes
-    drain: bool = False  #: whether the executor is drained, which also holds after it is gone
-    #: time until the drain stops and moves running tasks; None without a deadline
+    drain: bool = False  #: whether a drain was requested; this stays set after the executor is gone
+    #: time until the drain deadline, when running tasks are stopped and moved; None without a deadline
     drain_left_ms: Millis | None = None
     unhealthy: str = ""  #: why the executor accepts no tasks at the moment; "" if it is healthy
     stuck: str = ""  #: processes that cannot be killed and keep their slots; "" if there are none
     failures: int = 0  #: recent crashes and lost leases
     failure: str = ""  #: reason of the latest failure; "" if there was none
-    #: time for which the executor gets no more tasks because of repeated failures; 0 if it is not excluded
+    #: remaining time during which the executor is excluded from placement because of repeated failures; 0 if it is
+    #: not excluded
     excluded_ms: Millis = 0
-    clock_offset_ms: int = 0  #: how far its clock is ahead of the leader's
-    relay: str = ""  #: name of the master that relays its session, because it cannot reach the leader; "" if it can
-    requested: dict[str, int] = {}  #: resources that its placed tasks need, in the units of `capacity`
-    trouble: str = ""  #: why it is not connected, excluded, unhealthy or stuck; "" if it is none of these
-    gone_at_ms: Millis | None = None  #: when it stopped or was lost; None if it is alive
-    lease_age_ms: Millis | None = None  #: time since its lease was renewed; None if unknown
-    #: attempts that failed there in the last hour, as far as the master has seen them; None if unknown
+    clock_offset_ms: int = 0  #: how far the executor's clock is ahead of the leader's clock
+    #: name of the master that relays the session if the executor cannot reach the leader; otherwise ""
+    relay: str = ""
+    requested: dict[str, int] = {}  #: resources that the placed tasks need, in the units of `capacity`
+    trouble: str = ""  #: why the executor is disconnected, excluded, unhealthy or stuck; otherwise ""
+    gone_at_ms: Millis | None = None  #: time at which the executor stopped or was lost; None if it is alive
+    lease_age_ms: Millis | None = None  #: time since the executor's lease was renewed; None if unknown
+    #: number of attempts that failed on the executor in the last hour, as seen by the answering master; None if
+    #: unknown
     failed_last_hour: int | None = None
-    data_bytes: int | None = None  #: data of jobs and clients in its store; None if unknown
-    blobs_left: int = 0  #: while it is draining: the number of its blobs that other machines have yet to copy
-    usage: Usage | None = None  #: what its tasks and warm worker processes use; None if unknown
-    gpus: tuple[GpuUsage, ...] | None = None  #: each of its GPUs; None if unknown
-    reservations: tuple[ReservedRoom, ...] | None = None  #: the most urgent first; None if unknown
+    data_bytes: int | None = None  #: size of the job and client data in the executor's store; None if unknown
+    blobs_left: int = 0  #: during a drain, the number of blobs that still have to be copied to other machines
+    usage: Usage | None = None  #: resource usage of the tasks and warm worker processes; None if unknown
+    gpus: tuple[GpuUsage, ...] | None = None  #: usage of each of the executor's GPUs; None if unknown
+    #: capacity reserved for waiting tasks, most urgent first; None if unknown
+    reservations: tuple[ReservedRoom, ...] | None = None
 
 
 class PeerInfo(Struct, frozen=True):
@@ -546,7 +565,7 @@ class PeerInfo(Struct, frozen=True):
 
 
 class MasterInfo(Struct, frozen=True):
-    """The state of a master. If it cannot be reached, `role` is "unreachable" and `error` has the reason."""
+    """The state of a master. If the master is unreachable, `role` is "unreachable" and `error` says why."""
 
     name: str = ""  #: name of the master
     address: str = ""  #: address for clients and executors, as ``host:port``
@@ -571,20 +590,25 @@ class MasterInfo(Struct, frozen=True):
     disk: str = "ok"  #: ok, low (less than the reserve is free) or full (writes wait for free space)
     disk_free_bytes: int = 0  #: free disk space
     disk_reserve_bytes: int = 0  #: free space below which the master accepts no new work
-    differs: str = ""  #: how the state differs from that of the other masters; "" if it does not
+    differs: str = ""  #: how this master's state differs from the other masters' state; "" if it does not
     marks: tuple[tuple[int, int], ...] = ()  #: (revision, digest of the state), oldest first, for comparing masters
-    missing: int = 0  #: archived jobs and large checkpoints that are not on its disk yet
-    restoring: bool = False  #: whether it leads, but first looks for jobs of a lost cluster in the metadata database
-    clock_at_ms: Millis = 0  #: its wall clock when it answered
-    master_clocks_ms: dict[str, int] = {}  #: how far the clocks of the other masters are ahead of its own, by address
-    executor_clocks_ms: dict[str, int] = {}  #: the same by name, for the ten executors of a leader that differ most
-    format: int = 0  #: newest format of the log that its release supports; 0 if it is unreachable
-    finalize_in_ms: int | None = None  #: time left of its ``finalize-after`` during an upgrade; None: never
+    missing: int = 0  #: number of archived jobs and large checkpoints that are not on this master's disk yet
+    #: whether this leader is still searching the metadata database for the jobs of a lost cluster
+    restoring: bool = False
+    clock_at_ms: Millis = 0  #: the master's wall-clock time when it answered
+    #: by address, how far each other master's clock is ahead of this master's clock
+    master_clocks_ms: dict[str, int] = {}
+    #: on the leader, the clock offsets of the ten executors that differ most, by name
+    executor_clocks_ms: dict[str, int] = {}
+    format: int = 0  #: newest log format that the master's release supports; 0 if the master is unreachable
+    #: during an upgrade, the time left until ``finalize-after`` expires; None means never
+    finalize_in_ms: int | None = None
     #: "required" if callers need a token or a certificate, or "insecure"
     auth: str = ""
-    data_bytes: int | None = None  #: data of jobs and clients in its store; None if unknown
-    leaders: tuple[tuple[int, str, Millis], ...] = ()  #: (term, name, time) of the last leaders that it has followed
-    leader_contact_ms: Millis | None = None  #: time since it heard from a leader; None if unknown
+    data_bytes: int | None = None  #: size of the job and client data in the master's store; None if unknown
+    #: (term, name, time) of the last leaders that the master followed
+    leaders: tuple[tuple[int, str, Millis], ...] = ()
+    leader_contact_ms: Millis | None = None  #: time since the master heard from a leader; None if unknown
 
     @property
     def reachable(self) -> bool:
@@ -595,23 +619,24 @@ class MasterInfo(Struct, frozen=True):
 class MetadataInfo(Struct, frozen=True):
     """The state of the archive, of the metadata database and of backups, as seen by the leader."""
 
-    state: str = ""  #: of the database: available, unavailable or starting; "" without a database or a leader
+    state: str = ""  #: state of the database: available, unavailable or starting; "" without a database or a leader
     url: str = ""  #: URL of the database, without its password
     revision: int = 0
     behind: int = 0  #: changes that the database does not have yet
-    lag_s: int = 0  #: time since the database last had all changes, at most since the leader was elected
+    lag_s: int = 0  #: time since the database was last up to date, but at most the time since the leader was elected
     refused: int = 0  #: jobs that the database rejects
     error: str = ""  #: why the database cannot be updated
-    note: str = ""  #: what the database lacks although it is up to date; "" if nothing is known
+    #: what is missing from the database even though it is up to date; "" if nothing is known to be missing
+    note: str = ""
     archive_bytes: int = 0  #: approximate size of the archived jobs on each master
     archive_bytes_max: int = 0  #: size above which archived jobs expire
     archive_error: str = ""  #: why the leader cannot write its archive, or what the archive has lost
     backup_at_ms: Millis = 0  #: time of the newest scheduled backup; 0 if there is none
-    backup_error: str = ""  #: why the last scheduled backup has failed
+    backup_error: str = ""  #: why the last scheduled backup failed
 
     @property
     def has_backlog(self) -> bool:
-        """Whether the database lacks so much that it needs attention. The Prometheus rules have the same limits."""
+        """Whether the database lags so far that it needs attention. The Prometheus rules use the same thresholds."""
         return self.lag_s > 60 or self.behind > 10_000 or self.refused > 0
 
 
@@ -621,15 +646,17 @@ class UpgradeInfo(Struct, frozen=True):
     format: int = 0  #: format of the log after the upgrade
     old: tuple[str, ...] = ()  #: addresses of the masters that run an older release
     down: tuple[str, ...] = ()  #: addresses of the masters that cannot be reached
-    finalize_in_ms: int | None = None  #: time until the automatic finalization; None if there is none planned
+    #: time until the upgrade is finalized automatically; None if that is not planned
+    finalize_in_ms: int | None = None
 
 
 class HoldInfo(Struct, frozen=True):
     """A hold: executors keep their tasks even if all masters stop."""
 
     left_s: float = 0.0  #: time for which executors keep their tasks if the masters stop now
-    new_masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
-    unconfirmed: tuple[str, ...] = ()  #: names of executors that have not confirmed it, and may stop their tasks
+    new_masters: tuple[str, ...] = ()  #: additional addresses at which executors look for masters
+    #: names of executors that have not confirmed the hold, and so may stop their tasks
+    unconfirmed: tuple[str, ...] = ()
 
 
 class CheckpointInfo(Struct, frozen=True):
@@ -659,10 +686,10 @@ class LimitKey(Struct, frozen=True):
     #: the value of the argument as text, masked if the argument is. A long or unprintable value is shortened and
     #: ends with a digest
     key: str
-    running: int  #: as in `LimitInfo`, and so are the other fields
-    recent_starts: int
-    queued: int
-    held_by: str
+    running: int  #: attempts and workflows that hold the limit for this key
+    recent_starts: int  #: starts with this key within the window of the rate
+    queued: int  #: calls with this key that are queued, as in `LimitInfo.queued`
+    held_by: str  #: what holds back these calls, as in `LimitInfo.held_by`
 
 
 class LimitCaller(Struct, frozen=True):
@@ -675,37 +702,39 @@ class LimitCaller(Struct, frozen=True):
 
 
 class LimitInfo(Struct, frozen=True):
-    """A limit, with the values that apply now and its use. The numbers are sums over its keys."""
+    """A limit, with its current settings and usage. The usage counts are sums over all of its keys."""
 
-    name: str
-    project: str
+    name: str  #: name of the limit
+    project: str  #: project that the limit belongs to
     concurrency: int  #: attempts that may run at the same time, per key; 0 means unlimited
     rate: str  #: starts per window and key, such as "10/1s"; "" means unlimited
-    key: str  #: the parameter whose values have counters of their own; "" if there is none
-    paused: bool  #: whether no attempts start
-    declared_concurrency: int  #: the value that applies after a reset
-    declared_rate: str  #: the value that applies after a reset
+    key: str  #: name of the parameter whose values are counted separately; "" if there is none
+    paused: bool  #: whether the limit is paused, so that no attempts start
+    declared_concurrency: int  #: concurrency that applies after a reset
+    declared_rate: str  #: rate that applies after a reset
     running: int  #: attempts and workflows that hold the limit
     waiting: int  #: calls that need the limit and have not started, for whatever reason
     recent_starts: int  #: starts within the window of the rate; 0 without a rate
     queued: int = 0  #: `waiting`, without the calls of jobs that are paused, delayed, or wait for earlier groups
-    #: pause, concurrency or rate if that holds back the queue, or the queue of one of `keys`. "" if the limit has
-    #: room, so that queued calls wait for executors or for other limits
+    #: What holds back the queue, or the queue of one of `keys`: pause, concurrency or rate. It is "" if the limit has
+    #: spare capacity, in which case queued calls are waiting for executors or for other limits.
     held_by: str = ""
     #: when the oldest queued call began to wait; None if unknown. The cluster does not record this time for the
     #: first attempts of a script's `submit` and `map`, and of groups with `after`
     oldest_at_ms: Millis | None = None
-    clears_in_ms: Millis | None = None  #: shortest time in which the rate lets all queued calls start; None: unknown
+    #: shortest time in which the rate lets all queued calls start; None if unknown
+    clears_in_ms: Millis | None = None
     callers: tuple[LimitCaller, ...] = ()  #: the ten functions or programs with the most queued calls
     keys: tuple[LimitKey, ...] = ()  #: the ten busiest keys, by their queued calls, running attempts and starts
-    keys_read: int = 0  #: calls from the front of the queue that `keys` counts; less than `queued` in a long queue
-    is_overridden: bool = False  #: whether a user has set the concurrency or the rate, so that the code has no effect
+    #: number of calls at the front of the queue that `keys` is based on; less than `queued` in a long queue
+    keys_read: int = 0
+    is_overridden: bool = False  #: whether a user has overridden the concurrency or the rate that the code declares
 
 
 class SecretInfo(Struct, frozen=True):
     """A secret, without its value."""
 
     name: str  #: PROJECT/NAME
-    by: str  #: name of the caller that has set it
-    changed_at_ms: int  #: when it was set
-    has_key: bool = True  #: whether the leader can decrypt it; false after a restore without `secret-keys`
+    by: str  #: name of the user who set the secret
+    changed_at_ms: int  #: time at which the secret was set
+    has_key: bool = True  #: whether the leader can decrypt the secret; false after a restore without `secret-keys`

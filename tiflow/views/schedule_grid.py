@@ -1,4 +1,4 @@
-"""The runs of a schedule by their steps. The rules of `views.records` apply."""
+"""A grid of a schedule's runs and their steps. The rules of `views.records` apply."""
 
 from msgspec import Struct
 
@@ -13,37 +13,38 @@ class GridCell(Struct, frozen=True):
     """The steps of a run that have the same name, or the tasks of one of its groups."""
 
     state: str  #: the worst of their states: failed, running, waiting, canceled, skipped or succeeded
-    counts: dict[str, int]  #: their number in each state, the worst first
+    counts: dict[str, int]  #: number of these steps or tasks in each state, worst state first
     step: int = 0  #: number of the first step that has `state`; 0 for a group
 
 
 class GridColumn(Struct, frozen=True):
-    """A time of a schedule, and the newest run for that time."""
+    """A scheduled time, and the newest run for that time."""
 
     at_ms: Millis  #: the time that the run is for
     local: str  #: the same time in ISO 8601, in the time zone of the schedule
-    #: as in `JobInfo.state`; missing if the time was missed or skipped; planned if a backfill has yet to start its
-    #: run; unknown if the schedule has forgotten how the run has ended; or loading, see `ScheduleGrid.is_partial`
+    #: State of the run, as in `JobInfo.state`, or one of the following: missing if the time was missed or skipped,
+    #: planned if a backfill has not started the run yet, unknown if the schedule no longer records the outcome, or
+    #: loading (see `ScheduleGrid.is_partial`).
     state: str
     id: str = ""  #: job id; "" if there was no run, or if the run has expired or was deleted
     type: str = ""  #: as in `JobInfo.type`
     submitted_at_ms: Millis | None = None  #: time of the submission; None without a job
     ended_at_ms: Millis | None = None  #: end of the job; None before that
-    error: str = ""  #: why the run has failed, or why the time has no job
-    cells: dict[str, GridCell] = {}  #: by row
+    error: str = ""  #: why the run failed, or why no job was started for this time
+    cells: dict[str, GridCell] = {}  #: cells of the column, by row name
     runs: int = 0  #: number of the runs for this time; a backfill can repeat a time
-    until_ms: Millis | None = None  #: if the column stands for many times without a run: the last of them
-    is_triggered: bool = False  #: whether the run was started by hand, so that `at_ms` is not a time of the schedule
+    until_ms: Millis | None = None  #: if the column represents several times without a run, the last of these times
+    is_triggered: bool = False  #: whether the run was started manually, so that `at_ms` is not a scheduled time
 
 
 class ScheduleGrid(Struct, frozen=True):
     """A page of the times of a schedule, with the states of the steps of their runs."""
 
     rows: tuple[str, ...]  #: up to 50 names of steps or groups, in the order in which the runs begin them
-    columns: tuple[GridColumn, ...]  #: the oldest first
+    columns: tuple[GridColumn, ...]  #: one column per scheduled time, oldest first
     next_before_ms: Millis | None  #: `before_ms` of the page with older times; None on the last page
     has_more_rows: bool = False  #: whether rows were left out; rows with failures are left out last
-    #: whether large runs are still being read. Their columns have the state loading; ask again to get them
+    #: whether large runs are still being read. Their columns are in the state loading; repeat the request to get them
     is_partial: bool = False
 
 

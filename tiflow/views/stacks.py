@@ -1,4 +1,4 @@
-"""The values that describe where a running Python task is. The rules of `views` apply."""
+"""The records that describe the call stacks of a running Python task. The rules of `views` apply."""
 
 from msgspec import Struct
 
@@ -14,21 +14,22 @@ class StackFrame(Struct, frozen=True):
 
 
 class Stack(Struct, frozen=True):
-    """The calls of a thread, or of a coroutine that waits."""
+    """The call stack of a thread, or of a suspended coroutine."""
 
     kind: str  #: thread or coroutine
     name: str  #: name of the thread or of the asyncio task; otherwise a number
-    frames: tuple[StackFrame, ...]  #: the most recent call last, as in a traceback
+    frames: tuple[StackFrame, ...]  #: frames with the most recent call last, as in a traceback
 
 
 class TaskStack(Struct, frozen=True):
-    """Where a running Python task is, from `Job.stack`. `str` formats it like a traceback."""
+    """The call stacks of a running Python task, from `Job.stack`. `str` formats them like a traceback."""
 
     group: str = ""  #: name of the group
     index: int = 0  #: index of the task in its group
     attempt: int = 0  #: number of the running attempt
-    executor: str = ""  #: name of its executor
-    stacks: tuple[Stack, ...] = ()  #: without tiflow's own frames, and without threads that have no others
+    executor: str = ""  #: name of the executor that runs the task
+    #: the stacks, without tiflow's own frames and without threads that run only tiflow's code
+    stacks: tuple[Stack, ...] = ()
     notes: tuple[str, ...] = ()  #: what is missing or may be misleading
 
     def __str__(self) -> str:

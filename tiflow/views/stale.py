@@ -1,4 +1,4 @@
-"""Answers from the copy of a follower."""
+"""Adapts replies that a follower serves from its own copy of the state."""
 
 from typing import Any
 

@@ -14,43 +14,46 @@ NEEDS_SHOWN_MAX = 1_000
 class StepInfo(Struct, frozen=True):
     """A step of a workflow. A call that runs in the process of the job is recorded when it has ended."""
 
-    number: int  #: counts from 1, in the order in which the function has begun the steps
+    number: int  #: number of the step, counted from 1 in the order in which the workflow began its steps
     #: call, job, start, sleep, signal, cancel (of a future), canceled (where `Canceled` was raised), continue (as
     #: new), or end for the outcome of the function itself
     kind: str
-    name: str  #: of the task, the job or the signal; "" for other steps
+    name: str  #: name of the task, the job or the signal; "" for other steps
     state: str  #: waiting, running, succeeded, failed, canceled, or skipped because an input has failed
-    line: str  #: FILE:LINE at which the function has begun it
-    began_at_ms: Millis  #: when it was recorded
-    ended_at_ms: Millis | None = None  #: its end; None before that
+    line: str  #: FILE:LINE at which the workflow began the step
+    began_at_ms: Millis  #: time at which the step was recorded
+    ended_at_ms: Millis | None = None  #: time at which the step ended; None until then
     due_at_ms: Millis | None = None  #: end of the sleep or timeout, while the job waits for it
     attempt: int = 0  #: the latest or next attempt of a call; 0 for other steps
-    group: str = ""  #: with `index`: the task that has the output of a call; "" for other steps
-    index: int = 0  #: see `group`
-    child: str = ""  #: id of the job that it has started; "" if none
+    group: str = ""  #: with `index`, identifies the task that holds the output of a call; "" for other steps
+    index: int = 0  #: index of that task in `group`
+    child: str = ""  #: id of the job that the step started; "" if it started no job
     #: the arguments of a call or a job as a short text with secrets masked, such as ``region='asia', rows=<step 2>``.
     #: Like `result`, it is "" with the option ``show_values=False``
     arguments: str = ""
-    result: str = ""  #: its value as a short text with secrets masked; "" for signals if the caller is only a viewer
+    #: the step's value as a short text with secrets masked; "" for signals if the caller is only a viewer
+    result: str = ""
     size_bytes: int = 0  #: size of the recorded value or exception
-    error: str = ""  #: why it has failed or was skipped; "" otherwise
-    traceback: str = ""  #: the shortened traceback of the exception with which it has failed
-    #: the steps whose futures it takes. Of more than 1,000, only the first 999 and the last one are listed
+    error: str = ""  #: why the step failed or was skipped; "" otherwise
+    traceback: str = ""  #: shortened traceback of the exception with which the step failed
+    #: numbers of the steps whose futures this step takes as arguments. If there are more than 1,000, only the first
+    #: 999 and the last one are listed
     needs: tuple[int, ...] = ()
     started_at_ms: Millis | None = None  #: start of the first attempt of a call, or of a child; None if there is none
-    #: the rest of its time so far: the wait for its inputs, for an executor or for a retry, a sleep, or a signal
+    #: time so far that the step spent waiting: for its inputs, an executor, a retry, the end of a sleep, or a signal
     waited_ms: Millis = 0
-    ran_ms: Millis = 0  #: run time of all its attempts so far
-    fold: Fold | None = None  #: in a folded list, the series for which this step stands
+    ran_ms: Millis = 0  #: total run time of the step's attempts so far
+    fold: Fold | None = None  #: in a folded list, the series of steps that this step represents
 
 
 class JobSteps(Struct, frozen=True):
     """A page of the steps of a workflow."""
 
-    steps: tuple[StepInfo, ...]  #: by number
-    total: int  #: all steps of the job
+    steps: tuple[StepInfo, ...]  #: steps of the page, ordered by number
+    total: int  #: total number of steps in the job
     next: int  #: `start` of the next page; 0 on the last page
-    signals: dict[str, int]  #: by name, the signals that have arrived and that the job has not taken yet
+    #: by name, the number of signals that have arrived but that the workflow has not received yet
+    signals: dict[str, int]
     counts: dict[str, int] = {}  #: the number of steps in each state
 
 
@@ -60,20 +63,24 @@ def job_steps(page: StepPage) -> JobSteps:
 
 
 def state_of(step: Step, pending: Mapping[int, tuple[str, int]]) -> str:
-    """Return `StepInfo.state`. `pending` is as `StepPage.states`."""
+    """Return `StepInfo.state`. `pending` has the same form as `StepPage.states`."""
     if step.outcome is None:
         return pending[step.spec.number][0]
     if not step.outcome.error:
         return "succeeded"
     if step.outcome.cause:
         return "skipped"
-    return "canceled" if step.outcome.is_canceled else "failed"
+    if step.outcome.is_canceled:
+        return "canceled"
+    return "failed"
 
 
 def _step_info(step: Step, page: StepPage) -> StepInfo:
     spec, outcome = step.spec, step.outcome or Outcome()
     state, attempt = page.states.get(spec.number) or (state_of(step, {}), step.attempt)
-    has_task = spec.kind == CALL and state != "skipped"
+    group = step.group or MASTER_GROUP
+    if spec.kind != CALL or state == "skipped":  # the step has no task
+        group, attempt = "", 0
     until_ms = step.ended_at_ms or page.now_ms
     started_at_ms, ran_ms = step.started_at_ms, step.ran_ms
     if spec.kind == JOB and step.child_id:
@@ -89,8 +96,8 @@ def _step_info(step: Step, page: StepPage) -> StepInfo:
         began_at_ms=step.began_at_ms,
         ended_at_ms=step.ended_at_ms or None,
         due_at_ms=step.due_at_ms if state == "waiting" else None,
-        attempt=attempt if has_task else 0,
-        group=(step.group or MASTER_GROUP) if has_task else "",
+        attempt=attempt,
+        group=group,
         index=step.index,
         child=step.child_id,
         arguments=spec.arguments or "",
@@ -108,7 +115,7 @@ def _step_info(step: Step, page: StepPage) -> StepInfo:
 
 def _needs(step: Step) -> tuple[int, ...]:
     needs = step.spec.needs
-    if step.spec.kind == END:  # it uses the field for something else
+    if step.spec.kind == END:  # END uses the field for another purpose
         return ()
     if len(needs) > NEEDS_SHOWN_MAX:
         return (*needs[: NEEDS_SHOWN_MAX - 1], needs[-1])
@@ -125,8 +132,10 @@ def step_result(step: Step, *, show_values: bool) -> str:
 
 
 def as_result(outcome: Outcome) -> Result:
-    """Return the data of an outcome in the form that the results of tasks have."""
+    """Convert the data of an outcome to the form of a task result."""
     data = outcome.data
     if isinstance(data, Blob):
         return KeptResult(data.size_bytes, data.sha256, text=outcome.text)
-    return data if data or not outcome.text else KeptResult(0, "", text=outcome.text)
+    if outcome.text and not data:
+        return KeptResult(0, "", text=outcome.text)
+    return data

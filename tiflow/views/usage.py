@@ -1,4 +1,4 @@
-"""The value that describes what running tasks use. The rules of `views` apply."""
+"""The records that describe the resource usage of running tasks. The rules of `views` apply."""
 
 from msgspec import Struct
 
@@ -7,15 +7,15 @@ SAMPLE_AGE_S_MAX = 60.0  #: the leader does not show older samples
 
 
 class Usage(Struct, frozen=True):
-    """What running tasks use now, with all of their child processes, and what they have requested.
+    """The current resource usage of running tasks, including their child processes, and the amounts they requested.
 
     Async calls that share a process each get an equal share of all four amounts.
     """
 
     cpu_cores: float = 0.0  #: cores in use, on average over the last few seconds
     memory_bytes: int = 0  #: resident memory; a page that n processes share counts 1/n in each
-    requested_cpu_cores: float = 0.0  #: the option `cpu`; 0 if it is not set
-    requested_memory_bytes: int = 0  #: the option `memory`; 0 if it is not set
+    requested_cpu_cores: float = 0.0  #: value of the option `cpu`; 0 if it is not set
+    requested_memory_bytes: int = 0  #: value of the option `memory`; 0 if it is not set
     tasks: int = 0  #: number of tasks that the amounts are for
     gpus: tuple[str, ...] = ()  #: the devices of a single task, as in `GpuUsage.device`; empty in sums
 
@@ -32,9 +32,9 @@ class Usage(Struct, frozen=True):
 class GpuUsage(Struct, frozen=True):
     """One GPU of an executor. The measurements come from NVML and include all processes; None means unknown."""
 
-    device: str  #: its number or UUID, as in CUDA_VISIBLE_DEVICES
-    requested: int  #: thousandths of the device that running tasks have
-    model: str = ""  #: "" if unknown
-    busy_percent: int | None = None  #: share of the last second in which the device has computed
+    device: str  #: number or UUID of the device, as in CUDA_VISIBLE_DEVICES
+    requested: int  #: thousandths of the device that are assigned to running tasks
+    model: str = ""  #: model name of the device; "" if unknown
+    busy_percent: int | None = None  #: percentage of the last second during which the device was busy
     memory_bytes: int | None = None  #: memory of the device that is in use
     memory_total_bytes: int | None = None  #: all memory of the device

@@ -64,7 +64,7 @@ def test_the_status_of_a_cluster_that_cannot_form_names_the_master_at_fault(host
 
     masters = [hosts[number].start(f"{master_of_three(number)} --peers {PEERS}") for number in (0, 1)]
     masters[1].wait_for("master_started")
-    eventually(lambda: hosts[1].expand("needs all of its masters once; start ${ip2}:10240") in trouble())
+    eventually(lambda: hosts[1].expand("needs all of its masters to be up; start ${ip2}:10240") in trouble())
 
     masters[0].stop()
     own_ca = f"--ca-path {hosts[1].data}/master/tls/ca.pem --ca-key-path {hosts[1].data}/master/tls/ca-key.pem"

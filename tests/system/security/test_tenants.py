@@ -77,7 +77,7 @@ def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects:
         admin.job("order-42").info()
     with pytest.raises(tiflow.errors.InvalidArgument, match="write PROJECT:order-42"):
         tenant(*projects).job("order-42")
-    with pytest.raises(tiflow.errors.InvalidArgument, match="names another project"):
+    with pytest.raises(tiflow.errors.InvalidArgument, match="names a project other than"):
         admin.command(["true"], id=f"{projects[0]}:new", project=projects[1])
     first, second = clients.values()
     first.job("order-42").delete()

@@ -159,7 +159,7 @@ def test_peers_and_clients_report_a_master_that_has_the_certificate_of_an_execut
     cluster.patch("m3", "from tiflow.security.tls import Tls; Tls.check_process = lambda self, *_: self.own()[1]")
     cluster.restart("m3")
     m3 = cluster.addresses["m3"]
-    reason = f"the certificate of {m3} is not that of a master"
+    reason = f"the certificate of {m3} is not a master certificate"
 
     for peer in ("m1", "m2"):  # of two masters, the one with the lower address opens the connection
         dialer, text = (peer, reason) if cluster.addresses[peer] < m3 else ("m3", "not allowed for executor m3")

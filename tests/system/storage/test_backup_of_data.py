@@ -124,7 +124,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     assert ledger.read_text().splitlines() == charged
     assert list(client.job("items").results()) == [200] * 400
     assert client.function("shop/report").start().result() == "all is well"
-    with pytest.raises(tiflow.TaskFailed, match="backups lack the large results of ended jobs"):
+    with pytest.raises(tiflow.TaskFailed, match="backups omit the large results of ended jobs"):
         list(client.job("ended").results())
     assert client.job("ended").info().state == "succeeded"
 

@@ -156,7 +156,7 @@ def test_a_lost_data_directory_is_not_replaced_silently(
     if choice == "refuse":
         assert metadata(client).state != "available", "the master answers without its database"
     else:
-        assert "first restores jobs" in cluster.cli("raft", "status").stderr
+        assert "is still restoring jobs" in cluster.cli("raft", "status").stderr
     away.rename(database)
 
     if choice == "refuse":

@@ -711,7 +711,7 @@ def test_the_error_tells_an_executor_that_is_away_from_a_lost_result(client: Cli
 
     away, lost = (result.error for result in client.job("a").results(details=True))
 
-    assert "on executor e0, which is away" in away
+    assert "on executor e0, which is offline" in away
     assert "lost for good" in lost
     assert all("`tiflow job results a --rerun-lost`" in error for error in (away, lost))
 

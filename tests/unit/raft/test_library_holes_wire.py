@@ -356,7 +356,7 @@ async def test_an_executor_at_the_address_of_a_peer_is_not_taken_for_it(ours, tm
     finally:
         await dialler.stop()
 
-    assert f"the certificate of 127.0.0.1:{member.port} is not that of a master" in (refused["m2"])
+    assert f"the certificate of 127.0.0.1:{member.port} is not a master certificate" in (refused["m2"])
 
 
 async def test_a_newer_stream_ends_the_older(ours):

@@ -117,7 +117,7 @@ def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
 
     assert sum(pauses_s) < TIMEOUT_S / 2, "further attempts are useless"
     message = str(caught.value)
-    assert f"the certificate of {elsewhere} is not that of a master" in message, "although it has the right host"
+    assert f"the certificate of {elsewhere} is not a master certificate" in message, "although it has the right host"
     assert f"the certificate of {strange} was rejected with ca-path = {tls.ca_path}" in message
     assert "\n" not in message
 

@@ -76,7 +76,7 @@ def test_values_get_their_types(hint, text, expected):
     ("hint", "text", "message"),
     [
         (Order, '{"price": 1, "parts": [{"prize": 1}]}', r"value.parts\[0\].prize: .* did you mean price"),
-        (Order, "{}", "value.price: is missing"),
+        (Order, "{}", "value.price: is required"),
         (Order, '{"price": 1, "price": 2}', "key price twice"),
         (int, "1.5", "must be an integer"),
         (int, "true", "must be an integer"),

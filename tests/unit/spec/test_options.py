@@ -39,7 +39,7 @@ def test_an_option_that_cannot_apply_is_refused_by_name(name, value, place):
 
 @pytest.mark.parametrize("name", ["backoff", "backoff_max"])
 def test_a_backoff_needs_retries_but_a_task_can_turn_them_off(name):
-    with pytest.raises(InvalidArgument, match=f"{name}: has no effect alone"):
+    with pytest.raises(InvalidArgument, match=f"{name}: has no effect without retries"):
         tiflow.task(abs, **{name: 1})
     retried = tiflow.task(abs, retries=2, **{name: 1})
     assert retried.options(retries=0).explicit_options == {"retries": 0, name: 1}

@@ -1,4 +1,4 @@
-"""The values in requests about blobs. See `tiflow.store`."""
+"""The values used in blob requests and replies. See `tiflow.store`."""
 
 from typing import Annotated, NamedTuple, TypeAlias
 
@@ -7,10 +7,10 @@ from msgspec import Meta, Struct
 from tiflow.spec.model import BLOB_BYTES_MAX, Blob
 from tiflow.spec.rules import ID_CHARS
 
-PART_BYTES = 512 << 10  #: data per request or reply, which bounds the memory of all processes on its way
+PART_BYTES = 512 << 10  #: data per request or reply; this bounds the memory of every process that relays it
 BLOBS_PER_REQUEST = 1_000
 
-Name: TypeAlias = Annotated[str, Meta(pattern=f"^{ID_CHARS}\\Z", max_length=128)]  #: it can be part of a path
+Name: TypeAlias = Annotated[str, Meta(pattern=f"^{ID_CHARS}\\Z", max_length=128)]  #: safe to use in a path
 Offset: TypeAlias = Annotated[int, Meta(ge=0, le=BLOB_BYTES_MAX)]
 Blobs: TypeAlias = Annotated[tuple[Blob, ...], Meta(max_length=BLOBS_PER_REQUEST)]
 
@@ -27,11 +27,11 @@ class Part(NamedTuple):
 
 
 class Route(Struct, frozen=True):
-    """The way to a holder: an executor or a master that stores blobs."""
+    """How to reach a holder, which is an executor or a master that stores blobs."""
 
     holder: str  #: the uid of an executor, or the address of a master
     address: str
-    ticket: bytes = b""  #: for an executor
+    ticket: bytes = b""  #: only set if the holder is an executor
 
     @property
     def is_master(self) -> bool:
@@ -39,9 +39,9 @@ class Route(Struct, frozen=True):
 
 
 class ResultFile(Struct, frozen=True):
-    """A result of a task on its executor, which can become a blob without a transfer."""
+    """A task result that is stored on its executor, and so can become a blob without being transferred."""
 
-    executor: Annotated[str, Meta(max_length=128)]  #: its uid
+    executor: Annotated[str, Meta(max_length=128)]  #: uid of the executor
     job_uid: Annotated[int, Meta(ge=0, le=1 << 53)]
     group: Name
     index: Annotated[int, Meta(ge=0, le=1 << 32)]
@@ -53,27 +53,27 @@ class Kept(Struct, frozen=True):
 
     project: str
     lease_ms: int  #: time within which the lease must be renewed
-    is_safe: bool = False  #: whether all are on two machines
+    is_safe: bool = False  #: whether every blob is stored on two machines
     missing: tuple[int, ...] = ()  #: positions of the blobs that the client must write to `target`
     target: Route | None = None
-    problem: str = ""  #: why no holder takes the next copy just now
-    is_full: bool = False  #: whether that is for lack of room
+    problem: str = ""  #: why no holder can accept the next copy right now
+    is_full: bool = False  #: whether `problem` is a lack of disk space
 
 
 class Sources(Struct, frozen=True):
-    """Where blobs are."""
+    """The locations of blobs."""
 
     routes: tuple[Route, ...] = ()
     holders: tuple[tuple[int, ...], ...] = ()  #: for each blob: positions in `routes`, the best first
-    is_busy: bool = False  #: whether holders were left out because others read from them; ask again soon
+    is_busy: bool = False  #: whether busy holders were left out, in which case the caller should ask again soon
 
 
 class Orders(Struct, frozen=True):
     """The leader's reply to the report of a holder."""
 
-    is_known: bool = True  #: false: the holder must report all its blobs
-    interval_ms: int = 1_000  #: until the next report
+    is_known: bool = True  #: if false, the holder must report all of its blobs
+    interval_ms: int = 1_000  #: time until the next report
     remove: tuple[Key, ...] = ()
-    #: if the holder has asked: the number of blobs that need further copies before it may leave. For a master
-    #: that has started: before the next master may be replaced
+    #: Only set on request: the number of blobs that need more copies before the holder may leave. For a master that
+    #: has just started, the number that need more copies before the next master may be replaced.
     awaited_copies: int = 0

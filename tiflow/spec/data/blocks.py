@@ -5,7 +5,7 @@ from tiflow.spec.model import ITEMS_PER_BLOCK
 
 
 def items_in(block: bytes) -> int:
-    """Return the length of a msgpack array, which its first bytes contain."""
+    """Return the length of a msgpack array, read from its header."""
     head = block[0] if block else 0
     if head & 0xF0 == 0x90:
         return head & 0x0F

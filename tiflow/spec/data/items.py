@@ -1,7 +1,7 @@
-"""The encoding of a group's items: blocks of msgpack, each an array of ITEMS_PER_BLOCK items, the last one shorter.
+"""Encodes a group's items as blocks: msgpack arrays of ITEMS_PER_BLOCK items each. The last block may be shorter.
 
-Only clients and workers decode items. Masters cut ranges out of the blocks by copying bytes. Long lists are not in
-the log, but in blobs, which are called pages: msgpack arrays of any length.
+Only clients and workers decode items. Masters extract ranges from the blocks by copying bytes. Long lists are stored
+in blobs instead of the log. These blobs are called pages, and are msgpack arrays of any length.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,14 +18,14 @@ from tiflow.spec.data.blocks import items_in, without_header
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ITEMS_PER_BLOCK
 
-PAGE_BYTES, PAGE_ITEMS = 250 << 10, 16_384  #: a page ends after either, unless there would be too many
-PAGES = 1_000  #: about this many at most
+PAGE_BYTES, PAGE_ITEMS = 250 << 10, 16_384  #: a page ends at either limit, unless that makes too many pages
+PAGES = 1_000  #: approximate maximum number of pages
 PAGE_BYTES_MAX = 32 << 20
 
 _encode = msgpack.Encoder().encode
 _decode_raw = msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_whole = msgpack.Decoder(msgspec.Raw).decode
-_NESTING = b"\x91" * 100  #: nested arrays around a checked value: a reserve for decoding it deeper in the stack
+_NESTING = b"\x91" * 100  #: arrays wrapped around a checked value, as headroom for decoding it deeper in the stack
 
 
 def items_encode(items: Iterable[Any]) -> tuple[bytes, ...]:
@@ -60,7 +60,7 @@ def items_slice(blocks: Sequence[bytes], start: int, stop: int) -> bytes:
 
 
 def paginate(blocks: Sequence[bytes]) -> Iterator[tuple[int, int, list[bytes | memoryview]]]:
-    """Yield the pages for items: the range [start, stop) of their items, and the parts of their bytes."""
+    """Split items into pages. Yield the item range [start, stop) of each page, and the pieces of its bytes."""
     page_bytes = min(max(PAGE_BYTES, sum(map(len, blocks)) // PAGES), PAGE_BYTES_MAX // 2)
     parts: list[bytes | memoryview] = []
     start = stop = size = 0
@@ -85,7 +85,7 @@ def _runs(blocks: Sequence[bytes], bytes_max: int) -> Iterator[tuple[int, memory
 
 def decode_page(data: bytes, count: int) -> list[msgspec.Raw]:
     """Return the `count` items of a page. Raises ValueError."""
-    if data[:5] != b"\xdd" + count.to_bytes(4):  # checked first: each item takes memory
+    if data[:5] != b"\xdd" + count.to_bytes(4):  # checked before decoding, because each item takes memory
         raise ValueError(f"a page does not have {count} items")
     try:
         return _decode_raw(data)
@@ -95,7 +95,9 @@ def decode_page(data: bytes, count: int) -> list[msgspec.Raw]:
 
 def items_count(blocks: Sequence[bytes]) -> int:
     """Return the number of items without decoding them."""
-    return (len(blocks) - 1) * ITEMS_PER_BLOCK + items_in(blocks[-1]) if blocks else 0
+    if not blocks:
+        return 0
+    return (len(blocks) - 1) * ITEMS_PER_BLOCK + items_in(blocks[-1])
 
 
 def are_distinct(blocks: Sequence[bytes]) -> bool:
@@ -103,7 +105,7 @@ def are_distinct(blocks: Sequence[bytes]) -> bool:
 
 
 def check_items(blocks: Sequence[bytes], key: str) -> None:
-    """Raise InvalidField if a block is damaged, or if one before the last is not full."""
+    """Raise InvalidField if a block is damaged, or if any block but the last is not full."""
     for position, block in enumerate(blocks):
         try:
             _decode_whole(_NESTING + block)
@@ -132,7 +134,7 @@ def check_texts(blocks: Sequence[bytes], key: str) -> None:
 
 
 def check_values(data: bytes | msgspec.Raw, key: str) -> None:
-    """Raise InvalidField if a master would need too long to decode the data."""
+    """Raise InvalidField if a master would take too long to decode the data."""
     if has_more_values(data):
         raise InvalidField(key, f"must have at most {VALUES_MAX} keys and values; pass the name of a file instead")
 
@@ -147,7 +149,7 @@ def is_value(data: bytes) -> bool:
 
 
 def item_text(item: bytes | msgspec.Raw) -> str:
-    """Return the text that replaces `{item}` in a command: strings as they are, others as JSON. Raises ValueError."""
+    """Return the text that replaces `{item}` in a command. Non-strings become JSON. Raises ValueError."""
     try:
         value = msgpack.decode(item)
         return value if isinstance(value, str) else json.encode(value).decode()

@@ -1,9 +1,9 @@
-"""Packs: the blobs in which files of the client travel to tasks.
+"""Packs: the blobs that carry a client's files to tasks. The layout of a pack is:
 
     the content of the files | the entries, in JSON | the size of this JSON, in 8 bytes
 
-A pack has neither times nor owners, so the same files make the same blob. It is not compressed, because each process
-of a task copies its files from it. Large files are blobs of their own, which entries name.
+A pack stores neither times nor owners, so the same files always produce the same blob. It is not compressed, because
+each task process copies its files out of it. Large files are separate blobs, to which the entries refer.
 
 Standard library only: the guardian imports this.
 """
@@ -14,12 +14,13 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-ALL = -1  #: `Entry.task` of what all tasks get
+ALL = -1  #: `Entry.task` of the files that every task receives
 FILE, PROGRAM, DIRECTORY, LINK, STDIN = "file", "program", "directory", "link", "stdin"
-LARGE = "large"  #: a file to which tasks get a link
+LARGE = "large"  #: a file that is linked into the task's directory instead of being copied
 KINDS = FILE, PROGRAM, DIRECTORY, LINK, STDIN, LARGE
-COPIED_BYTES_MAX = 32 << 20  #: size of the files that a task gets as copies, the smallest first
-SMALL_BYTES_MAX = 1 << 20  #: such files are always copied, because a job can have only a few thousand blobs
+COPIED_BYTES_MAX = 32 << 20  #: total size of the files that are copied for a task, smallest first
+#: files up to this size are always copied, because a job can have only a few thousand blobs
+SMALL_BYTES_MAX = 1 << 20
 BYTECODE_DIR = "__pycache__"
 DEPTH_MAX = 256  #: levels of directories in a name
 _SIZE = struct.Struct(">Q")
@@ -32,7 +33,8 @@ class Entry(NamedTuple):
     name: str  #: relative to the directory of the task; "" for stdin
     offset: int = 0
     size_bytes: int = 0
-    target: str = ""  #: of a link; otherwise the name of a file beside the pack that has the content, or ""
+    #: the target of a link; otherwise the name of the file next to the pack that holds the content, or ""
+    target: str = ""
 
 
 class Pack(NamedTuple):
@@ -44,7 +46,7 @@ class Pack(NamedTuple):
 
 
 def choose_large(sizes: Sequence[int]) -> set[int]:
-    """Return the positions of the files that are not copied, given the sizes of all."""
+    """Return the positions of the files that are too large to copy, given the sizes of all files."""
     large, total = set(), 0
     for at in sorted(range(len(sizes)), key=sizes.__getitem__):
         total += sizes[at]
@@ -54,13 +56,13 @@ def choose_large(sizes: Sequence[int]) -> set[int]:
 
 
 def encode_index(entries: Sequence[Entry]) -> bytes:
-    """Return the end of a pack."""
+    """Return the index that ends a pack."""
     index = json.dumps(entries, separators=(",", ":")).encode()
     return index + _SIZE.pack(len(index))
 
 
 def read_index(path: str) -> list[Entry]:
-    """Return the entries of a pack. Raises OSError, also if it is invalid."""
+    """Return the entries of a pack. Raises OSError if the pack is unreadable or invalid."""
     with open(path, "rb") as file:
         end = file.seek(-_SIZE.size, io.SEEK_END)
         (size,) = _SIZE.unpack(file.read(_SIZE.size))
@@ -76,7 +78,7 @@ def read_index(path: str) -> list[Entry]:
 
 
 def is_below(name: str) -> bool:
-    """Whether a name is a relative path in its shortest form that stays in its directory."""
+    """Whether a name is a normalized relative path that stays inside its directory."""
     return "\0" not in name and {"", ".", ".."}.isdisjoint(name.split("/"))
 
 

@@ -21,7 +21,7 @@ from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, GroupSpec, JobSpec
 from tiflow.spec.validate import check_not_after
 
-CHARS_MAX = 512 << 20  #: of the items that a client reads
+CHARS_MAX = 512 << 20  #: total length of the items that a client reads
 
 
 def read_items(
@@ -52,7 +52,7 @@ def read_items(
             text = source.read(chars_max + 1)
     except OSError as error:
         raise InvalidArgument(
-            f"items-file = {file}: cannot be read ({error.strerror}); name an existing file"
+            f"items-file = {file}: cannot be read ({error.strerror}); specify an existing file"
         ) from None
     except UnicodeDecodeError:
         raise InvalidArgument(f"items-file = {file}: is not UTF-8 text") from None
@@ -61,8 +61,10 @@ def read_items(
 
 
 def _matches(pattern: str, limit_s: float) -> Iterator[str]:
-    """Yield the matches of a pattern, one directory at a time: a recursive `glob` cannot be stopped while it finds
-    nothing, and may search a whole disk."""
+    """Yield the matches of a pattern, one directory at a time.
+
+    A recursive `glob` may search a whole disk, and cannot be interrupted as long as it finds nothing.
+    """
     until_s = monotonic() + limit_s
     drive, below = os.path.splitdrive(with_slashes(pattern.replace(STDLIB, sysconfig.get_path("stdlib"))))
     pending = [("", re.split("/+", below))]
@@ -101,7 +103,7 @@ def lines(text: str) -> list[str]:
 
 
 def with_items(spec: JobSpec) -> JobSpec:
-    """Return a job with the items that its groups read from files. Raises InvalidArgument if one cannot be read."""
+    """Read the items that a job's groups take from files. Raises InvalidArgument if a file cannot be read."""
     return replace(spec, groups=tuple(_with_items(group) if group.items_from else group for group in spec.groups))
 
 

@@ -1,6 +1,6 @@
-"""Apps, and the calls that name their functions.
+"""Deployed apps, and calls of their functions by name.
 
-`apps` has the records of a deployed version. `signatures` describes the parameters of its functions, so that a master
-can check a call without having the code, and `json_arguments` converts JSON by these descriptions. `calls` binds a
-job to the current version of its app, and `call_options` puts the caller's options on top.
+`apps` defines the records of a deployed version. `signatures` describes the parameters of its functions, so that a
+master can check a call without the code, and `json_arguments` uses these descriptions to convert JSON. `calls` binds
+a job to the current version of its app, and `call_options` applies the caller's options on top.
 """

@@ -1,9 +1,9 @@
 """Apps: named, versioned deployments of functions with their code, packages, schedules and limits.
 
-An app belongs to a project, and has a key like a job (`tiflow.spec.names`). Its functions are called `APP/FUNCTION`.
-A version is immutable. It has the code and the settings once, and for each function a job that lacks them; `job_of`
-puts the two together. Masters can check and start a call from these records alone, without loading any pickle.
-Decision 68 has the reasons.
+An app belongs to a project, and is stored under a key, like a job (`tiflow.spec.names`). Its functions are named
+`APP/FUNCTION`. A version is immutable. It stores the code and the settings once, plus one job per function without
+them; `job_of` combines the two. Masters can check and start a call from these records alone, without loading any
+pickle. See decision 68 for the rationale.
 """
 
 import re
@@ -22,7 +22,7 @@ from tiflow.spec.model import GroupSpec, JobSpec, Program, Python
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
 
-APP_NAME_CHARS_MAX = 39  #: with a function's name and a dot, it must fit into the name of a schedule
+APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version
 PARAMETERS_MAX = 255
@@ -35,7 +35,7 @@ _is_function_name = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*").fullmatch
 
 
 class Timing(Record, frozen=True):
-    """When a deployed function starts by itself. The fields are those of a schedule."""
+    """The schedule of a deployed function. The fields mean the same as in any other schedule."""
 
     cron: Annotated[str, Length(1, model.CRON_CHARS_MAX)]
     timezone: Annotated[str, Length(1, model.TOKEN_CHARS_MAX)] = "UTC"
@@ -47,7 +47,7 @@ class AppFunction(Record, frozen=True):
     """A task or a workflow of an app."""
 
     target: str  #: module:qualified.name
-    #: a call without arguments, with the options of the decorator. It has one group, which lacks `AppVersion.code`
+    #: A call without arguments, with the decorator's options. Its single group does not include `AppVersion.code`.
     job: JobSpec
     parameters: Annotated[tuple[Parameter, ...], Length(0, PARAMETERS_MAX)] = ()
     options: bytes = b"{}"  #: the options of the decorator as a JSON object, as `check_options` returns them
@@ -60,7 +60,7 @@ class AppFunction(Record, frozen=True):
 
 
 class AppVersion(Record, frozen=True):
-    """The code, the settings and the functions of an app, as one deploy has sent them."""
+    """The code, the settings and the functions of an app, as uploaded by one deploy."""
 
     #: a digest of the app's name, files and settings. It is also the id of the `Program` of its worker processes
     id: Annotated[str, Length(VERSION_ID_CHARS, VERSION_ID_CHARS)]
@@ -75,7 +75,7 @@ class AppVersion(Record, frozen=True):
         return Program(self.id, selectors=self.code.selectors)
 
     def groups(self) -> Iterator[GroupSpec]:
-        """Yield the groups that have the attachments and the secrets of this version."""
+        """Yield the groups that hold this version's attachments and secrets."""
         yield self.code
         for function in self.functions.values():
             yield from all_groups(function.job)
@@ -96,8 +96,11 @@ def job_of(version: AppVersion, function: AppFunction) -> JobSpec:
 
 
 def with_code(group: GroupSpec, version: AppVersion) -> GroupSpec:
-    """Add the code and the settings of a version to a group that calls a deployed function. The group's own packages,
-    image, variables, secrets and setup win. Other groups, such as webhooks, are returned unchanged."""
+    """Add the code and the settings of a version to a group that calls a deployed function.
+
+    The group's own packages, image, variables, secrets and setup take precedence. Other groups, such as webhooks, are
+    returned unchanged.
+    """
     work, code = group.work, version.code
     if not isinstance(work, Python) or not work.deployed:
         return group
@@ -131,20 +134,23 @@ def deployed_work(spec: JobSpec) -> Python | None:
 
 
 def schedule_name(app: str, function: str) -> str:
-    """Return the key of the schedule of a function, given the key of its app. It has a dot instead of the slash,
-    because the ids of its runs begin with it. The names of apps have no dots, so no two functions share it."""
+    """Return the key of a function's schedule, given the key of its app.
+
+    The key uses a dot instead of the slash, because it is the prefix of the ids of its runs. App names contain no
+    dots, so no two functions share a key.
+    """
     return f"{app}.{function}"
 
 
 def check_app_name(key: str, name: str) -> None:
-    """Raise InvalidField unless this is a valid name of an app, without its project."""
+    """Raise InvalidField unless this is a valid app name, without a project prefix."""
     if not _is_app_name(name) or len(name) > APP_NAME_CHARS_MAX:
         reason = f"must be 1 to {APP_NAME_CHARS_MAX} letters, digits, '_' or '-', beginning with a letter or digit"
         raise InvalidField(key, reason, name)
 
 
 def check_function_name(name: str) -> None:
-    """Raise InvalidField unless this is a valid name of a function, without its app."""
+    """Raise InvalidField unless this is a valid function name, without an app prefix."""
     if not _is_function_name(name) or len(name) > FUNCTION_NAME_CHARS_MAX:
         reason = f"must be 1 to {FUNCTION_NAME_CHARS_MAX} ASCII letters, digits or '_'; rename the function"
         raise InvalidField("function", reason, name)

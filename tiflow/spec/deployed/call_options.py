@@ -1,4 +1,4 @@
-"""The options that the caller of a deployed function gives. They win over the options of every version."""
+"""The options that the caller of a deployed function passes. They override the options of every version."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -22,7 +22,7 @@ from tiflow.spec.options import (
 
 _OF_THE_APP = ("packages", "image", "working_dir", "inputs", "setup")  #: these belong to the code
 ONLY_DEPLOYED = (*_OF_THE_APP, "concurrency")  #: the options that a caller cannot set
-_MERGED = ("env", "secrets", "resources")  #: the caller's entries are added to those of the version
+_MERGED = ("env", "secrets", "resources")  #: the caller's entries are merged into the version's entries
 _PATHS = GROUP_FIELDS | {
     "limit": "limits",
     "retries": "retry.attempts",
@@ -39,12 +39,12 @@ _DEFAULT_JOB = JobSpec("", ())
 
 
 def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Check options as far as that is possible without knowing the function, and return them as JSON values.
+    """Check options as far as possible without knowing the function, and return them as JSON values.
 
-    None stays, because it replaces the option of the decorator with the default.
+    None is preserved, because it resets the decorator's option to the default.
 
     Raises:
-        TypeError: There is no option with one of the names.
+        TypeError: An option name is unknown.
         InvalidArgument: An option is invalid, or cannot apply to a call by name.
     """
     if not options:
@@ -65,8 +65,8 @@ def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
             given[name] = plain(given[name])
             if not isinstance(given[name], str | list | dict):
                 raise InvalidArgument(
-                    f"{name}: must be a URL, a command as a list, or a dict, in a call by name; name a workflow in "
-                    "the decorator instead"
+                    f"{name}: must be a URL, a command as a list, or a dict, in a call by name; to use a workflow, "
+                    "set it in the decorator"
                 )
     return dict.fromkeys(options.keys() & START.options) | given
 
@@ -93,7 +93,7 @@ def with_caller_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
 def _checked(spec: JobSpec, options: Mapping[str, Any]) -> dict[str, Any]:
     for name in ("id", "project"):
         if name in options:
-            raise InvalidArgument(f"{name}: is not one of the options here, but a field of the request")
+            raise InvalidArgument(f"{name}: is a field of the request, not an option")
     try:
         options = check_caller_options(options)
     except TypeError as error:
@@ -105,7 +105,7 @@ def _checked(spec: JobSpec, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def recorded(call: Call, options: Mapping[str, Any], given: Mapping[str, Any]) -> Call:
-    """Return a call with the caller's options. `given` has the checked values of those that are not None."""
+    """Return a call that records the caller's options. `given` holds the checked values that are not None."""
     paths = {name for name in options if name in FOLLOW_UPS}
     for name in options:
         if name in _MERGED:
@@ -122,8 +122,11 @@ def recorded(call: Call, options: Mapping[str, Any], given: Mapping[str, Any]) -
 
 
 def argument_keys(columns: Iterable[Sequence[Any]]) -> tuple[tuple[str, ...], ...]:
-    """Return `Call.keys` for the values that each argument has in the tasks. The caller does not know which
-    arguments are keys, and a later version may choose others, so every argument that can be a key gets one."""
+    """Return `Call.keys`, given the values of each argument across the tasks.
+
+    The caller does not know which arguments are limit keys, and a later version may choose different ones, so keys
+    are computed for every argument that can be a key.
+    """
     return tuple(map(_column_keys, columns))
 
 

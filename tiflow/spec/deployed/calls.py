@@ -1,7 +1,7 @@
-"""Calls by name: jobs that call a function of an app, in whichever version is current. Decision 69 has the reasons.
+"""Calls by name: jobs that call a function of an app, in whichever version is current. See decision 69.
 
-What the caller has sent never changes: the name (`Python.deployed`), the arguments (the items), and `JobSpec.call`.
-Everything else in the job's group comes from one version of the app, and `bind` replaces all of it at once. So code
+What the caller sent never changes: the name (`Python.deployed`), the arguments (the items), and `JobSpec.call`.
+Everything else in the job's group comes from one version of the app, and `bind` replaces all of it at once, so code
 never runs with the options of another version.
 """
 
@@ -19,8 +19,8 @@ from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, TEXT_CHARS_MAX, Call, GroupSpec, JobSpec, Program, Python
 from tiflow.spec.names import key_of
 
-NO_APP = "deleted"  #: stands in for the version of a call whose app does not exist
-OUTDATED = "outdated"  #: the reason with which the leader takes back the unstarted tasks of an older version
+NO_APP = "deleted"  #: placeholder for the version of a call whose app does not exist
+OUTDATED = "outdated"  #: the reason that the leader gives when it takes back unstarted tasks of an older version
 
 
 def name_and_version(spec: JobSpec) -> tuple[str, str]:
@@ -44,7 +44,7 @@ def app_key(spec: JobSpec) -> str:
 
 
 def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False, has_started: bool = False) -> JobSpec:
-    """Return a call by name with the code and the options of a version; None means that the app does not exist.
+    """Bind a call by name to the code and the options of a version. `version` is None if the app does not exist.
 
     This never fails. If the version cannot run the call, `Call.problem` says why, and the next attempt fails with
     that error. Until then, another deploy can still repair the call.
@@ -61,10 +61,10 @@ def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False, h
         if has_started and group.gang != spec.groups[0].gang:
             raise InvalidArgument(f"{name}: its option gang was changed after the job had started")
     except InvalidArgument as error:
-        problem = f"{error}. The call was made for another version than {version.id}; deploy a fix, and retry the job"
+        problem = f"{error}. The call was made for a version other than {version.id}; deploy a fix, and retry the job"
         return _with_problem(spec, call, version.id, problem)
     if group.isolated or group.outputs or group.placement.max_per_executor:
-        group = replace(group, calls_per_worker=1)  # the caller's options may conflict with those of a later version
+        group = replace(group, calls_per_worker=1)  # the caller's options may conflict with a later version's options
     follow_ups: dict[str, Any] = {
         key: getattr(function.job, key) for key in ("on_failure", "on_success") if key not in call.explicit
     }
@@ -111,7 +111,7 @@ def check_arguments(name: str, function: AppFunction, call: Call) -> None:
 def _check_fits(spec: JobSpec, call: Call, name: str, function: AppFunction, *, is_child: bool) -> None:
     if spec.durable != function.is_workflow:
         raise InvalidArgument(f"{name}: was changed from a task to a workflow, or the reverse")
-    # A follow-up gets its cause only if it has a parameter, and a child gets its arguments from its parent's code.
+    # A follow-up is passed its cause only if it has a parameter, and a child's arguments come from its parent's code.
     if spec.groups[0].cause is None and not is_child:
         check_arguments(name, function, call)
 
@@ -185,7 +185,7 @@ def _with_override(group: GroupSpec, overrides: GroupSpec, path: str) -> GroupSp
     """Copy a field, or a part of a field, from the caller's options."""
     field, _, part = path.partition(".")
     if field not in GroupSpec.__struct_fields__:
-        return group  # it is a field of the job
+        return group  # `path` is a field of the job, not of the group
     value = getattr(overrides, field)
     if part:
         value = _with_part(getattr(group, field), value, part)
@@ -202,9 +202,10 @@ def _with_part(whole: Any, given: Any, part: str) -> Any:
 
 
 def follow_parent(child: JobSpec, old: GroupSpec, new: GroupSpec, version: AppVersion | None) -> JobSpec:
-    """Return a child workflow for the version to which a retry has moved its parent, from the group `old` to `new`.
+    """Move a child workflow to the version to which a retry moved its parent. The parent's group changed from `old`
+    to `new`.
 
-    A child that the app does not list keeps the options of its decorator, because no version has recorded them.
+    A child that the app does not list keeps its decorator's options, because no version has recorded them.
     """
     group = child.groups[0]
     assert isinstance(group.work, Python)

@@ -1,8 +1,8 @@
-"""Converts JSON arguments to the types that the parameters of a function name.
+"""Converts JSON arguments to the types in a function's type hints.
 
-The leader and the worker run the same conversion. The leader has no classes of the user, so it only finds out whether
-the arguments fit, and refuses the call otherwise. The worker also has the constructors. No value is ever dropped or
-rounded: a field that the class lacks is an error.
+The leader and the worker run the same conversion. The leader does not have the user's classes, so it only checks
+that the arguments fit, and rejects the call if they do not. The worker also calls the constructors. No value is ever
+dropped or rounded: a field that the class lacks is an error.
 """
 
 import json
@@ -21,10 +21,10 @@ from tiflow.base.values import parse_duration_ms
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, match_arguments, suggest
 
-#: By `Hint.name`. A constructor takes the JSON text of a choice, the fields of a record, or the value of a model.
+#: Constructors by `Hint.name`. Each takes the JSON text of a choice, the fields of a record, or the value of a model.
 Constructors: TypeAlias = Mapping[str, Callable[[Any], Any]]
 
-#: the types without parts, and how JSON has to write them
+#: the scalar types, and how each must be written in JSON
 SCALARS: dict[str, tuple[type, str]] = {
     "none": (type(None), "null"),
     "bool": (bool, "true or false"),
@@ -41,7 +41,7 @@ SCALARS: dict[str, tuple[type, str]] = {
     "path": (Path, "a path"),
 }
 _CONTAINERS: dict[str, Callable[[Any], Any]] = {"list": list, "set": set, "frozenset": frozenset, "variadic": tuple}
-_NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: as results have them
+_NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: spelled as in results
 
 
 def parse_json(text: str | bytes) -> Any:
@@ -68,8 +68,11 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 class Word(str):
-    """An argument from the command line, where strings need no quotes. It is JSON if the type hint accepts that, and
-    otherwise the text as it was typed. So ``1.10`` is a number for a float, and keeps its zero for a string."""
+    """An argument from the command line, where strings need no quotes.
+
+    It is parsed as JSON if the type hint accepts the parsed value, and is otherwise kept as typed. For example,
+    ``1.10`` is a number for a float parameter, and keeps its zero for a string parameter.
+    """
 
     __slots__ = ()
 
@@ -124,7 +127,8 @@ class _Converter:
     def __init__(self, parameter: Parameter, constructors: Constructors | None) -> None:
         self._records = parameter.records
         self._constructors = constructors
-        #: What each part of the argument has become as a union. Nested unions would otherwise take exponential time.
+        #: Caches the conversion of each part of the argument to a union. Nested unions would otherwise take
+        #: exponential time.
         self._unions: dict[tuple[int, int, str], tuple[Any, Any]] = {}
 
     def convert(self, value: Any, hint: Hint, path: str) -> Any:
@@ -174,7 +178,7 @@ class _Converter:
             return tuple(self.convert(value[at], part, f"{path}[{at}]") for at, part in enumerate(hint.parts))
         elements = [self.convert(one, hint.parts[0], f"{path}[{at}]") for at, one in enumerate(value)]
         if self._constructors is None:
-            return elements  # records are still dicts, which no set can have
+            return elements  # records are still dicts, which cannot be put into a set
         try:
             return _CONTAINERS[hint.kind](elements)
         except TypeError as error:
@@ -192,7 +196,7 @@ class _Converter:
         return converted
 
     def _key(self, text: str, hint: Hint, path: str) -> Any:
-        """The keys of JSON are strings, also if they stand for numbers."""
+        """Convert the key of an object. JSON keys are always strings, even when they represent numbers."""
         try:
             return self.convert(text, hint, path)
         except InvalidArgument as error:
@@ -207,7 +211,8 @@ class _Converter:
     def _union(self, value: Any, hint: Hint, path: str) -> Any:
         key = id(value), id(hint), path
         if key not in self._unions:
-            self._unions[key] = value, self._first_fit(value, hint, path)  # the value keeps its id while it is here
+            # storing the value keeps its id from being reused
+            self._unions[key] = value, self._first_fit(value, hint, path)
         outcome = self._unions[key][1]
         if isinstance(outcome, InvalidArgument):
             raise outcome
@@ -247,7 +252,7 @@ class _Converter:
                 raise InvalidArgument(f"{path}.{name[:100]}: is not a field of {_class_name(hint)}; {remedy}")
         for field in fields.values():
             if field.is_required and field.name not in value:
-                raise InvalidArgument(f"{path}.{field.name}: is missing, and {_class_name(hint)} needs it")
+                raise InvalidArgument(f"{path}.{field.name}: is required by {_class_name(hint)}")
         converted = {name: self.convert(one, fields[name].hint, f"{path}.{name}") for name, one in value.items()}
         return self._construct(hint, converted, path)
 

@@ -1,4 +1,4 @@
-"""The parameters of deployed functions, with which masters check the arguments of a call without having its code.
+"""Describes the parameters of deployed functions, so that masters can check a call's arguments without the code.
 
 `tiflow.python.signatures` describes a function with these records, and `json_arguments` interprets the hints.
 """
@@ -51,10 +51,10 @@ class Parameter(Record, frozen=True):
     name: str
     kind: int = POSITIONAL_OR_KEYWORD
     is_required: bool = False
-    hint: Hint = Hint()  #: of each value, if the parameter collects several
+    hint: Hint = Hint()  #: for *args and **kwargs, the hint of each value
     records: dict[str, tuple[RecordField, ...]] = {}  #: the fields of the classes that `hint` refers to
-    default_key: str | None = None  #: the key that a limit takes from the default; None if the default is no key
-    default: Annotated[str, Length(0, DEFAULT_CHARS_MAX)] = ""  #: the source code of the default, for people
+    default_key: str | None = None  #: the limit key derived from the default; None if the default cannot be a key
+    default: Annotated[str, Length(0, DEFAULT_CHARS_MAX)] = ""  #: the source code of the default, for display
 
 
 def match_arguments(parameters: Sequence[Parameter], positional: int, keywords: Collection[str]) -> list[Parameter]:
@@ -112,7 +112,7 @@ def signature_text(parameters: Sequence[Parameter]) -> str:
 
 
 def suggest(name: str, known: Sequence[str], noun: str) -> str:
-    """Return the end of an error about an unknown name: the similar names, or else the first known ones."""
+    """Return the hint for an error about an unknown name: similar names, or else the first known names."""
     near = difflib.get_close_matches(name[:200], known, n=2)
     if near:
         return f"did you mean {' or '.join(near)}?"
