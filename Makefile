@@ -16,13 +16,13 @@ N ?= 2000
 ##@ Run
 
 .PHONY: engine
-engine: bin/tiflow  ## Install everything to run tiflow; creates bin/tiflow
+engine: bin/tiflow  ## Install everything needed to run tiflow; creates bin/tiflow
 	@# with PYTHONDONTWRITEBYTECODE, each command would otherwise compile its modules again
 	@$(PY) -m compileall -qq tiflow packages/*/src || true
 	$(if $(filter engine,$(MAKECMDGOALS)),@echo "tiflow is installed. Next: . .venv/bin/activate && tiflow dev")
 
 .PHONY: demo
-demo: engine  ## Run a job on a local cluster and kill the leader meanwhile
+demo: engine  ## Run a job on a local cluster and kill the leader while it runs
 	$(PY) examples/demo.py
 
 .PHONY: dev
@@ -32,10 +32,10 @@ dev: engine  ## Run 3 masters and 2 executors on this machine until Ctrl-C
 ##@ Develop
 
 .PHONY: dev-setup
-dev-setup: .venv/.dev engine  ## Install everything to develop tiflow, in .venv
+dev-setup: .venv/.dev engine  ## Install everything needed to develop tiflow, in .venv
 
 .PHONY: check
-check: dev-setup  ## Check style, formatting, types and import directions
+check: dev-setup  ## Check style, formatting, types and import layers
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
 	$(PY) -m mypy
@@ -79,7 +79,7 @@ engine_unit_test:  ## Install, check, and run the first tier of tests; .ci/run a
 	@scripts/test-tier-1.sh $(ARGS)
 
 .PHONY: test-all
-test-all: dev-setup  ## Run all three tiers of tests, for hours; ONLY=help lists the parts
+test-all: dev-setup  ## Run all three tiers of tests (takes hours); ONLY=help lists the parts
 	@scripts/test-all.sh $(ONLY) $(if $(ONLY),$(ARGS))
 
 .PHONY: sim
@@ -89,7 +89,7 @@ sim: dev-setup  ## Run the simulations with new seeds: N=2000
 	$(PY) -m tests.sim.durable $$((($(N) + 4) / 5)) $(ARGS)
 
 .PHONY: chaos
-chaos: dev-setup  ## Test a cluster with faults for two minutes (needs root)
+chaos: dev-setup  ## Inject faults into a cluster for two minutes (needs root)
 	$(PY) -m tests.system.chaos $(ARGS)
 
 .PHONY: bench
@@ -99,7 +99,7 @@ bench: dev-setup  ## List the benchmarks, or run one: NAME=failover ARGS=--help
 ##@ Ship
 
 .PHONY: engine_image
-engine_image:  ## Build the docker image dataflow:test
+engine_image:  ## Build the Docker image dataflow:test
 	deployments/engine/run-engine.sh build
 
 .PHONY: wheel

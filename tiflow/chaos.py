@@ -2,10 +2,10 @@
 
     python -m tiflow.chaos --master-addrs ip0:10240,ip1:10240,ip2:10240 --duration 20m
 
-The workers of a job count the changes of keys in a source, which this program serves and executors must be able to
-reach. In some jobs, errors are injected into the workers. A job passes if the counts of all its workers are exact
-within the time limit `--within`, and if it ends as succeeded with the right results. If a job does not pass, the exit
-code is 1, and the job is not deleted, so that it can be examined.
+The workers of a job count the changes to keys in a source. This program serves the source, and executors must be able
+to reach it. In some jobs, errors are injected into the workers. A job passes if the counts of all its workers are
+exact within the time limit `--within`, and if it succeeds with the right results. If a job does not pass, the exit
+code is 1, and the job is kept so that it can be examined.
 """
 
 import random
@@ -32,8 +32,8 @@ READY_S = 600.0  #: how long to wait for the cluster when the program starts
 POLL_S = 0.2
 TICK, TICKS_MAX = "100ms", 100
 ERRORS = ("0s", "0s", "2s", "10s")  #: values of `inject-error-interval`, one of which is drawn for each job
-CHANGES = (5, 60)  #: least and most changes of each key between two checks of the counts
-CHECKS = (2, 4)  #: least and most checks of the counts per job
+CHANGES = (5, 60)  #: minimum and maximum changes to each key between two checks of the counts
+CHECKS = (2, 4)  #: minimum and maximum checks of the counts per job
 
 T = TypeVar("T")
 
@@ -99,7 +99,8 @@ class Chaos:
         while True:
             executors = self._retry_while_unavailable(self._client.admin.executors, READY_S)
             able = [one for one in executors if one.state == "alive" and f"{TYPE_LABEL}fake" in one.labels]
-            if (slots := sum(one.slots for one in able)) >= needed:
+            slots = sum(one.slots for one in able)
+            if slots >= needed:
                 return
             if time.monotonic() >= deadline:
                 raise Violation(
@@ -292,7 +293,9 @@ class Chaos:
 @click.option("--within", default="60s", show_default=True, help="Time limit for exact counts after a change.")
 @click.option("--pause", default="200ms", show_default=True, help="Longest pause between two changes.")
 @click.option("--addr", default="127.0.0.1:10260", show_default=True, help="Address of the source.")
-@click.option("--advertise-host", default="", help="Host of the source for executors. Default: that of --addr.")
+@click.option(
+    "--advertise-host", default="", help="Host at which executors reach the source. Default: the host of --addr."
+)
 @click.option("--seed", type=click.IntRange(0, (1 << 32) - 1), help="Seed of the random choices. Default: random.")
 def cli(
     master_addrs: str,

@@ -1,6 +1,6 @@
 """All errors that tiflow raises.
 
-The three families answer the question whether the request took effect:
+There are three families of errors, depending on whether the request took effect:
 
     TiflowError
     ├── Rejected              no, and repeating it does not help
@@ -33,7 +33,7 @@ _UNSAFE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udff
 _SHORT = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
 
 MASK = "******"
-# Masters apply these patterns to the texts of users, so each must take linear time.
+# Masters apply these patterns to text from users, so each must run in linear time.
 _URL = re.compile(r"://(?!USER:PASSWORD@)((?:(?!://)\S)*+)")
 _AUTHORITY = re.compile(r"[^/?#]*")
 _HAS_PASSWORD = re.compile(r"""[^:'"\[]*:(?!PORT|\d*(?:[^\w%]|$))""")  #: a colon that is not followed by a port
@@ -41,7 +41,7 @@ _BEFORE_HOST = re.compile(r"@(?=[\w-]+\.[\w.-]+(?::\d+)?[/?#])")
 _QUERY = r"""\?([^\s"'<>`#]+)"""
 _FRAGMENT = re.compile(r"""#(?!(?:egg|subdirectory|sha256)=[^&#]*+$)(?=[\w/.%~-]{1,64}=)([^\s"'<>`#]+)""")
 _BARE_QUERY = re.compile(rf"(?<=[\w/])(?=\?[\w.%~-]{{1,64}}=){_QUERY}")  #: libraries also quote only the path
-#: the paths of the usual webhooks, which are their secrets: Slack, Discord, Teams, Mattermost and Telegram
+#: the paths of common webhook URLs, which contain their secrets: Slack, Discord, Teams, Mattermost and Telegram
 _WEBHOOK_PATH = re.compile(
     r"(/services/(?=T[A-Z0-9]+/B)|/api/webhooks/|/IncomingWebhook/|/hooks/(?=[^\W_]{20})|/bot(?=\d+:))[\w/:-]{20,}"
 )
@@ -50,7 +50,7 @@ _WEBHOOK_PATH = re.compile(
 def escape(text: str, keep: str = "") -> str:
     """Escape all characters that a terminal would interpret, except those in `keep`.
 
-    The escapes are those of JSON, so a line of JSON has the same value afterwards.
+    JSON escape sequences are used, so escaping a line of JSON does not change its value.
     """
 
     def replace(match: re.Match[str]) -> str:
@@ -61,9 +61,10 @@ def escape(text: str, keep: str = "") -> str:
 
 
 def redact(text: str, url: str = "") -> str:
-    """Mask the login and the values of the query and of the fragment in each URL of a text, and the paths of known
-    webhooks. A user name can be a token, and signatures have many names, so all of them are masked. Call this before
-    a text is shortened, which could hide its URLs.
+    """Mask the secrets in each URL in a text: the login, query and fragment values, and the paths of known webhooks.
+
+    All of these are masked because a user name can be a token, and signature parameters have many names. Call this
+    before you shorten a text, because a truncated URL may not be recognized.
 
     Args:
         text: An error, a line of a log, or a URL.
@@ -111,7 +112,7 @@ class TiflowError(Exception):
     code: ClassVar[str]  #: name of the gRPC status
     http_status: ClassVar[int]  #: status code of the HTTP API
     exit_code: ClassVar[int]  #: exit code of the command line
-    #: if a request to start a job got no answer: the `id` with which repeating it cannot start a second job
+    #: set if a request to start a job got no response; retrying with this `id` cannot start a second job
     job_id: str = ""
 
     def __init__(self, *args: object) -> None:
@@ -141,13 +142,13 @@ class AlreadyExists(Rejected):
 
 
 class FailedPrecondition(Rejected):
-    """The request is valid, but not in the current state, for example the deletion of a running job."""
+    """The request is valid, but is not allowed in the current state, such as deleting a running job."""
 
     code, http_status, exit_code = "FAILED_PRECONDITION", 409, 5
 
 
 class ResourceExhausted(Rejected):
-    """A quota or another limit is reached. The message names it."""
+    """A quota or another limit has been reached. The message says which one."""
 
     code, http_status, exit_code = "RESOURCE_EXHAUSTED", 429, 6
 
@@ -180,12 +181,13 @@ class NotLeader(Unavailable):
     """The master is not the leader. `leader` is the address of the last known leader, if any."""
 
     def __init__(self, leader: str | None = None) -> None:
-        super().__init__(f"not the leader; try {leader}" if leader else "no leader is known yet; try again")
+        message = f"not the leader; try {leader}" if leader else "no leader is known yet; try again"
+        super().__init__(message)
         self.leader = leader
 
 
 class Throttled(Unavailable):
-    """The caller has too many requests under way."""
+    """The caller has too many requests in progress."""
 
     http_status = 429
 
@@ -197,14 +199,14 @@ class NoSpace(Unavailable):
 class OutcomeUnknown(TiflowError):
     """No response arrived in time, so the request may or may not have taken effect.
 
-    Repeating it is safe. Repeat the start of a job with the option ``id=error.job_id``.
+    It is safe to retry. To retry the start of a job, pass the option ``id=error.job_id``.
     """
 
     code, http_status, exit_code = "DEADLINE_EXCEEDED", 504, 8
 
 
 class TaskFailed(Exception):
-    """A task has no result and no exception: it crashed, timed out, exited with an error code, or was skipped.
+    """A task ended without a result or an exception: it crashed, timed out, exited with an error, or was skipped.
 
     This is not a `TiflowError`, because the cluster itself worked as requested.
 
@@ -213,7 +215,7 @@ class TaskFailed(Exception):
         job_id: Id of the job.
         group: Name of the task's group.
         index: Index of the task in its group.
-        function: Name of the function, for a call of `submit`; otherwise "".
+        function: Name of the function, if the task was created by `submit`; otherwise "".
     """
 
     def __init__(self, error: str, job_id: str, group: str, index: int, function: str = "") -> None:
@@ -238,13 +240,18 @@ class Canceled(BaseException):
 
 
 class CallCanceled(Canceled, CancelledError):
-    """The future or the job was canceled, so it has no result. This is an ordinary `Exception`, because the code that
-    has asked for the result was not canceled itself."""
+    """The future or the job was canceled, so it has no result.
+
+    This is an ordinary `Exception`, because the code that asked for the result was not itself canceled.
+    """
 
 
 class RemoteError(Exception):
-    """A call has raised an exception whose type cannot be loaded in this process, for example because only the task
-    has its package. The message is the name of that type and its message, and the cause is the remote traceback."""
+    """A call raised an exception whose type cannot be loaded in this process.
+
+    This happens, for example, if the exception's package is installed only for the task. The message contains the
+    original type name and message, and the cause is the remote traceback.
+    """
 
 
 class TaskStopped(SystemExit):

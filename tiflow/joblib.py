@@ -1,4 +1,4 @@
-"""A backend for joblib 1.5 or newer, and so for scikit-learn. Importing this module registers it.
+"""A backend for joblib 1.5 or newer, and therefore for scikit-learn. Importing this module registers it.
 
 Example::
 
@@ -8,7 +8,7 @@ Example::
     with tiflow.connect(), joblib.parallel_config(backend="tiflow"):
         print(joblib.Parallel()(joblib.delayed(pow)(2, n) for n in range(10)))
 
-Further arguments of `parallel_config` are the options of `Client.executor`.
+Additional arguments of `parallel_config` are passed to `Client.executor` as options.
 """
 
 import copy
@@ -30,7 +30,7 @@ from tiflow.python.runner import options_of
 from tiflow.sdk.task import task
 from tiflow.spec.model import THREAD_VARIABLES
 
-#: Returns the results of a list of futures. Its text would show the results of functions that hide theirs.
+#: A task that returns the results of a list of futures. It hides its values, since the functions may hide theirs.
 _COLLECT: Any = task(show_values=False)(copy.copy)
 
 
@@ -38,7 +38,7 @@ _COLLECT: Any = task(show_values=False)(copy.copy)
 class _Run:
     client: Client
     options: dict[str, Any]
-    pool: Executor | None = None  #: once there is a call
+    pool: Executor | None = None  #: created at the first call
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -53,11 +53,11 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     ) -> None:
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads)
         self._options = options
-        #: by `Parallel`; all of those in one `parallel_config` share this object
+        #: one run per `Parallel` object; all `Parallel` objects in one `parallel_config` share this backend
         self._runs: WeakKeyDictionary[Any, _Run] = WeakKeyDictionary()
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Negative numbers count from the slots of the cluster, but give 2 or more: with 1, joblib runs all here."""
+        """Negative numbers count back from the cluster's slots, but yield at least 2: with 1, joblib runs locally."""
         if n_jobs == 0:
             raise ValueError("n_jobs = 0: must be a number of calls that run at the same time, or -1 for all slots")
         if n_jobs is None or n_jobs > 0:
@@ -71,7 +71,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return count
 
     def _variables(self) -> dict[str, str]:
-        """Limit the threads of native libraries as joblib's own backend does, because each slot stands for a core."""
+        """Limit the threads of native libraries as joblib's own backend does, because each slot represents one
+        core."""
         threads = {}
         if self.inner_max_num_threads is not None:
             threads = dict.fromkeys(THREAD_VARIABLES, str(self.inner_max_num_threads))
@@ -93,8 +94,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
                     (call_part, (at, one, *args), kwargs) for at, (one, args, kwargs) in enumerate(func.items)
                 ]
                 future = run.pool.submit(func)
-        except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait forever
-            (future := Future()).set_exception(error)
+        except Exception as error:  # noqa: BLE001  raised in a joblib callback, it would hang joblib
+            future = Future()
+            future.set_exception(error)
         future.add_done_callback(callback)
         return future
 
@@ -110,7 +112,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def terminate(self) -> None:
         for parallel, run in list(self._runs.items()):
             if not getattr(parallel, "_running", False):
-                run.pool = None  # it ends after its last call
+                run.pool = None  # the executor shuts down after its last call
         self.reset_batch_stats()
 
 

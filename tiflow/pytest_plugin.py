@@ -1,4 +1,4 @@
-"""The fixtures of tiflow. pytest loads this module in every project that has tiflow, so it imports little."""
+"""tiflow's pytest fixtures. pytest loads this module wherever tiflow is installed, so it imports very little."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -30,8 +30,11 @@ def _tiflow_master_addrs() -> Iterator[str]:
 
 @pytest.fixture
 def tiflow_cluster(_tiflow_master_addrs: str, monkeypatch: pytest.MonkeyPatch) -> Iterator["Client"]:
-    """A client of a tiflow cluster on this machine, which all tests share. Tasks, `tiflow.connect()` and child
-    processes use this cluster during the test. Calls that the test leaves behind are stopped."""
+    """A client for a local tiflow cluster that all tests share.
+
+    During the test, tasks, `tiflow.connect()` and child processes use this cluster. Calls that are still running when
+    the test ends are stopped.
+    """
     from tiflow.client.connect import connect
 
     monkeypatch.setenv("TIFLOW_MASTER_ADDRS", _tiflow_master_addrs)

@@ -1,7 +1,7 @@
-"""The command `tiflow`.
+"""The `tiflow` command.
 
 `main` lists the commands and turns errors into exit codes. It imports a command only when the command is used,
-because imports take most of the time of a short command. The commands are sorted by purpose:
+because imports take most of the time of a short command. The commands are grouped by purpose:
 
     job/        runs, inspects and changes jobs
     schedules/  deploys workflows and job files, and manages their schedules

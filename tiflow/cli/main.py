@@ -1,8 +1,8 @@
-"""The command `tiflow`. Each error is one line on stderr and an exit code (`tiflow.errors`), never a traceback.
+"""The `tiflow` command. An error produces one line on stderr and an exit code (`tiflow.errors`), never a traceback.
 
 The modules named in COMMANDS are imported when their command is used. That keeps `tiflow --help` fast, and lets an
-executor start its guardian before gRPC is loaded. Installed packages can add commands with entry points. These are
-searched only for the help and for a name that is not in COMMANDS, and are also imported only when they are used.
+executor start its guardian before gRPC is loaded. Installed packages can add commands with entry points. Entry points
+are searched only for --help and for names that are not in COMMANDS. They too are imported only when used.
 """
 
 import io
@@ -31,12 +31,12 @@ COMMANDS = {
         "deploy": ("schedules.deploy:deploy", "Deploy an app, or a job file with a schedule."),
         "app": ("schedules.app:app", "Inspect, roll back and delete apps."),
         "schedule": ("schedules.schedule:schedule", "Inspect, pause and delete schedules."),
-        "backfill": ("schedules.backfill:backfill", "Start the runs of a schedule for past times."),
-        "limit": ("access.limit:limit", "List, change and pause limits on concurrency and rate."),
+        "backfill": ("schedules.backfill:backfill", "Run a schedule for past dates."),
+        "limit": ("access.limit:limit", "List, change and pause concurrency and rate limits."),
     },
     "Watch the cluster": {
         "status": ("admin.status:status", "Show the state of the cluster, and what needs attention."),
-        "acknowledge": ("admin.acknowledge:acknowledge", "Mark failures as seen, so that they need no attention."),
+        "acknowledge": ("admin.acknowledge:acknowledge", "Mark failures as seen, and dismiss their alerts."),
         "events": ("admin.events:events", "Show recent events."),
         "ui": ("admin.ui:ui", "Open the dashboard in a browser."),
         "doctor": ("admin.doctor:doctor", "Check the cluster and its machines; write a bug report."),
@@ -54,7 +54,7 @@ COMMANDS = {
         "whoami": ("access.token:whoami", "Show your name, role and projects."),
         "project": ("access.project:project", "Manage projects and their quotas."),
         "token": ("access.token:token", "Create, list and revoke tokens."),
-        "secret": ("access.secret:secret", "Store the secrets of jobs."),
+        "secret": ("access.secret:secret", "Store secrets for jobs."),
         "cert": ("access.cert:cert", "Create, rotate and revoke TLS certificates."),
         "audit": ("access.audit:audit", "Show and verify the audit log."),
     },
@@ -74,7 +74,7 @@ Exit codes:
 
 @contextmanager
 def _exit_on_broken_pipe() -> Iterator[None]:
-    """Otherwise click exits with 1, which means that a job has failed."""
+    """Exit with BROKEN_PIPE if stdout is closed. click would exit with 1, which here means that a job has failed."""
     try:
         yield
     except BrokenPipeError:
@@ -92,7 +92,7 @@ def _load_plugin(point: "EntryPoint") -> click.Command:
     remedy = "upgrade or uninstall the package that provides it"
     try:
         command = point.load()
-    except Exception as error:  # noqa: BLE001  the import runs any code of the plug-in
+    except Exception as error:  # noqa: BLE001  the import runs arbitrary plug-in code
         raise FailedPrecondition(f"{problem}: {type(error).__name__}: {error}; {remedy}") from None
     if not isinstance(command, click.Command):
         raise FailedPrecondition(f"{problem}: it is not a click command; {remedy}")
@@ -181,12 +181,13 @@ def cli() -> None:
 
 def main(args: Sequence[str] | None = None) -> int:
     """Run a command line and return its exit code."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # what gRPC's core logs is in our message, in fewer lines
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our own messages report gRPC's errors more concisely
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed, as by `>&-`
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115
     if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(encoding="utf-8")  # files and pipes would get a code page, which lacks most characters
+        # files and pipes would otherwise use a code page, which lacks most characters
+        sys.stdout.reconfigure(encoding="utf-8")
     try:
         code: Any = cli.main(args=args, prog_name="tiflow", standalone_mode=False)
         sys.stdout.flush()
@@ -208,7 +209,7 @@ def main(args: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return BROKEN_PIPE
     except UnicodeEncodeError:
-        return _fail("an argument is not valid UTF-8 text; write it in UTF-8", 2)
+        return _fail("an argument is not valid UTF-8 text; encode it as UTF-8", 2)
     except OSError as error:
         where = f" {error.filename}" if error.filename else ""
         return _fail(f"cannot read or write{where}: {error.strerror or error}", 5)

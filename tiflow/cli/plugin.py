@@ -1,4 +1,4 @@
-"""The names with which a plug-in writes commands that behave like the built-in ones.
+"""The API with which plug-ins write commands that behave like the built-in ones.
 
 A plug-in registers a command, or a group of commands, with an entry point in the group `tiflow.commands`::
 
@@ -67,7 +67,7 @@ def load_config(file: str, job_type: str) -> dict[str, Any]:
 def show_progress(updates: Iterable[JobInfo]) -> None:
     """Show the progress that a job master reports, until `updates` ends. With --quiet, only wait.
 
-    From now on, the client of `connect` retries its reads during an outage of the masters.
+    After this call, the client that `connect` returns retries its reads during an outage of the masters.
 
     Args:
         updates: One or more results of `Job.info`, usually from a generator that polls.

@@ -41,7 +41,7 @@ from tiflow.spec.parse import check_label, parse_labels, parse_resources
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
 from tiflow.spec.validate import check_resources
 
-DEVICES_MAX = 256  #: GPUs of an executor
+DEVICES_MAX = 256  #: maximum number of GPUs per executor
 
 #: environment variables that tasks inherit from the executor: names or glob patterns
 PASS_ENV = (
@@ -77,7 +77,7 @@ class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class RetentionConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Limits for the disk. Within them, logs and results are kept as long as their job."""
 
-    #: maximum size of all logs; those of the jobs with the oldest output are deleted first
+    #: maximum size of all logs; the logs of the jobs with the oldest output are deleted first
     logs_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("10GiB")
     #: free disk space below which an executor accepts no new tasks
     disk_reserve: Annotated[Size, Between("0B", "1TiB")] = Size("64MiB")
@@ -98,14 +98,15 @@ class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Restrictions of tasks on the executor's machine."""
 
-    #: "": user if `user` or `task_uids` is set, else basic
+    #: if empty, the level is "user" when `user` or `task_uids` is set, and "basic" otherwise
     level: Annotated[str, rules.OneOf(("", *SANDBOX_LEVELS))] = ""
-    #: whether the executor refuses to start if the machine cannot keep all promises of the level
+    #: whether the executor refuses to start if the machine cannot enforce everything that the level guarantees
     require: bool = False
-    user: str = ""  #: name of the user that runs tasks; "": the user of the executor, or from level user on, nobody
-    task_uids: str = ""  #: FIRST-LAST, from which each process of a task gets its own; "": TASK_UIDS without `user`
-    hide: tuple[str, ...] = ()  #: further paths that tasks must not use
-    network: Annotated[str, rules.OneOf(("host", "none"))] = "host"  #: none needs the level strict
+    user: str = ""  #: account that runs tasks; "": the executor's account, or `nobody` if tasks get their own uids
+    #: FIRST-LAST range that gives each task process its own uid; "": TASK_UIDS, unless `user` is set
+    task_uids: str = ""
+    hide: tuple[str, ...] = ()  #: additional paths to hide from tasks
+    network: Annotated[str, rules.OneOf(("host", "none"))] = "host"  #: "none" requires the level strict
 
     @property
     def chosen_level(self) -> str:
@@ -120,7 +121,7 @@ class GpusConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
 
     @property
     def named(self) -> tuple[str, ...] | None:
-        """The devices; None if they must be detected."""
+        """The configured devices, or None if they must be detected."""
         if self.devices == "auto":
             return None
         if self.devices == "none":
@@ -129,7 +130,7 @@ class GpusConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
 
 
 class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    name: str = ""  #: name of this executor; "": that in its token or certificate, or else `address_name`
+    name: str = ""  #: name of this executor; "": the name in its token or certificate, or else `address_name`
     join: tuple[str, ...] = ()  #: host:port of one or more masters
     addr: str = "127.0.0.1:10241"
     advertise_addr: str = ""
@@ -166,7 +167,8 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 
     @property
     def joins(self) -> bool:
-        """Whether the masters sign its certificate. An executor that is not confined to its machine needs one."""
+        """Whether the masters sign this executor's certificate. It needs one unless it only uses loopback
+        addresses."""
         security = self.security
         if security.cert_path or security.key_path or security.insecure:
             return False
@@ -204,12 +206,12 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     join = tuple(dict.fromkeys(normal_address(master, where("join")) for master in config.join))
     if not join:
         raise InvalidArgument(
-            'join is empty; name at least one master, with --join HOST:10240 or join = ["HOST:10240"] in the file'
+            'join is empty; specify at least one master with --join HOST:10240 or join = ["HOST:10240"] in the file'
         )
     if advertise_addr in join:
         raise InvalidArgument(
-            f"{where('join')} = {advertise_addr}: is this executor's own address; use that of a master (usually port "
-            "10240)"
+            f"{where('join')} = {advertise_addr}: is this executor's own address; use a master's address (usually "
+            "port 10240)"
         )
     check_resources(parse_resources(config.resources, where("resources")), where("resources"))
     if not config.data_dir:
@@ -217,7 +219,8 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     if config.results.store:
         check_url(config.results.store, where("results.store"))
     config = replace(config, addr=addr, advertise_addr=advertise_addr, join=join)
-    if not re.fullmatch(ID_CHARS, name := config.name or config.address_name):
+    name = config.name or config.address_name
+    if not re.fullmatch(ID_CHARS, name):
         raise InvalidArgument(f"{where('name')} = {show(name)}: must be {ID_WORDS}")
     for label, text in config.labels.items():
         check_label(label, text, where("labels"))
@@ -271,7 +274,7 @@ def _check_gpus(config: ExecutorConfig, where: Where) -> None:
     for name in DEVICE_VARIABLES:
         if name in config.env:
             raise InvalidArgument(
-                f"{where('env')}.{name}: is set for each task by the executor; name the devices in gpus.devices"
+                f"{where('env')}.{name}: is set for each task by the executor; list the devices in gpus.devices"
             )
 
 

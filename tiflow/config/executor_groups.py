@@ -16,11 +16,11 @@ from tiflow.spec.rules import ID_CHARS, ID_WORDS, Between
 from tiflow.spec.validate import check_resources
 
 GROUPS_MAX = 100  #: each group adds series to the metrics
-SLOTS_MAX = 4_096  #: of one executor
+SLOTS_MAX = 4_096  #: per executor
 
 
 class _Table(Struct, frozen=True, forbid_unknown_fields=True):
-    slots: Annotated[int, Between(1, SLOTS_MAX)] = 0  #: of one executor
+    slots: Annotated[int, Between(1, SLOTS_MAX)] = 0  #: per executor
     labels: dict[str, str] = {}
     resources: dict[str, Any] = {}
 
@@ -43,7 +43,8 @@ def _parse(name: str, tree: dict[str, Any], key: str) -> ExecutorGroup:
     table = convert_settings({"slots": 0} | tree, _Table, lambda inner: f"{key}.{inner}")
     for label, value in table.labels.items():
         check_label(label, value, f"{key}.labels")
-    if (own := table.labels.get(GROUP_LABEL, name)) != name:
+    own = table.labels.get(GROUP_LABEL, name)
+    if own != name:
         raise InvalidArgument(f"{key}.labels.{GROUP_LABEL} = {show(own)}: must be the name of the group; remove it")
     capacity = parse_resources(table.resources, f"{key}.resources")
     check_resources(capacity, f"{key}.resources")

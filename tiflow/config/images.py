@@ -20,7 +20,7 @@ class ImagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     engine: Annotated[str, rules.OneOf(("", "podman", "docker"))] = ""
     #: glob patterns of the full names of the images that tasks may use; (): this executor runs no containers
     allowed: tuple[str, ...] = ("*",)
-    #: maximum size of all unpacked images; those that are in use are kept beyond it
+    #: maximum size of all unpacked images; images that are in use are kept even above this limit
     cache_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("50GiB")
     pull_timeout: Annotated[Duration, Between("1s", "366d")] = Duration("30m")
 
@@ -30,7 +30,7 @@ class ImagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
     @property
     def label(self) -> str:
-        """The value of the label by which the leader knows which images are allowed."""
+        """The value of the executor label that tells the leader which images are allowed."""
         return " ".join(self.allowed)
 
 

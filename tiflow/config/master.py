@@ -67,7 +67,7 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The name of each peer. That of a peer without a name is its address."""
+        """The name of each peer. An unnamed peer is known by its address."""
         return tuple(peer.partition("=")[0] for peer in self.peers)
 
 
@@ -75,7 +75,7 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs and their checkpoints; "": none
     #: how long finished jobs stay in memory; after that, they are archived
     retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
-    #: of the records of all projects in each master; see `sched.state.quota`
+    #: memory that the records of all projects may use in each master; see `sched.state.quota`
     memory_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("4GiB")
     #: what masters without data do if the database has unfinished jobs of another cluster
     on_lost_data: Annotated[str, rules.OneOf(("refuse", "restore"))] = "refuse"
@@ -84,7 +84,7 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 class ArchiveConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """When archived jobs expire from the masters."""
 
-    #: time from the end of a job that has succeeded, unless the job has its own `keep`
+    #: how long a successful job is kept after it ends, unless the job sets its own `keep`
     keep: Annotated[Duration, Between("0s", "3650d")] = Duration("7d")
     #: the same for a job that has failed or was canceled
     keep_failed: Annotated[Duration, Between("0s", "3650d")] = Duration("30d")
@@ -95,7 +95,7 @@ class ArchiveConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The data that clients send with their jobs: large values, lists of items, files and code."""
 
-    #: of each project, without counting copies
+    #: maximum size of the data of each project, not counting copies
     quota: Annotated[Size, Between("1B", "1024TiB")] = Size("8GiB")
     #: time after which the data of a client that no longer responds is removed
     lease: Annotated[Duration, Between("1s", "24h")] = Duration("30s")
@@ -104,14 +104,14 @@ class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
 
 
 class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    to: str = ""  #: directory or URL of fsspec; "": no scheduled backups
+    to: str = ""  #: a directory or an fsspec URL; "": no scheduled backups
     every: Annotated[Duration, Between("1s", "3650d")] = Duration("1h")
     keep: Annotated[int, rules.Between(1, 1_000_000)] = 48  #: number of backups; older ones are deleted
 
 
 class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     endpoint: str = ""  #: URL of a receiver of OTLP over HTTP; "": no traces
-    share: float = 0.01  #: part of the attempts that is traced
+    share: float = 0.01  #: fraction of attempts that are traced
 
 
 class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -138,7 +138,7 @@ class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 
 
 class HttpConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    #: host names by which clients may call the REST API, besides localhost and those of the masters
+    #: host names by which clients may call the REST API, besides localhost and the masters' own host names
     allowed_hosts: tuple[str, ...] = ()
     metrics_addr: str = ""  #: a second address, with only health and metrics; "": none
     cluster_name: str = ""  #: shown on each page of the dashboard
@@ -169,7 +169,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     log: LogConfig = LogConfig()
 
     def roster_entries(self) -> tuple[str, tuple[str, ...]]:
-        """Return the entry of this master and those of all, as Raft records them (`tiflow.raft.storage.roster`)."""
+        """Return this master's entry and the entries of all masters, in the form of `tiflow.raft.storage.roster`."""
         if len(self.raft.peers) <= 1:
             (name,) = self.raft.names or (self.name,)
             return name, (name,)
@@ -222,7 +222,8 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     parse_executor_groups(config.executor_groups, where)
     if not 0 < config.traces.share <= 1:
         raise InvalidArgument(f"{where('traces.share')} = {config.traces.share:g}: must be above 0 and at most 1")
-    if (url := config.traces.endpoint) and not re.fullmatch(r"https?://[^/\s]\S*", url):
+    url = config.traces.endpoint
+    if url and not re.fullmatch(r"https?://[^/\s]\S*", url):
         raise InvalidArgument(
             f"{where('traces.endpoint')} = {show(url)}: must be a URL, for example http://collector:4318"
         )
@@ -244,7 +245,7 @@ def metadata_warning(config: MasterConfig) -> str | None:
 
 def _parse_token_option(text: str) -> dict[str, str]:
     parts = text.split(":", 2)
-    if len(parts) < 3:  # without the text, which may be a token
+    if len(parts) < 3:  # the error omits the value, which may be a token
         raise InvalidArgument("--tokens: must be NAME:ROLE:FILE, for example prometheus:metrics:/etc/metrics-token")
     return dict(zip(("name", "role", "file"), parts, strict=True))
 
@@ -295,12 +296,12 @@ def _check_peers(raft: RaftSettings, advertise_addr: str, where: Where) -> None:
     if len(peers) % 2 == 0 or len(peers) > MASTERS_MAX:
         raise InvalidArgument(
             f"{key} = {listed}: must list 1, 3, 5 or 7 masters, got {len(peers)} (an even number tolerates no more "
-            "failures than one master less)"
+            "failures than the odd number below it)"
         )
 
 
 def _check_timings(config: MasterConfig, where: Where) -> None:
-    """Raise InvalidArgument unless the durations of elections and leases fit together."""
+    """Raise InvalidArgument unless the election and lease durations are consistent with each other."""
     raft = config.raft
     if 3 * raft.heartbeat.ms > raft.election_timeout_min.ms:
         raise InvalidArgument(
@@ -327,7 +328,7 @@ def _check_timings(config: MasterConfig, where: Where) -> None:
     if config.keepalive_ttl.ms <= 2 * worst_election_ms:
         raise InvalidArgument(
             f"{where('keepalive-ttl')} = {config.keepalive_ttl}: must be more than "
-            f"{show_duration(2 * worst_election_ms)}, which is twice the worst election, and that takes "
-            f"{VOTE_RETRY_MS}ms longer than raft.election-timeout-max = {raft.election_timeout_max}; otherwise "
+            f"{show_duration(2 * worst_election_ms)}, which is twice the slowest election "
+            f"(raft.election-timeout-max = {raft.election_timeout_max}, plus {VOTE_RETRY_MS}ms); otherwise "
             "an election restarts tasks; increase keepalive-ttl or decrease raft.election-timeout-max"
         )

@@ -16,9 +16,9 @@ _INDEX_URL = r"file:///\S*|https?://([^\s/?#@]+@)?([\w.-]+|\[[0-9a-f:]+\])(:[0-9
 class PackagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The environments of jobs with `packages`."""
 
-    index_url: str = ""  #: "": as the variables of uv or pip say, or else PyPI
+    index_url: str = ""  #: "": use the environment variables of uv or pip, or else PyPI
     wheels: str = ""  #: directory of wheels; without `index_url`, no index is used
-    #: maximum size of all environments; those that are in use are kept beyond it
+    #: maximum size of all environments; environments that are in use are kept even above this limit
     cache_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("20GiB")
     build_timeout: Annotated[Duration, Between("1s", "366d")] = Duration("30m")
     prebuilt: dict[str, str] = {}  #: paths of environments, by name
@@ -26,7 +26,8 @@ class PackagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 
 def check_packages(packages: PackagesConfig, where: Where) -> None:
     """Raise InvalidArgument unless the settings are valid."""
-    if packages.index_url and not re.fullmatch(_INDEX_URL, packages.index_url):  # it may have a password
+    # the error omits it: it may be secret
+    if packages.index_url and not re.fullmatch(_INDEX_URL, packages.index_url):
         raise InvalidArgument(
             f'{where("packages.index-url")}: must be a URL such as "https://host/simple"; percent-encode a password'
         )

@@ -21,7 +21,7 @@ class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     ca_path: str = ""  #: PEM file of the trusted CA; enables TLS on all ports
     cert_path: str = ""  #: PEM file of the certificate of this process, with intermediate certificates
     key_path: str = ""  #: PEM file of the private key
-    #: common names of certificates that are accepted; empty: all that the CA has signed
+    #: common names of the certificates to accept; empty: every certificate that the CA has signed
     cert_allowed_cn: tuple[str, ...] = ()
     insecure: bool = False  #: whether every caller may do anything, without TLS; logged as a warning
     #: whether masters and executors join without a token in the first hour of a new cluster; for demonstrations
@@ -41,16 +41,16 @@ class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 class TokenConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A token that a deployment creates before its cluster runs."""
 
-    name: str  #: with the role join: the names of executors, where `*` is any text
+    name: str  #: for the role join, a pattern of executor names in which `*` matches any text
     role: str
     file: str
     projects: tuple[str, ...] = ()
 
 
 class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
-    ca_key_path: str = ""  #: private key of the CA, with which a master signs for itself and for executors
+    ca_key_path: str = ""  #: the CA's private key, with which a master signs its own and executors' certificates
     tokens: tuple[TokenConfig, ...] = ()
-    #: part of `metadata.memory-max` that is the quota of a project without one of its own, except `default`
+    #: default memory quota of each project except `default`, as a fraction of `metadata.memory-max`
     project_share: float = 0.125
     #: validity of the certificates of executors that have joined with a token
     executor_cert_ttl: Annotated[Duration, Between("1s", "366d")] = Duration("24h")
@@ -67,7 +67,7 @@ class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
 
 
 class ExecutorSecurity(SecurityConfig, frozen=True, kw_only=True):
-    #: file with a join token, for which the masters sign a key of this executor; "": join-token in the data directory
+    #: file with the join token that lets this executor obtain a certificate; "": join-token in the data directory
     token_file: str = ""
 
     def private_files(self) -> list[tuple[str, str]]:
@@ -97,7 +97,7 @@ def check_master_security(
     _check_files(security, {"ca-path": security.ca_path, **signs, **own}, where)
     # a single master creates its own CA
     if len(peers) > 1 and not (security.opens_join or has_own_authority(data_dir)):
-        remedy = "run `tiflow cert ca DIR` once, and give its files to each master (--ca-path, --ca-key-path)"
+        remedy = "run `tiflow cert ca DIR` once, and copy its files to each master (--ca-path, --ca-key-path)"
         for named in (addresses, *({"raft.peers": peer} for peer in peers)):
             _check_local(security, named, remedy, where)
     if not 0 < security.project_share <= 1:
@@ -118,7 +118,7 @@ def check_executor_security(security: ExecutorSecurity, where: Where) -> None:
     if security.token_file:
         raise InvalidArgument(
             f"{where('security.token-file')} = {security.token_file}: conflicts with cert-path, key-path and "
-            "insecure; remove it, or them"
+            "insecure; remove one or the other"
         )
     _check_files(security, {"ca-path": security.ca_path, **_own_files(security)}, where)
 
@@ -133,7 +133,7 @@ def _check_files(security: SecurityConfig, paths: Mapping[str, str], where: Wher
     if given and missing:
         raise InvalidArgument(
             f"{where(f'security.{given[0]}')} is set, but not {' and '.join(missing)}: TLS needs all of them; "
-            "`tiflow cert --help` shows how to make them"
+            "`tiflow cert --help` shows how to create them"
         )
     if given and security.insecure:
         raise InvalidArgument(

@@ -1,4 +1,4 @@
-"""What the settings of masters and executors share. They come from a TOML file, overridden by the command line.
+"""Settings and loading code that masters and executors share. The command line overrides the TOML file.
 
 Errors name the key, its value and the remedy.
 """
@@ -39,7 +39,7 @@ SHARED_OVERRIDES = {
     "cert_path": "security.cert-path",
     "key_path": "security.key-path",
 }
-#: in a data directory: what decides who is trusted, or which code runs
+#: the files in a data directory that determine which callers are trusted, or which code runs
 _SENSITIVE = ("admin-token", "join-token", "*.json", "tls", "tls/*", "secret-keys", "secret-keys/*", "raft", "public")
 TEMPORARY_WARNING = "a reboot may empty /tmp; for more than a demonstration, use a directory such as /var/lib/tiflow"
 _LISTS = ("join", "raft.peers")
@@ -63,7 +63,7 @@ class ResultsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 def load_settings(
     path: str | None, kind: type[Config], overrides: Mapping[str, Any], keys: Mapping[str, str]
 ) -> tuple[Config, Where]:
-    """Return the unchecked settings, and the source of each key. `keys` has the key of each override."""
+    """Return the unchecked settings, and the source of each key. `keys` maps each override to its key."""
     tree = read_toml(path, "--config") if path else {}
     if path:
         check_keys(tree, kind, path)
@@ -114,15 +114,17 @@ def check_addresses(addr: str, advertise_addr: str, where: Where) -> tuple[str, 
 
 
 def prepare_data_dir(path: str, key: str = "data-dir", *, private: bool = True) -> Path:
-    """Create the directory and check that it is writable and that no other user has prepared it. `private`: remove
-    the access of other users. Raises FailedPrecondition."""
+    """Create the directory, and check that it is writable and that no other user has planted files in it.
+
+    With `private`, also remove other users' access. Raises FailedPrecondition.
+    """
     directory = Path(path)
     check_trusted(path, key)
     try:
         directory.mkdir(0o700, parents=True, exist_ok=True)
         mode = directory.stat().st_mode
         if private and not mode & stat.S_ISVTX:  # a directory like /tmp is meant to be shared
-            with contextlib.suppress(PermissionError):  # a volume of Kubernetes belongs to root
+            with contextlib.suppress(PermissionError):  # Kubernetes volumes belong to root
                 directory.chmod(mode & 0o700)
         with tempfile.TemporaryFile(dir=directory):
             pass
@@ -131,7 +133,7 @@ def prepare_data_dir(path: str, key: str = "data-dir", *, private: bool = True) 
             f"{key} = {path}: cannot be written ({error.strerror}); make it writable, or use another directory"
         ) from None
     for pattern in _SENSITIVE:
-        for found in (directory / pattern, *directory.glob(pattern)):  # `glob` skips links that lead nowhere
+        for found in (directory / pattern, *directory.glob(pattern)):  # `glob` skips dangling links
             check_trusted(found, key)
     return directory
 

@@ -1,4 +1,4 @@
-"""What masters and executors share as long-running processes. Clients and the command line do not need it.
+"""Infrastructure for the long-running processes: masters and executors. Clients and the command line do not need it.
 
 Each of these processes runs one asyncio event loop (`eventloop.py`), and that thread owns all of the process's state.
 Two things follow from that.
@@ -11,9 +11,9 @@ Second, nothing may occupy the loop for long, because Raft and the leases depend
 
     pacing.py        splits a long loop into slices of a millisecond
     turns.py         spreads the reads and writes of many sessions over several iterations of the loop
-    offload.py       runs a computation whose size a caller controls in a thread
+    offload.py       moves computations of caller-controlled size to a thread
     interpreter.py   tunes the garbage collector, whose pauses would block the loop
     log/             writes the log in a thread, so that a slow disk or pipe blocks nothing
 
-`connections.py` limits the connections and file descriptors that callers can take.
+`connections.py` limits the connections and file descriptors that callers can use up.
 """

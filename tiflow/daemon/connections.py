@@ -1,4 +1,4 @@
-"""Limits on incoming connections, so that callers can use up neither the open files of a process nor a port."""
+"""Limits on incoming connections, so that callers cannot exhaust a process's file descriptors or block a port."""
 
 import asyncio
 import resource
@@ -11,11 +11,11 @@ import structlog
 from msgspec import Struct
 
 HANDSHAKE_S: Final = 5.0  #: time limit for the TLS handshake and the first headers of a connection
-FILES_MAX: Final = 65_536  #: connections need memory, too, so a higher limit of open files is not used for them
-#: open files for the log, snapshots and the database (128), and for direct connections of Raft
+FILES_MAX: Final = 65_536  #: connections also need memory, so they never use more file descriptors than this
+#: file descriptors reserved for the log, snapshots and the database (128), and for Raft's direct connections
 FILES_RESERVED: Final = 200
 HTTP_MAX: Final = 1_024
-FILES_MIN: Final = 32  #: for connections, however low the limit of open files is
+FILES_MIN: Final = 32  #: descriptors that connections may use, however low the limit on open files is
 #: After this time, gRPC asks the caller to make its next calls on a new connection. Open streams continue, and the
 #: connection closes when the last stream has ended. A limit on idle time would also free connections, but gRPC
 #: enforces that limit abruptly: a call that starts at that moment fails, and the client prints a message.
@@ -58,14 +58,17 @@ async def accept(listener: socket.socket) -> AsyncIterator[tuple[socket.socket, 
 
 
 def disconnect(connection: socket.socket) -> None:
-    """End a connection, but leave its descriptor to its owner, which reads the end of the stream and closes it."""
+    """Shut down a connection without closing its descriptor. The owner sees the end of the stream and closes it."""
     with suppress(OSError):  # it has ended already
         connection.shutdown(socket.SHUT_RDWR)
 
 
 class ConnectionLimit:
-    """Limits the connections of a port. If there are too many, the oldest one of the host with the most is closed.
-    Refusing the new one instead would let a single host lock out all others."""
+    """Limits the number of connections to a port.
+
+    When there are too many, it closes the oldest connection of the host that has the most. Refusing the new
+    connection instead would let a single host lock out all others.
+    """
 
     def __init__(self, connections_max: int) -> None:
         self._connections_max = connections_max
@@ -73,7 +76,7 @@ class ConnectionLimit:
 
     @contextmanager
     def count(self, host: str, close: Callable[[], None]) -> Iterator[None]:
-        """Count a connection during the block. `close` is called if it has to make room."""
+        """Count a connection during the block. `close` is called if the connection must make room for another."""
         self._hosts.setdefault(host, []).append(close)
         if sum(map(len, self._hosts.values())) > self._connections_max:
             max(self._hosts.values(), key=len).pop(0)()

@@ -49,8 +49,11 @@ async def next_round(interval_s: float) -> None:
 
 
 class Wakeup:
-    """Wakes one task that checks for work in a loop. It is cheaper than an Event with a timeout, because successive
-    waits share a timer; so a wait may end early."""
+    """Wakes one task that checks for work in a loop.
+
+    This is cheaper than an Event with a timeout, because successive waits share a timer. As a result, a wait may end
+    early.
+    """
 
     def __init__(self) -> None:
         self._is_set = False
@@ -65,7 +68,7 @@ class Wakeup:
             self._waiter.set_result(None)
 
     async def wait(self, timeout_s: float) -> None:
-        """Wait until `set` was called since the last wait, at most `timeout_s`."""
+        """Wait for at most `timeout_s`. Return as soon as `set` has been called since the last wait."""
         if not self._is_set:
             loop = asyncio.get_running_loop()
             due_s = loop.time() + timeout_s

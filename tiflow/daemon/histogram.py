@@ -10,7 +10,7 @@ from math import inf
 from typing import Final
 
 LATENCY_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 0.5, 1.0, 5.0)  #: upper bounds of buckets
-DURATION_S: Final = (0.01, 0.1, 0.5, 2.0, 10.0, 60.0, 300.0, 1_800.0, 14_400.0)  #: the same for tasks
+DURATION_S: Final = (0.01, 0.1, 0.5, 2.0, 10.0, 60.0, 300.0, 1_800.0, 14_400.0)  #: bounds for tasks
 
 
 class Histogram:
@@ -24,7 +24,7 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, value: float, count: int = 1) -> None:
-        """Count a value `count` times. A negative value, after a step of a clock, counts as 0."""
+        """Count a value `count` times. A negative value, caused by a clock adjustment, counts as 0."""
         self._counts[bisect_left(self._bounds, value)] += count
         if value > 0:
             self.sum += value * count
@@ -34,8 +34,10 @@ class Histogram:
         return list(zip(self._bounds, accumulate(self._counts), strict=True))
 
     def percentile(self, percent: int) -> float | None:
-        """Return the bound of the bucket with this percentile; None without enough values. The highest value is
-        always left out, because a single value says little."""
+        """Return the upper bound of the bucket that contains this percentile, or None if there are too few values.
+
+        The highest value is always ignored, because a single value is not representative.
+        """
         totals = list(accumulate(self._counts))
         rank = totals[-1] * percent // 100
         if rank == 0:

@@ -13,7 +13,7 @@ from tiflow.daemon.eventloop import next_round
 #: while a thread computes, the event loop waits this long for the GIL after each system call; the default is 5 ms
 SWITCH_INTERVAL_S = 0.000_2
 CHECK_S = 1.0
-GROWTH_MAX, GROWTH_BYTES_MIN = 0.25, 32 << 20  #: of the memory, after which garbage may be its cause
+GROWTH_MAX, GROWTH_BYTES_MIN = 0.25, 32 << 20  #: memory growth (relative, absolute) that triggers a full collection
 COLLECT_S_MAX = 3_600.0
 NEVER = (1 << 31) - 1
 
@@ -21,14 +21,17 @@ log = structlog.get_logger()
 
 
 def prepare() -> None:
-    """Call this before the state is loaded."""
+    """Tune the interpreter. Call this before the state is loaded."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.set_threshold(700, 5, NEVER)  # young objects as usual, which takes about a millisecond
+    gc.set_threshold(700, 5, NEVER)  # collect young objects as usual, which takes about a millisecond
 
 
 async def collect_garbage() -> None:
-    """Run full collections until canceled. They cannot be split, and take longer with each job and connection, so
-    they run only when the memory has grown, and once per hour."""
+    """Run full garbage collections until canceled.
+
+    A full collection cannot be split, and takes longer with each job and connection. It therefore runs only when
+    memory usage has grown, and once per hour.
+    """
     gc.collect(1)
     gc.freeze()  # modules, and the tables of the state, live as long as the process
     lowest, collected_s = _resident_bytes(), time.monotonic()

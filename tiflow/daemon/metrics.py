@@ -1,7 +1,7 @@
 """Metrics for Prometheus, with prometheus-client. Only masters and executors with an HTTP port import this module.
 
-The busy parts of a process count in plain numbers. Each scrape copies these numbers into a new `MetricsPage`, which
-is a custom collector of the library. Nothing uses the library's global registry.
+The busy parts of a process keep their counts in plain numbers. Each scrape copies these numbers into a new
+`MetricsPage`, which is a custom collector of the library. Nothing uses the library's global registry.
 """
 
 import asyncio
@@ -22,8 +22,11 @@ LAG_INTERVAL_S: Final = 0.5
 
 
 class MetricsPage:
-    """The answer to one scrape. A metric with labels is a mapping whose keys are the values of the labels: a string
-    for one label, a tuple for several."""
+    """The response to one scrape.
+
+    A metric with labels is passed as a mapping, keyed by label values: a string for one label, or a tuple for
+    several.
+    """
 
     def __init__(self, families: Iterable[Metric] = ()) -> None:
         self.families = list(families)
@@ -74,7 +77,7 @@ class ProcessMetrics:
         self.lag_s = 0.0  #: the newest sample
 
     async def measure_lag(self) -> None:
-        """Measure how late a timer of the event loop is, until canceled."""
+        """Keep measuring how late the event loop's timers fire, until canceled."""
         while True:
             pause_s = until_round_s(LAG_INTERVAL_S)
             due_s = time.monotonic() + pause_s

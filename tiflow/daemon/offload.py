@@ -19,7 +19,9 @@ _thread = ThreadPoolExecutor(1, thread_name_prefix="offload")  # more threads wo
 
 
 async def offload(work: Callable[[], T]) -> T:
-    """Run `work` in the thread. It must not change shared data. Its calls of C code hold the GIL, so each must
-    be short."""
+    """Run `work` in the offload thread.
+
+    `work` must not change shared data. Calls into C code hold the GIL, so each such call must be short.
+    """
     async with _turns.setdefault(current_caller.get(), asyncio.Lock()):
         return await asyncio.get_running_loop().run_in_executor(_thread, copy_context().run, work)

@@ -1,5 +1,7 @@
-"""Long loops in the event loop, in short slices. All of them take turns, so that many readers together delay Raft and
-scheduling no longer than one."""
+"""Splits long loops into short slices, so that they do not block the event loop.
+
+All such loops take turns, so many readers together delay Raft and scheduling no more than a single reader.
+"""
 
 import asyncio
 from collections import deque
@@ -25,7 +27,7 @@ async def next_turn() -> None:
 
 
 async def in_slices(items: Iterable[T]) -> AsyncGenerator[T, None]:
-    """Yield the items. The state may change before the next one is taken from `items`, but not after that."""
+    """Yield the items in slices. The state may change between items, but not between fetching and yielding one."""
     await next_turn()
     until_s = perf_counter() + SLICE_S
     for item in items:
@@ -36,7 +38,7 @@ async def in_slices(items: Iterable[T]) -> AsyncGenerator[T, None]:
 
 
 class SharedTurns:
-    """For many callers with little work each. A turn for each of them would keep all other readers waiting."""
+    """Lets many callers with little work share one turn. Separate turns would keep all other readers waiting."""
 
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[None]] = deque()
@@ -48,7 +50,8 @@ class SharedTurns:
         """Wait for a slice that has time left."""
         add = self._waiting.append
         while True:
-            add(future := asyncio.get_running_loop().create_future())
+            future = asyncio.get_running_loop().create_future()
+            add(future)
             if self._waking is None or self._waking.done():
                 self._waking = self._tasks.spawn(self._wake())
             await future
@@ -62,5 +65,6 @@ class SharedTurns:
             await next_turn()
             self._until_s = 0.0
             for _ in range(min(SHARED_MAX, len(self._waiting))):
-                if not (future := self._waiting.popleft()).done():
+                future = self._waiting.popleft()
+                if not future.done():
                     future.set_result(None)

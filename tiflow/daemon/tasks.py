@@ -46,9 +46,10 @@ class Scope:
     ) -> asyncio.Task[T]:
         """Run `work` in the background. After the scope has closed, the task is canceled before it starts.
 
-        Exceptions of the types in `expected` do not fail the scope. They stay in the task for whoever awaits it.
-        With `on_error`, any other exception is logged and then calls `on_error` instead of failing the scope. That is
-        for work on behalf of one peer, whose input must not be able to stop the process.
+        Exceptions of the types in `expected` do not fail the scope. They are raised when the task is awaited.
+
+        With `on_error`, any other exception is logged and `on_error` is called, instead of failing the scope. Use
+        this for work on behalf of one peer, whose input must not be able to stop the process.
         """
         task = asyncio.create_task(work, name=getattr(work, "__qualname__", self._name))
         self._tasks.add(task)
@@ -99,8 +100,11 @@ class Scope:
                 self._raise(self._error)
 
     def _raise(self, error: BaseException) -> None:
-        """Raise the failure of a task in the owner. If the owner is being canceled from outside, the cancellation
-        must go on, and a caller could mistake the failure for an expected error. So the process receives it."""
+        """Raise a task's failure in the owner of the scope.
+
+        If the owner is being canceled from outside, the failure goes to the process instead. The cancellation must
+        continue, and a caller could mistake the failure for an expected error.
+        """
         owner = asyncio.current_task()
         assert owner is not None
         process = _process_scopes.get(owner.get_loop())
@@ -121,7 +125,7 @@ class Scope:
         error = task.exception()
         if error is None or isinstance(error, expected):
             return
-        import structlog  # only now, because the processes of members use scopes and must start fast
+        import structlog  # imported late, because member processes use scopes and must start fast
 
         log = structlog.get_logger()
         log.error("background_task_failed", scope=self._name, task=task.get_name(), exc_info=error)
@@ -148,8 +152,10 @@ _process_scopes: WeakKeyDictionary[asyncio.AbstractEventLoop, Scope] = WeakKeyDi
 
 
 async def supervise(main: Coroutine[Any, Any, T]) -> T:
-    """Run the main coroutine of a process. If a task fails in a scope that nobody has entered, cancel `main` and
-    raise the task's exception."""
+    """Run the main coroutine of a process.
+
+    If a task fails in a scope that was never entered, cancel `main` and raise the task's exception.
+    """
     loop = asyncio.get_running_loop()
     async with Scope("process") as scope:
         _process_scopes[loop] = scope

@@ -10,9 +10,11 @@ T = TypeVar("T")
 
 
 class Threads:
-    """Runs blocking calls in the event loop's thread pool, at most `at_once` at a time. A call that hangs keeps its
-    thread even after its caller has given up; the pool is small, and the projector and the writer of checkpoints need
-    it, too."""
+    """Runs blocking calls in the event loop's thread pool, at most `at_once` at a time.
+
+    The limit matters because a call that hangs keeps its thread even after its caller has given up. The pool is
+    small, and the projector and the checkpoint writer need it too.
+    """
 
     def __init__(self, at_once: int) -> None:
         self._room = asyncio.Semaphore(at_once)

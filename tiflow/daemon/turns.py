@@ -8,7 +8,7 @@ TURNS_MAX = 8  #: per iteration; a turn is a read or write of gRPC, which takes 
 
 
 class Turns:
-    """Makes calls in order: at once if there are few, else in later iterations."""
+    """Runs callbacks in order: immediately if there are few, and otherwise in later iterations of the loop."""
 
     def __init__(self, turns_max: int = TURNS_MAX) -> None:
         self._left = self._turns_max = turns_max

@@ -1,4 +1,4 @@
-"""tiflow as the backend of Django's tasks API, and starting calls when a transaction commits.
+"""Django integration: a backend for Django's tasks API, and a way to start calls when a transaction commits.
 
 The backend needs Django 6, or Django 5.2 with the package django-tasks::
 
@@ -8,7 +8,7 @@ Database connections need no setup: worker processes close them between calls as
 """
 
 # tasks_api     the classes of Django 6 or of the backport
-# backend       `Backend`, which turns each Django task into a task of tiflow, and reads jobs as task results
+# backend       `Backend`, which turns each Django task into a tiflow task, and reads jobs as task results
 # commit        `start_on_commit`
 
 from typing import TYPE_CHECKING, Any

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_OPTIONS = "tiflow_options"  #: the attribute in which `options` leaves them on a function
+_OPTIONS = "tiflow_options"  #: the function attribute in which `options` stores the options
 _SET_BY_DJANGO = {
     "priority": "write @task(priority=...)",
     "delay": "write task.using(run_after=...)",
@@ -51,7 +51,7 @@ _STATUSES = {
 
 
 def options(**given: Unpack[Options]) -> Callable[[F], F]:
-    """Give a Django task options of tiflow. Other backends ignore them.
+    """Set tiflow options on a Django task. Other backends ignore them.
 
     Example::
 
@@ -93,9 +93,9 @@ class DjangoTask(tasks_api.Task):  # type: ignore[misc]
 
 
 class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
-    """Runs Django's tasks on the cluster, as functions of the app that TIFLOW_APP names.
+    """Runs Django's tasks on the cluster, as functions of the app named by TIFLOW_APP.
 
-    ``OPTIONS`` may have ``queues``, which gives all calls in a queue options of tiflow, for example
+    ``OPTIONS`` may contain ``queues``, which sets tiflow options for all calls in a queue, for example
     ``{"queues": {"video": {"selectors": ["gpu"]}}}``.
     """
 
@@ -125,12 +125,12 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             raise tasks_api.InvalidTask(f"{task.name} and its queue {task.queue_name} both set {name}; remove one")
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Start a job, and return its result. A majority of the masters has the job on disk when this returns.
+        """Start a job, and return its task result. When this returns, a majority of the masters has the job on disk.
 
         Raises:
             ImproperlyConfigured: TIFLOW_APP is not set.
             NotFound: The app or the task is not deployed.
-            InvalidArgument: The arguments do not fit the function, or have more than 64 KiB.
+            InvalidArgument: The arguments do not match the function's signature, or exceed 64 KiB.
         """
         return self.prepare(task, args, kwargs, None)()
 
@@ -177,7 +177,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
         return given | {"labels": {**own, **given.get("labels", {}), **labels}}
 
     def get_result(self, result_id: str) -> Any:
-        """Read a job as a task result. `errors` has only the error of the last attempt.
+        """Read a job as a task result. `errors` contains only the error of the last attempt.
 
         Raises:
             TaskResultDoesNotExist: There is no such job, or it was not enqueued by this backend.
@@ -205,7 +205,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             placed = {step.attempt: step for step in job.history().tasks if step.kind == "placed"}
             result.worker_ids.extend(step.executor for step in placed.values())
             _set(result, last_attempted_at=_time(max((step.at_ms for step in placed.values()), default=None)))
-        if info.state == "running" and not info.running:  # it waits for a retry
+        if info.state == "running" and not info.running:  # the job is waiting for a retry
             _set(result, status=TaskResultStatus.READY)
         if info.ended:
             (value,) = job.results(return_exceptions=True)
@@ -233,7 +233,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
 
 @functools.cache
 def _tiflow_task(function: Callable[..., Any], takes_context: bool) -> Task[..., Any]:
-    """Wrap the function of a Django task in one that passes the context and sends Django's signals."""
+    """Wrap a Django task's function in a tiflow task that passes the context and sends Django's signals."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
         with _attempt(function, args, kwargs) as result:
@@ -263,7 +263,7 @@ def _tiflow_task(function: Callable[..., Any], takes_context: bool) -> Task[...,
 
 @contextmanager
 def _attempt(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[Any]:
-    """Yield the result of the running attempt, as far as it is known without a request, and send its signals."""
+    """Yield the task result of the running attempt, built without asking the masters, and send Django's signals."""
     task, attempt, now = import_string(f"{function.__module__}.{function.__qualname__}"), current(), timezone.now()
     result = _new_result(
         task, attempt.job_id, [], {}, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now
@@ -284,7 +284,7 @@ def _attempt(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[
 
 
 def _arguments_of(job: "Job[Any]") -> tuple[list[Any], dict[str, Any]]:
-    """Raises NotFound."""
+    """Return the arguments with which a Django task was enqueued. Raises NotFound."""
     from tiflow.rpc import api
 
     match msgpack.decode(job._client._masters.call(api.GetArguments(job.id, job.uid)) or b"\x90"):

@@ -1,4 +1,4 @@
-"""`start_on_commit`."""
+"""`start_on_commit`, which starts a call once a database transaction has committed."""
 
 import pickle
 import uuid
@@ -17,17 +17,17 @@ def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
     """Start a call when the current transaction of the default database commits, or now if there is none.
 
     Nothing starts if the transaction is rolled back. The arguments are checked and copied now, so that a mistake
-    still rolls the transaction back. Errors of the cluster are raised after the commit, and a process that dies just
-    after the commit starts nothing. So store the returned id in the same transaction if the call must never be lost.
+    still rolls the transaction back. Cluster errors are raised after the commit, and a process that dies just after
+    the commit starts nothing. If the call must never be lost, store the returned id in the same transaction.
 
     Args:
-        task: A task or a workflow of tiflow, or a Django task whose backend is `Backend`.
+        task: A tiflow task or workflow, or a Django task whose backend is `Backend`.
 
     Returns:
         The id that the job will have. With the option `unique`, the call may join a job with another id instead.
 
     Raises:
-        InvalidArgument: The arguments do not fit the function, or cannot be pickled.
+        InvalidArgument: The arguments do not match the function's signature, or cannot be pickled.
         TypeError: `task` is not a task, or an argument of a Django task is not a JSON value.
     """
     id = uuid.uuid4().hex

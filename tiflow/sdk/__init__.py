@@ -1,1 +1,1 @@
-"""What user code imports, in clients and in worker processes: tasks, workflows and the functions that wait."""
+"""The API that user code imports, in clients and in worker processes: tasks, workflows and functions that wait."""

@@ -12,15 +12,16 @@ from tiflow.python.running import CurrentAttempt
 from tiflow.python.scheduled import scheduled_at
 from tiflow.spec.keys import derive_key
 
-#: during a plain call of a task outside the cluster: its description, once the task has asked for it
+#: describes a plain call of a task outside the cluster; created when the task first calls `current`
 _local_call: ContextVar[list[CurrentAttempt] | None] = ContextVar("local_call", default=None)
 
 
 def current() -> CurrentAttempt:
-    """Describe the attempt in which this code runs, also in threads and asyncio tasks that the attempt has started.
+    """Return a description of the attempt that is running this code.
 
-    A plain call of a task inside another task is a part of the outer attempt. Outside the cluster, each call of a
-    task is a first attempt with a new key.
+    This also works in threads and asyncio tasks that the attempt has started. A plain call of a task inside another
+    task is part of the outer attempt. Outside the cluster, each call of a task counts as a first attempt with a new
+    key.
     """
     if (attempt := running.current()) is not None:
         return attempt

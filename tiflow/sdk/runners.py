@@ -1,4 +1,4 @@
-"""Chooses the runner of a call."""
+"""Chooses what runs a call: the current workflow's replay, or the client."""
 
 from tiflow.python.runner import Runner, replay_runner
 

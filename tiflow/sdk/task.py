@@ -1,4 +1,4 @@
-"""The decorator `tiflow.task`. Workers import this module with the user's, so it must not load the client."""
+"""The `tiflow.task` decorator. Workers import this module along with user code, so it must not load the client."""
 
 import functools
 import inspect
@@ -30,13 +30,13 @@ P = ParamSpec("P")
 R = TypeVar("R")
 V = TypeVar("V")  #: the value of an `async def` function, whose calls return a coroutine
 
-_CONTAINERS = (list, tuple, range, dict, set, frozenset)  #: iterating over these runs no code of the user
+_CONTAINERS = (list, tuple, range, dict, set, frozenset)  #: iterating over these runs no user code
 
 
 class Task(Function, Generic[P, R]):
-    """A function that can also run on the cluster, as `tiflow.task` returns it.
+    """A function that can run on the cluster. Created by `tiflow.task`.
 
-    Futures, jobs and references among the arguments arrive as their values, also inside of lists and objects.
+    Futures, jobs and references in the arguments are replaced by their values, even inside lists and objects.
     """
 
     __slots__ = ()
@@ -44,15 +44,15 @@ class Task(Function, Generic[P, R]):
     def __init__(self, function: Callable[P, R] | str, options: Options) -> None:
         super().__init__(function, options)
         given = check_options({**self.explicit_options, **options}, TASK)
-        KeyReader(self, given)  # these checks report mistakes at the line that has them
+        KeyReader(self, given)  # check now, so that errors point to the line with the mistake
         if "calls_per_worker" in self.explicit_options and not isinstance(self.function, str):
             check_async(self.__name__, self.function, InvalidArgument)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run the function in this process, without its options. In a workflow, the call is a recorded step.
+        """Run the function in this process, ignoring its options. In a workflow, the call is a recorded step.
 
         Raises:
-            FailedPrecondition: The caller is another task, and the call would escape a limit.
+            FailedPrecondition: The caller is another task, and the call would bypass a limit.
         """
         runner = replay_runner()
         if runner is not None:
@@ -73,9 +73,10 @@ class Task(Function, Generic[P, R]):
     @overload
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
     def submit(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Run the function on the cluster, and return a future. The call ends with this process or workflow.
+        """Run the function on the cluster, and return a future.
 
-        This method does not wait for the network. The errors of the cluster are raised by the future.
+        The call is stopped when the calling process or workflow ends; use `start` for work that must outlive it. This
+        method does not wait for the network. Cluster errors are raised by the future.
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
@@ -93,8 +94,9 @@ class Task(Function, Generic[P, R]):
     def map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> list[Future[Any]]:
         """Submit a call for each item of the iterables, and return the futures in order.
 
-        Each call also gets `kwargs`. Raises ValueError if the iterables differ in length, and otherwise as `submit`.
-        After an error, also one of an iterator, the calls that were submitted are stopped; some may have run.
+        `kwargs` are passed to every call. Raises ValueError if the iterables differ in length, and otherwise the same
+        errors as `submit`. After any error, including one raised by an iterator, the calls submitted so far are
+        stopped. Some of them may already have run.
         """
         check_iterables("map", iterables)
         calls = ((row, kwargs) for row in zip(*iterables, strict=True))
@@ -107,10 +109,10 @@ class Task(Function, Generic[P, R]):
     @overload
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]": ...
     def start(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Start a job that makes this call, and return the `Job`. The job does not need this process.
+        """Start a job that makes this call, and return the `Job`. The job keeps running if this process exits.
 
-        A majority of the masters has the job on disk when this method returns. With TIFLOW_APP, the function
-        is called by name, like the functions that `Client.function` returns.
+        When this method returns, a majority of the masters has the job on disk. If TIFLOW_APP is set, the deployed
+        function is called by name, as with `Client.function`.
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
@@ -136,15 +138,16 @@ class Task(Function, Generic[P, R]):
     def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Any:
         """Start a job that makes a call for each item of the iterables, and return the `Job`.
 
-        Each call also gets `kwargs`. Raises ValueError if the iterables differ in length, and otherwise as `start`.
+        `kwargs` are passed to every call. Raises ValueError if the iterables differ in length, and otherwise the same
+        errors as `start`.
         """
         check_iterables("start_map", iterables)
         return self._runner().start_map(self, iterables, kwargs)
 
     def options(self, **options: Unpack[Options]) -> Self:
-        """Return the same function with other options, as in ``fetch.options(priority=90).submit(url)``.
+        """Return a copy of the task with other options, as in ``fetch.options(priority=90).submit(url)``.
 
-        None restores the default of an option.
+        Pass None to restore the default of an option.
         """
         if "retries" in options and options["retries"] is None:
             options = dict.fromkeys(NEED_RETRIES) | options  # type: ignore[assignment]
@@ -192,8 +195,9 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
             pages = tiflow.gather(fetch.map(urls))
 
     Args:
-        function: A function, also an `async def` one, or ``"module:function"``, which only the workers import. Other
-            decorators belong below this one. A task keeps the options that `options` does not replace.
+        function: A regular or `async def` function, or a ``"module:function"`` string that only the workers
+            import. Put other decorators below this one. If `function` is already a task, it keeps the options
+            that are not overridden.
         options: See `Options`.
 
     Raises:
@@ -204,7 +208,7 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
         return functools.partial(task, **options)
     if inspect.isclass(function) or not (callable(function) or isinstance(function, str)):
         raise TypeError(
-            f"tiflow.task needs a function, got {function!r:.80}; options have names, as in @tiflow.task(retries=3)"
+            f"tiflow.task needs a function, got {function!r:.80}; pass options by name, as in @tiflow.task(retries=3)"
         )
     if wraps_workflow(function):
         name = name_of(function)

@@ -38,7 +38,7 @@ def as_completed(
         progress: Show a progress bar in a notebook, or on stderr if that is a terminal.
 
     Raises:
-        TimeoutError: The time is up. The calls and jobs continue.
+        TimeoutError: The timeout has expired. The calls and jobs keep running.
     """
     with closing(_completed(_checked(futures), timeout, progress=progress)) as ended:
         del futures  # so that each result is freed when the caller is done with it
@@ -49,7 +49,7 @@ def as_completed(
 def wait(futures: Iterable[W], timeout: Timeout = None, return_when: str = standard.ALL_COMPLETED) -> Waited[W]:
     """Wait for futures and jobs like `concurrent.futures.wait`, and return the sets `done` and `not_done`.
 
-    `timeout` is as for `as_completed`, but raises no error.
+    `timeout` takes the same values as in `as_completed`, but no error is raised when it expires.
     """
     if return_when not in _CONDITIONS:
         raise ValueError(f"return_when = {return_when!r}: must be one of {', '.join(_CONDITIONS)}")
@@ -82,9 +82,9 @@ def gather(
 ) -> list[Any]:
     """Return the results of futures and jobs, in order.
 
-    The first exception is raised, unless `return_exceptions` puts it into the list. A script gets it at once, and a
-    workflow when all steps have ended. The other arguments are as for `as_completed`. In a coroutine, use
-    ``await asyncio.gather(*futures)``.
+    The first exception is raised, unless `return_exceptions` is true, in which case exceptions are returned in the
+    list. In a script the exception is raised immediately, and in a workflow once all steps have ended. The other
+    arguments are the same as for `as_completed`. In a coroutine, use ``await asyncio.gather(*futures)``.
     """
     ordered, outcomes = _checked(futures), {}
     in_script = replay_runner() is None
@@ -122,12 +122,12 @@ def _completed(
             yield left.pop(future), future
     finally:
         for future, one in left.items():
-            if future is not one:  # this ends the wait for a job, and not the job
+            if future is not one:  # this cancels the wait for a job, not the job itself
                 future.cancel()
 
 
 def _in_time(left: dict[Any, Any], timeout_s: float | None) -> Iterator[standard.Future[Any]]:
-    """A job that has ended counts as done even if the timeout is too short for asking the masters.
+    """Yield the futures as they complete. A job that has ended counts as done, however short the timeout is.
 
     The caller removes the yielded futures from `left`.
     """
@@ -182,7 +182,7 @@ def _with_progress(
 
 
 def _has_failed(future: standard.Future[Any]) -> bool:
-    """In a script, this does not count as retrieving the exception."""
+    """Whether the future has an exception. In a script, this does not count as retrieving the exception."""
     if replay_runner() is not None:
         return future.exception() is not None
     return standard.Future.exception(future) is not None

@@ -1,4 +1,4 @@
-"""The decorator `tiflow.workflow`, and what its functions can wait for."""
+"""The `tiflow.workflow` decorator, and the timers, signals and other steps that workflows can use."""
 
 import functools
 import inspect
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class Workflow(Function, Generic[P, T]):
-    """A function whose steps the cluster records, as `tiflow.workflow` returns it."""
+    """A function whose steps the cluster records. Created by `tiflow.workflow`."""
 
     __slots__ = ()
     is_workflow = True
@@ -44,10 +44,13 @@ class Workflow(Function, Generic[P, T]):
     def __init__(self, function: Callable[P, T], options: Mapping[str, Any]) -> None:
         super().__init__(function, options)
         given = check_options({**self.explicit_options, **options}, DEPLOY)
-        KeyReader(self, given)  # these checks report mistakes at the line that has them
+        KeyReader(self, given)  # check now, so that errors point to the line with the mistake
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run the function in this process, without its options. In another workflow, it takes steps for that one."""
+        """Run the function in this process, ignoring its options.
+
+        If another workflow calls it, its steps are recorded as steps of that workflow.
+        """
         has_own_job = is_callee(self)
         check_plain_call(self)
         reset = in_plain_workflow.set(workflow_runner.get() is None)
@@ -64,9 +67,9 @@ class Workflow(Function, Generic[P, T]):
             in_plain_workflow.reset(reset)
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
-        """Start a job on the cluster, and return it. The job does not need this process.
+        """Start a job on the cluster, and return it. The job keeps running if this process exits.
 
-        In a workflow, this is a step that starts the job once, and the returned object has only the job's `id`.
+        In a workflow, this is a step that starts the job once, and the returned object provides only the job's `id`.
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
@@ -97,7 +100,7 @@ class Workflow(Function, Generic[P, T]):
         return future
 
     def options(self, **options: Unpack[Options]) -> "Workflow[P, T]":
-        """Return the same function with other options, as in ``order.options(id="order-42").start(42)``."""
+        """Return a copy of the workflow with other options, as in ``order.options(id="order-42").start(42)``."""
         return Workflow(self, options)
 
     def _replay(self) -> Any:
@@ -116,10 +119,11 @@ def workflow(function: Callable[P, T], /, **options: Unpack[Options]) -> Workflo
 @overload
 def workflow(**options: Unpack[Options]) -> Callable[[Callable[P, T]], Workflow[P, T]]: ...
 def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Options]) -> Any:
-    """Make a function a `Workflow`. Calling it still runs it here.
+    """Turn a function into a `Workflow`. Calling it directly still runs it in this process.
 
-    The cluster records the outcome of each task that the job calls or submits. After a crash or a wait, the function
-    runs again from its top, and gets the recorded outcomes instead. So it must take the same steps each time.
+    The cluster records the outcome of each task that the workflow calls or submits. After a crash or a wait, the
+    function runs again from the top, and receives the recorded outcomes instead of rerunning the tasks. It must
+    therefore take the same steps each time.
 
     Example::
 
@@ -133,7 +137,7 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
             order.start("book")
 
     Args:
-        function: A function without `async` and `yield`. Other decorators belong below this one.
+        function: A regular function, neither `async` nor a generator. Put other decorators below this one.
         options: See `Options`.
 
     Raises:
@@ -143,7 +147,9 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
     if function is None:
         return functools.partial(workflow, **options)
     if not inspect.isfunction(function):
-        raise TypeError(f"tiflow.workflow needs a function, got {function!r:.80}; options have names, as in cron=...")
+        raise TypeError(
+            f"tiflow.workflow needs a function, got {function!r:.80}; pass options by name, as in cron=..."
+        )
     if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
         raise TypeError(
             f"{function.__name__}: a workflow cannot have `async` or `yield`, because its steps need a fixed order; "
@@ -152,22 +158,22 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
 
     if _defines_class(inspect.unwrap(function).__code__):
         raise TypeError(
-            f"{function.__name__}: a workflow cannot define a class, because each replay makes another one, which "
-            "recorded values do not have; move it to the top of the module"
+            f"{function.__name__}: a workflow cannot define a class, because each replay would create a new class "
+            "that recorded values are not instances of; move it to the top of the module"
         )
     return Workflow(function, options)
 
 
 def _defines_class(code: CodeType) -> bool:
-    """The body of a class is the only inner code that does not get new locals."""
+    """Whether the code defines a class. A class body is the only nested code that does not get new locals."""
     inner = (one for one in code.co_consts if isinstance(one, CodeType))
     return any(not one.co_flags & inspect.CO_NEWLOCALS for one in inner)
 
 
 def sleep(duration: float | str | timedelta | datetime) -> None:
-    """Wait for seconds, a duration such as ``"3d"``, or until a time with a time zone.
+    """Wait for a number of seconds, for a duration such as ``"3d"``, or until a timezone-aware datetime.
 
-    In a workflow this is a step, during which the job has no process. Elsewhere it is `time.sleep`.
+    In a workflow this is a step, and the job occupies no process while it waits. Elsewhere it is `time.sleep`.
 
     Raises:
         InvalidArgument: The duration is invalid, or longer than ten years.
@@ -195,8 +201,8 @@ def timer(duration: float | str | timedelta | datetime) -> "Future[None]":
 def continue_as_new(*args: Any, **kwargs: Any) -> Never:
     """Run the workflow again with these arguments and without its recorded steps, so that it can loop forever.
 
-    This waits for the calls and children of the workflow, and then leaves the function as `sys.exit` does. The job
-    keeps its id and the signals that it has not received. The steps of each round have new keys.
+    This waits for the workflow's calls and children, and then exits the function, like `sys.exit`. The job keeps its
+    id and any signals that it has not received yet. The steps of each round get new idempotency keys.
 
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
@@ -235,8 +241,8 @@ def now() -> datetime:
 def uuid() -> UUID:
     """Return a new unique id.
 
-    In a workflow this is a step. The id is made from the key of that step, so it is the same in each replay and after
-    a restore, and must not be used as a secret. Elsewhere this is `uuid.uuid4`.
+    In a workflow this is a step. The id is derived from the step's key, so it is the same in each replay and after a
+    restore. Do not use it as a secret. Elsewhere this is `uuid.uuid4`.
     """
     runner = replay_runner()
     if runner is None:

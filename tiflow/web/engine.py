@@ -22,7 +22,7 @@ _THEIR_STATES: dict[str, str] = {state: state.title() for state in STATES}
 _THEIR_STATES |= {"waiting": "Created", "succeeded": "Finished"}
 OUR_STATES = {theirs: ours for ours, theirs in _THEIR_STATES.items()}
 TOML_STEPS_MAX = 1_000_000
-#: The engine's clients send these in the query or the body, often with made-up values, so they choose no project.
+#: The engine's clients send these fields, often with made-up values, so the fields do not select a project.
 TENANT_FIELDS = ("tenant_id", "project_id", "tenantId", "projectId")
 #: keys of a FakeJob that have no effect here: jobs are named by their id, and there is no etcd to watch
 _UNUSED_FAKE_KEYS = ("job-name", "etcd-watch-enable", "etcd-endpoints", "etcd-watch-prefix", "etcd-start-revision")
@@ -35,7 +35,7 @@ class EngineSelector(Parameters, frozen=True):
 
 
 class EngineJob(Parameters, frozen=True):
-    """A long-running job as the TiDB tiflow engine takes it. `config` is JSON or TOML, in base64."""
+    """A long-running job in the format of the TiDB tiflow engine. `config` is base64-encoded JSON or TOML."""
 
     type: str
     config: bytes
@@ -50,8 +50,8 @@ class JobError(Struct, frozen=True):
 
 
 class Job(JobInfo, frozen=True):
-    """A job. `config`, `selectors` and `spec` are filled only with `include_config`. A job of the type FakeJob has
-    the states of the TiDB tiflow engine, such as Created, Running and Finished."""
+    """A job. `config`, `selectors` and `spec` are filled in only with `include_config`. A job of type FakeJob uses
+    the state names of the TiDB tiflow engine, such as Created, Running and Finished."""
 
     error: JobError | None = None  # type: ignore[assignment]
     spec: dict[str, Any] | None = None  # type: ignore[assignment]
@@ -83,12 +83,15 @@ def job_view(info: JobInfo) -> Job:
     members = tuple(map(_as_json, info.members))
     more: dict[str, Any] = {
         "type": _THEIR_TYPES.get(info.type, info.type),
-        "error": JobError("JOB_FAILED" if info.state == "failed" else "TASK_FAILED", info.error)
-        if info.error
-        else None,
+        "error": None,
         "members": members,
-        "detail": json.encode(members[0].status) if members else b"",
+        "detail": b"",
     }
+    if info.error:
+        code = "JOB_FAILED" if info.state == "failed" else "TASK_FAILED"
+        more["error"] = JobError(code, info.error)
+    if members:
+        more["detail"] = json.encode(members[0].status)
     if info.type in _THEIR_TYPES:
         more["state"] = _THEIR_STATES.get(info.state, info.state)
     if info.spec is not None:
@@ -105,7 +108,9 @@ def job_view(info: JobInfo) -> Job:
 
 
 def executor_view(info: ExecutorInfo, without_leader: bool = False) -> Executor:
-    return Executor(**asdict(stale.without_leader(info) if without_leader else info), id=info.uid)
+    if without_leader:
+        info = stale.without_leader(info)
+    return Executor(**asdict(info), id=info.uid)
 
 
 def master_view(info: MasterInfo) -> Master:
@@ -113,11 +118,11 @@ def master_view(info: MasterInfo) -> Master:
 
 
 def spec_of(job: EngineJob) -> JobSpec:
-    """Raises InvalidArgument."""
+    """Convert a job in the engine's format to a spec. Raises InvalidArgument."""
     is_json = job.config.lstrip().startswith(b"{")
     if not is_json:
         _check_toml_size(job.config)
-    elif has_too_many_values(job.config):  # base64 has hidden them from the check of the body
+    elif has_too_many_values(job.config):  # base64 hid these values from the check of the body
         raise InvalidArgument(f"config: must have at most {BODY_VALUES_MAX} values")
     try:
         config = json.decode(job.config) if is_json else tomllib.loads(job.config.decode())
@@ -146,16 +151,21 @@ def _fake_config(theirs: dict[str, Any]) -> dict[str, Any]:
 
 
 def _check_toml_size(data: bytes) -> None:
-    """tomllib copies the whole path for each part of a dotted key, so a key of 100 KB would take 10 GB."""
-    if (values := sum(map(data.count, b",[{.\n"))) > BODY_VALUES_MAX:
+    """Refuse TOML that is too expensive to parse.
+
+    tomllib copies the whole path for each part of a dotted key, so a key of 100 KB would take 10 GB.
+    """
+    values = sum(map(data.count, b",[{.\n"))
+    if values > BODY_VALUES_MAX:
         raise InvalidArgument(f"config: must have at most {BODY_VALUES_MAX} values, lines and dots; use JSON")
-    if values * (dots := max(line.count(b".") for line in data.split(b"\n"))) > TOML_STEPS_MAX:
+    dots = max(line.count(b".") for line in data.split(b"\n"))
+    if values * dots > TOML_STEPS_MAX:
         raise InvalidArgument(f"config: has a line with {dots} dots, which is too many; split it, or use JSON")
 
 
 def _as_json(member: MemberInfo) -> MemberInfo:
     try:
         json.encode(member.status)
-    except (TypeError, ValueError, RecursionError) as error:  # msgpack has more types
+    except (TypeError, ValueError, RecursionError) as error:  # msgpack supports types that JSON does not
         return replace(member, status={"unreadable": str(error)})
     return member

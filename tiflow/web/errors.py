@@ -17,7 +17,7 @@ class Error(Struct, frozen=True):
     code: str
     message: str
     request_id: str
-    job_id: str | UnsetType = UNSET  #: of a start that may have succeeded
+    job_id: str | UnsetType = UNSET  #: set if the request may have started this job
 
 
 class TooLarge(InvalidArgument):

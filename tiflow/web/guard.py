@@ -1,7 +1,8 @@
 """Checks every request before it reaches a route.
 
-A browser sends requests for any page that its user opens, also to addresses that only this user can reach. The checks
-follow the OWASP "Cross-Site Request Forgery Prevention Cheat Sheet"; that of the host prevents DNS rebinding.
+Any page that a user opens can make the browser send requests, even to addresses that only this user can reach. The
+checks follow the OWASP "Cross-Site Request Forgery Prevention Cheat Sheet". The check of the Host header prevents DNS
+rebinding.
 """
 
 import os
@@ -15,10 +16,10 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from tiflow.errors import PermissionDenied, TiflowError
 from tiflow.web.errors import NotJson, error_response, request_id
 
-ANY_HOST_PATHS = ("/healthz", "/readyz", "/metrics")  #: for probes and Prometheus, which use any name
+ANY_HOST_PATHS = ("/healthz", "/readyz", "/metrics")  #: probes and Prometheus may use any host name
 PAGES = ("/", "/docs")  #: the only documents that may run scripts
 _PAGE_POLICY = b"default-src 'self'; base-uri 'none'; form-action 'none'; object-src 'none'; frame-ancestors 'none'"
-#: `sandbox` gives a page of a job master an origin of its own, so that it cannot call the API as its reader
+#: `sandbox` gives a job master's page a separate origin, so that the page cannot call the API as the viewer
 _POLICY = b"sandbox; frame-ancestors 'none'"
 _ADDED_HEADERS = ((b"x-content-type-options", b"nosniff"), (b"cross-origin-resource-policy", b"same-origin"))
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::[0-9]*)?")
@@ -76,7 +77,7 @@ def _check_change(headers: Headers) -> None:
         for value in headers.getlist(name):
             if value.lower() not in allowed:
                 raise PermissionDenied(
-                    f"{name} = {value[:100]!r}: pages of other sites may not change anything; a proxy must pass on "
+                    f"{name} = {value[:100]!r}: pages of other sites may not change anything; a proxy must forward "
                     "the Host header"
                 )
     if "transfer-encoding" in headers or headers.get("content-length", "").strip("0"):
@@ -87,7 +88,8 @@ def _check_content_type(headers: Headers) -> None:
     """Refuse what an HTML form can send, because old browsers submit forms without an Origin header.
 
     A form always sends a Content-Type, and cannot send a token. A script can leave out the Content-Type, but the
-    browser then adds Origin. Cookies and certificates do not count as a token here: a browser adds them by itself.
+    browser then adds Origin. Cookies and certificates do not count as a token here: a browser adds them
+    automatically.
     """
     given = headers.get("content-type", "")
     kind = given.partition(";")[0].strip().lower()

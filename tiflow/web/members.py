@@ -3,8 +3,8 @@
 
 Requests to /api/v1/jobs/{id}/… go to the job master too, except for reserved names.
 
-Any master can serve these requests: its own copy of the state contains the executor of each member. If a member has
-just moved, the answer is 503 for a moment, as if the member were not running.
+Any master can serve these requests, because its own copy of the state records the executor of each member. If a
+member has just moved, the response is 503 for a moment, as if the member were not running.
 """
 
 from collections.abc import Callable
@@ -27,8 +27,8 @@ from tiflow.web.route import read_body
 ANSWER_TIMEOUT_S: Final = 30.0
 HEADERS_MAX: Final = 64
 METHODS: Final = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"]
-#: headers that are not forwarded: they concern a single connection (RFC 9110, 7.6.1), are set again, are secret,
-#: or would let other sites in
+#: Headers that are not forwarded, because they concern a single connection (RFC 9110, 7.6.1), are set again, are
+#: secret, or would grant access to other sites.
 _SKIP = frozenset(
     {
         "access-control-allow-origin",

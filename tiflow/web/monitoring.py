@@ -1,4 +1,4 @@
-"""The routes for probes and Prometheus, of masters and of executors, and the metrics of HTTP requests."""
+"""The probe and Prometheus routes of masters and executors, and the metrics for HTTP requests."""
 
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping
@@ -45,7 +45,7 @@ class HttpMetrics:
         self._seconds: defaultdict[str, Histogram] = defaultdict(Histogram)
 
     def middleware(self, app: ASGIApp) -> ASGIApp:
-        """Wrap an application. A request counts when its response starts, because a stream may last for days."""
+        """Wrap an application. A request is counted when its response starts, because a stream may last for days."""
 
         async def measured(scope: Scope, receive: Receive, send: Send) -> None:
             began_s, counted = perf_counter(), scope["type"] != "http"

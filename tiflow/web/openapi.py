@@ -26,8 +26,8 @@ _EXAMPLES = {
     "TokenSettings": {"name": "nightly", "role": "submitter", "ttl_ms": 86_400_000},
 }
 _PROOFS = {
-    "token": {"type": "http", "scheme": "bearer", "description": "`tiflow token create` prints one."},
-    "certificate": {"type": "mutualTLS", "description": "`tiflow cert issue` creates one."},
+    "token": {"type": "http", "scheme": "bearer", "description": "A token from `tiflow token create`."},
+    "certificate": {"type": "mutualTLS", "description": "A certificate from `tiflow cert issue`."},
 }
 _KEY = {
     "name": "Idempotency-Key",
@@ -67,7 +67,7 @@ def document() -> dict[str, Any]:
 
 
 def _spell_out_arrays(node: object) -> None:
-    """Give each array a schema in `items`. It may be missing or false, but generators of clients refuse that."""
+    """Give each array an `items` schema. OpenAPI allows it to be missing or false, but client generators do not."""
     if isinstance(node, dict):
         if node.get("type") == "array" and not node.get("items"):
             node["items"] = {}  # tuples also have maxItems
@@ -108,7 +108,8 @@ def _operation(route: RestRoute, query: dict[str, Any], schema_of: dict[Any, Any
             for status, kind in answers.items()
         },
     }
-    if schemas := [schema_of[kind] for kind in bodies(route)]:
+    schemas = [schema_of[kind] for kind in bodies(route)]
+    if schemas:
         schema = {"anyOf": schemas} if len(schemas) > 1 else schemas[0]
         required = route.converts_body or any(field.required for field in fields(route.body))
         operation["requestBody"] = {"required": required, **_content(schema)}
@@ -116,7 +117,9 @@ def _operation(route: RestRoute, query: dict[str, Any], schema_of: dict[Any, Any
 
 
 def _answer(kind: Any, schema_of: dict[Any, Any]) -> dict[str, Any]:
-    return {"content": {name: {} for name in kind}} if isinstance(kind, tuple) else _content(schema_of[kind])
+    if isinstance(kind, tuple):
+        return {"content": {name: {} for name in kind}}
+    return _content(schema_of[kind])
 
 
 def _content(schema: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """The panels that installed packages add to the page of a job.
 
-A panel is one JavaScript module. Its entry point has the name of a job type, and the value `PACKAGE:FILE`. A master
-only reads the file; it never imports the package.
+A panel is one JavaScript module. Its entry point is named after a job type, and has the value `PACKAGE:FILE`. A
+master only reads the file; it never imports the package.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""A row of the table of routes, and what all routes do: read their parameters, and encode their answer."""
+"""The definition of a REST route, and the steps that all routes share: parsing parameters and encoding responses."""
 
 import asyncio
 import hashlib
@@ -30,10 +30,10 @@ from tiflow.web.errors import TooLarge, error_response, request_id
 from tiflow.web.server import ABORT_AFTER, REQUEST_S
 
 T = TypeVar("T")
-Subscribe = Callable[[frozenset[str], int | None, Principal], AsyncGenerator[bytes, None]]  #: of `Feed`
+Subscribe = Callable[[frozenset[str], int | None, Principal], AsyncGenerator[bytes, None]]  #: see `Feed`
 
 PREFIX = "/api/v1/"
-CALLER = "tiflow.caller"  #: key in the scope of a request that has passed the gate
+CALLER = "tiflow.caller"  #: ASGI scope key for the caller, set once a request has passed the gate
 BODY_BYTES_MAX = 1 << 20
 BODY_VALUES_MAX = 50_000  #: commas and brackets in a body; decoding holds the GIL
 PAGE_SIZE, PAGE_SIZE_MAX = 100, 1_000
@@ -45,7 +45,7 @@ log = structlog.get_logger()
 
 
 class MasterApi(Protocol):
-    """What routes can use. Requests take the same way as those from gRPC."""
+    """The parts of a master that routes can use. Their requests follow the same path as gRPC requests."""
 
     subscribe: Subscribe
 
@@ -60,15 +60,15 @@ class MasterApi(Protocol):
         """Run expensive work in a thread."""
 
     async def next_turn(self) -> None:
-        """Wait before a slice of work, so that many streams delay the event loop no longer than one."""
+        """Wait before a slice of work, so that many streams delay the event loop no more than a single stream."""
 
 
 class ReplicaPosition(Struct, frozen=True):
-    """How current the copy of a master is."""
+    """How up to date a master's copy of the state is."""
 
     revision: int
-    leader: str  #: "": none
-    contact_ms: int | None  #: since it has heard from a leader; None: never
+    leader: str  #: empty if there is no leader
+    contact_ms: int | None  #: time since the master last heard from a leader; None: never
     is_leader: bool
 
     def headers(self) -> dict[str, str]:
@@ -89,8 +89,8 @@ class Empty(Struct, frozen=True):
 
 
 class Stream(Struct, frozen=True):
-    """An answer in parts. An error before the first part is a normal error; a later one breaks the connection.
-    Parts must be less than `server.REQUEST_S` apart, and may be empty."""
+    """A streamed response. An error before the first part becomes a normal error response, and a later error breaks
+    the connection. Parts must be less than `server.REQUEST_S` apart, and may be empty."""
 
     parts: AsyncGenerator[bytes, None]
     media_type: str
@@ -117,7 +117,7 @@ class Call(Struct):
     query: Any
     body: Any
     headers: Mapping[str, str]
-    without_leader: bool = False  #: whether a follower answers, which does not know sessions and members
+    without_leader: bool = False  #: whether a follower is answering; it knows no sessions or members
     may_be_stale: bool = False  #: whether the follower answers if the leader does not
     raw_body: bytes = b""
 
@@ -138,31 +138,33 @@ class Call(Struct):
             raise InvalidArgument("body: has a number that is too large; use one below 2^53") from None
 
     def token(self) -> str:
-        """Return a token that is the same for requests with the same key, path and caller. Without the caller, a
-        guessed key would return the job of another project."""
+        """Return an idempotency token that is the same for requests with the same key, path and caller.
+
+        The caller is included because a guessed key would otherwise return the job of another project.
+        """
         who = self.by.principal
-        owner = () if who.kind == UNVERIFIED else (who.name, who.projects)  # its name is only an address
+        owner = () if who.kind == UNVERIFIED else (who.name, who.projects)  # an unverified name is only an address
         return _digest([self.url_path, self.key, *owner]) if self.key else uuid4().hex
 
     def page_token(self, position: object) -> str:
         return urlsafe_b64encode(json.encode([self._filters(), position])).decode().rstrip("=")
 
     def position(self, kind: Any, first: T) -> T:
-        """Return what was given to `page_token`, which has the type `kind`; `first` on the first page."""
+        """Decode the position, of type `kind`, that was passed to `page_token`. Return `first` on the first page."""
         if not self.query.page_token:
             return first
         with suppress(ValueError, RecursionError):
             filters, position = json.decode(urlsafe_b64decode(self.query.page_token + "=="), type=tuple[str, kind])
             if filters == self._filters():
                 return position  # type: ignore[no-any-return]
-        raise InvalidArgument("page_token: is not one of this list with these filters; begin without it")
+        raise InvalidArgument("page_token: does not belong to this list and these filters; start again without it")
 
     def _filters(self) -> str:
         return _digest([self.url_path, replace(self.query, page_size=0, page_token="")])[:8]
 
 
 class RestRoute(Struct, frozen=True):
-    """The router, the OpenAPI document and the reference in the docs are made from these."""
+    """One REST route. The router, the OpenAPI document and the reference in the docs are generated from these."""
 
     method: str
     path: str  #: below PREFIX
@@ -170,15 +172,15 @@ class RestRoute(Struct, frozen=True):
     handler: Callable[[Call], Awaitable[Any]]
     answer: Any  #: a struct, or the media types of a `Stream` as a tuple
     query: type[Struct] = Parameters
-    body: Any = None  #: a struct, or a tuple of those that are possible
-    errors: tuple[int, ...] = ()  #: beyond those of all routes
+    body: Any = None  #: a struct, or a tuple of alternative structs
+    errors: tuple[int, ...] = ()  #: HTTP error statuses, in addition to the ones that every route can return
     takes_key: bool = False  #: whether it reads the header Idempotency-Key
     converts_body: bool = False  #: whether the handler gets the body as a dict, to give better errors
-    ignored: tuple[str, ...] = ()  #: names that the query and the body may have, without any effect
+    ignored: tuple[str, ...] = ()  #: names that the query and the body accept but ignore
 
     @property
     def role(self) -> str:
-        """The lowest role that may use it."""
+        """The lowest role that may use this route."""
         return RIGHTS[f"{self.method} {PREFIX}{self.path}"].role
 
     async def serve(self, master: MasterApi, request: Request, position: ReplicaPosition) -> Response:
@@ -266,7 +268,7 @@ def accepts_gzip(headers: Mapping[str, str]) -> bool:
 
 
 async def read_body(request: Request, bytes_max: int) -> bytes:
-    """Raises InvalidArgument."""
+    """Read a request body of at most `bytes_max` bytes. Raises InvalidArgument."""
     body = bytearray()
     try:
         async for chunk in request.stream():
@@ -274,7 +276,7 @@ async def read_body(request: Request, bytes_max: int) -> bytes:
             if len(body) > bytes_max:
                 raise TooLarge(f"body: must have at most {bytes_max} bytes")
     except ClientDisconnect:
-        raise InvalidArgument("body: the connection was closed before its end") from None
+        raise InvalidArgument("body: the connection was closed before the body was complete") from None
     return bytes(body)
 
 
@@ -283,15 +285,15 @@ def convert(given: dict[str, Any], kind: Any, *, strict: bool = True) -> Any:
     known = kind.__struct_encode_fields__
     for name in given:
         if name not in known:
-            raise InvalidArgument(
-                f"{name[:100]}: is not known; {suggest(name[:100], known) if known else 'remove it'}"
-            )
+            remedy = suggest(name[:100], known) if known else "remove it"
+            raise InvalidArgument(f"{name[:100]}: is not known; {remedy}")
     try:
         return msgspec.convert(given, kind, strict=strict)
     except msgspec.ValidationError as error:
         text, _, at = str(error).partition(" - at `$")
         name = at.strip(".`") or "body"
-        if text.startswith("Invalid enum value ") and (choices := _choices(kind, name)):
+        choices = _choices(kind, name) if text.startswith("Invalid enum value ") else []
+        if choices:
             wrong = text.removeprefix("Invalid enum value ")[:100]
             raise InvalidArgument(f"{name} = {wrong}: must be one of {', '.join(choices)}") from None
         value = f" = {given[name]!r:.100}" if name in given else ""
@@ -299,7 +301,7 @@ def convert(given: dict[str, Any], kind: Any, *, strict: bool = True) -> Any:
 
 
 def has_too_many_values(data: bytes) -> bool:
-    """Count the commas and brackets of JSON that are outside of strings."""
+    """Whether JSON has more than BODY_VALUES_MAX commas and brackets outside of strings."""
     if sum(map(data.count, b",[{")) <= BODY_VALUES_MAX:
         return False
     parts = data.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"', 2 * BODY_VALUES_MAX)

@@ -1,4 +1,4 @@
-"""Makes the routes of Starlette from the table of the REST API."""
+"""Builds the Starlette routes from the table of the REST API."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -36,7 +36,7 @@ def application(routes: list[routing.Route], gate: RouteGate) -> Starlette:
         if not isinstance(route, _OtherMethods):
             route.app = partial(gate, route.path_format, route.app)
     app = Starlette(routes=routes, exception_handlers={404: _no_route, 405: _no_route})
-    app.router.redirect_slashes = False  # behind a proxy, the address would be wrong
+    app.router.redirect_slashes = False  # behind a proxy, the redirect would point to the wrong address
     return app
 
 
@@ -61,7 +61,8 @@ def api_routes(
 
 async def _no_route(request: Request, error: Exception) -> Response:
     """Handle the errors 404 and 405 of Starlette."""
-    if allowed := (getattr(error, "headers", None) or {}).get("Allow"):
+    allowed = (getattr(error, "headers", None) or {}).get("Allow")
+    if allowed:
         return _wrong_method(request, allowed)
     return error_response(NotFound(f"path {request.scope['path'][:200]} not found; /openapi.json lists the routes"))
 

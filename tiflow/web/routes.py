@@ -1,4 +1,4 @@
-"""The table of the REST API. A method of `rpc.api` needs one row here, and each route one in `security.rights`."""
+"""The table of the REST API. Each method of `rpc.api` needs a row here, and each route one in `security.rights`."""
 
 from collections.abc import Callable
 from functools import cache
@@ -29,7 +29,7 @@ from tiflow.web.handlers import (
 )
 from tiflow.web.route import Call, Empty, Paging, Parameters, RestRoute
 
-#: by the reply of a method: the type of the answer, and the function that makes it
+#: maps a method's reply type to the response type and the function that converts the reply
 _VIEWS: dict[Any, tuple[Any, Callable[[Any], Any]]] = {
     JobInfo: (engine.Job, jobs.submitted),
     ExecutorInfo: (engine.Executor, engine.executor_view),
@@ -53,8 +53,11 @@ def direct(
     key: str = "",
     ignored: tuple[str, ...] = (),
 ) -> RestRoute:
-    """Return the route of a method. Its fields come from the path, and from the query (GET) or the body. With `key`,
-    the answer is an object that has the reply under this key."""
+    """Return a route that forwards a request to a method of `rpc.api`.
+
+    The request's fields come from the path, and from the query (GET) or the body. With `key`, the response is an
+    object that contains the reply under this key.
+    """
     own = {field.name for field in fields(kind)} & {"token", "token_at_ms"}
     given = [
         (one.name, one.type) if one.default is NODEFAULT else (one.name, one.type, one.default)
@@ -79,7 +82,7 @@ def direct(
 
 # fmt: off
 ROUTES = (
-    RestRoute("GET", "jobs", "List jobs, the newest first", jobs.list_jobs, jobs.Jobs, jobs.JobList,
+    RestRoute("GET", "jobs", "List jobs, newest first", jobs.list_jobs, jobs.Jobs, jobs.JobList,
               ignored=engine.TENANT_FIELDS),
     RestRoute("POST", "jobs", "Submit a job", jobs.submit_job, engine.Job, jobs.DryRun,
               (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True,
@@ -92,7 +95,7 @@ ROUTES = (
               errors=(409, 429), ignored=engine.TENANT_FIELDS),
     direct("POST", "jobs/{id}/cancel", "Cancel a job", api.CancelJob,
            ignored=("id", *engine.TENANT_FIELDS)),  # the engine's clients repeat the id in the body
-    direct("POST", "jobs/{id}/pause", "Stop placing the tasks of a job", api.PauseJob),
+    direct("POST", "jobs/{id}/pause", "Pause a job, so that it starts no new tasks", api.PauseJob),
     direct("POST", "jobs/{id}/resume", "Resume a paused job", api.ResumeJob),
     direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
     direct("POST", "jobs/{id}/upgrade", "Move a waiting workflow to the current version", api.UpgradeJob, (409, 429)),
@@ -113,7 +116,7 @@ ROUTES = (
               Paging),
     RestRoute("GET", "jobs/{id}/logs", "Read the output of a task", logs.get_logs,
               (downloads.TEXT, logs.EVENTS), logs.LogQuery, errors=(410,)),
-    direct("GET", "jobs/{id}/stack", "Show where a running Python task is", api.GetStack, (409,)),
+    direct("GET", "jobs/{id}/stack", "Get the stack of a running Python task", api.GetStack, (409,)),
     RestRoute("GET", "jobs/{id}/result", "Get a job with its result, or wait for it", functions.get_result,
               functions.JobWithResult, jobs.Wait),
     RestRoute("GET", "jobs/{id}/results", "Read results", results.get_results, (results.LINES,),
@@ -132,36 +135,36 @@ ROUTES = (
     RestRoute("POST", "schedules", "Create a schedule", jobs.put_schedule, ScheduleInfo,
               body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),
     direct("GET", "schedules/{name}", "Get a schedule and its next times", api.GetSchedule),
-    direct("GET", "schedules/{name}/grid", "Get the states of the steps of its runs", api.GetScheduleGrid),
+    direct("GET", "schedules/{name}/grid", "Get the step states of a schedule's runs", api.GetScheduleGrid),
     RestRoute("PUT", "schedules/{name}", "Create or replace a schedule, keeping its runs", jobs.put_schedule,
               ScheduleInfo, body=jobs.ScheduleSettings, errors=(409, 429), converts_body=True),
     direct("DELETE", "schedules/{name}", "Delete a schedule, but not its runs", api.DeleteSchedule),
     direct("POST", "schedules/{name}/pause", "Pause a schedule", api.PauseSchedule),
     direct("POST", "schedules/{name}/resume", "Resume a schedule", api.ResumeSchedule),
     direct("POST", "schedules/{name}/trigger", "Start a run now", api.TriggerSchedule, (409, 429)),
-    direct("POST", "schedules/{name}/backfill", "Start the runs for past times", api.StartBackfill, (409,)),
+    direct("POST", "schedules/{name}/backfill", "Run a schedule for past dates", api.StartBackfill, (409,)),
     direct("DELETE", "schedules/{name}/backfill", "Stop a backfill, but not its runs", api.StopBackfill),
 
-    direct("GET", "limits", "List limits and their use", api.ListLimits, key="limits"),
+    direct("GET", "limits", "List limits and their usage", api.ListLimits, key="limits"),
     direct("POST", "limits", "Change, pause, resume or reset a limit", api.SetLimit, (404, 429)),
 
     direct("GET", "projects", "List projects", api.ListProjects, key="projects"),
     RestRoute("GET", "projects/{name}", "Get the quotas of a project", cluster.get_project, ProjectInfo),
     direct("PUT", "projects/{name}", "Create or change a project", api.SetProject, (429,)),
-    direct("DELETE", "projects/{name}", "Delete a project and all that it owns", api.DeleteProject, (409,)),
+    direct("DELETE", "projects/{name}", "Delete a project and everything in it", api.DeleteProject, (409,)),
 
     RestRoute("GET", "executors", "List executors", cluster.list_executors, cluster.Executors,
               cluster.ExecutorFilter),
     RestRoute("POST", "executors/register", "Not supported", cluster.register_executor, None, errors=(501,),
               converts_body=True),
     RestRoute("GET", "executors/{name}", "Get an executor", cluster.get_executor, engine.Executor),
-    RestRoute("GET", "executors/{name}/tasks", "List the tasks that are placed there", attempts.list_placed,
+    RestRoute("GET", "executors/{name}/tasks", "List the tasks on an executor", attempts.list_placed,
               attempts.PlacedTasks, Paging),
-    RestRoute("GET", "executors/{name}/log", "Read the end of its own log", downloads.executor_log,
+    RestRoute("GET", "executors/{name}/log", "Read the end of an executor's log", downloads.executor_log,
               (downloads.TEXT,), errors=(409, 410)),
-    direct("POST", "executors/{name}/drain", "Place no more tasks there", api.DrainExecutor, (429,)),
+    direct("POST", "executors/{name}/drain", "Drain an executor", api.DrainExecutor, (429,)),
     direct("POST", "executors/{name}/undrain", "End a drain", api.UndrainExecutor),
-    direct("POST", "executors/{name}/acknowledge", "Acknowledge its loss", api.AcknowledgeExecutor, (409,),
+    direct("POST", "executors/{name}/acknowledge", "Acknowledge a lost executor", api.AcknowledgeExecutor, (409,),
            key="problems"),
 
     RestRoute("GET", "masters", "List masters; needs no leader", cluster.list_masters, cluster.Masters),

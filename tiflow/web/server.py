@@ -1,4 +1,4 @@
-"""An HTTP server with limits on the number of connections, on their time, and on the input that is parsed at once.
+"""An HTTP server that limits the number and duration of connections, and how much input is parsed at once.
 
 uvicorn parses HTTP and calls the application. Its own `Server` is not used, because it takes over the signals of the
 process, and learns of a connection only after the TLS handshake. This module accepts the connections instead, and
@@ -25,12 +25,12 @@ from tiflow.errors import FailedPrecondition
 from tiflow.security.tls import Tls
 
 REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
-ABORT_AFTER: Final = "abort_after"  #: key in the state of a connection: the function that moves its deadline
-CERTIFICATE: Final = "certificate"  #: another key: the client's certificate as PEM, if the handshake has verified one
+ABORT_AFTER: Final = "abort_after"  #: connection state key for the function that moves the deadline
+CERTIFICATE: Final = "certificate"  #: connection state key for the client's verified certificate (PEM), if any
 _CONNECTION: Final = "connection"
 STOP_S: Final = 2.0  #: time that requests get to finish when the server stops
 HEADERS_BYTES_MAX: Final = 8 << 10
-SLICE_BYTES: Final = 2 << 10  #: input per iteration of the event loop; in chunks of one byte it takes 4 ms to parse
+SLICE_BYTES: Final = 2 << 10  #: input parsed per event loop iteration; takes 4 ms if sent in one-byte chunks
 
 log = structlog.get_logger()
 
@@ -77,7 +77,8 @@ class WebServer:
         self._stopping.set()
 
     async def _close_after_retirements(self, tls: Tls) -> None:
-        """Only a handshake verifies a certificate, so a caller must connect again when a CA is no longer trusted."""
+        """Close connections when a CA is retired. Certificates are verified only in the handshake, so callers must
+        reconnect."""
         async for _ in tls.retirements():
             for connection in self._connections:
                 if connection.may_have_certificate():
@@ -135,27 +136,28 @@ class WebServer:
 
 
 class _Tls:
-    """Changed files are used from the next handshake on, if they are valid."""
+    """Provides the TLS context. Changed files take effect at the next handshake, if they are valid."""
 
     def __init__(self, tls: Tls) -> None:
         self.tls, self._stamp = tls, tls.stamp()
         self._context = self._load()
 
     def context(self) -> ssl.SSLContext:
-        if (stamp := self.tls.stamp()) != self._stamp:
+        stamp = self.tls.stamp()
+        if stamp != self._stamp:
             self._context, self._stamp = self._load(), stamp
         return self._context
 
     def _load(self) -> ssl.SSLContext:
         context = self.tls.context(server_side=True)
-        context.verify_mode = ssl.CERT_OPTIONAL  # probes and callers with a token have none
+        context.verify_mode = ssl.CERT_OPTIONAL  # probes and token holders present no certificate
         context.options |= ssl.OP_NO_TICKET  # so that each connection has its certificate verified
         context.num_tickets = 0
         return context
 
 
 class _Connection(asyncio.Protocol):
-    """Stands between a socket and uvicorn. It always has a deadline, and its input waits for `parse`."""
+    """An adapter between a socket and uvicorn. It always has a deadline, and buffers its input until `parse` runs."""
 
     def __init__(self, config: uvicorn.Config, server_state: ServerState, accepted: socket.socket) -> None:
         self._socket = accepted

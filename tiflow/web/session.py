@@ -1,8 +1,8 @@
-"""The session of the dashboard: a token in two halves, so that any master accepts it and none has to store it.
+"""The dashboard session: a token split into two halves, so that any master accepts it and no master has to store it.
 
-Browsers send a cookie to all ports of a host, so also to the servers of other users. Therefore the cookie has the
-token only in encrypted form. The page keeps the key in its local storage, which is separate for each port, and adds
-it to each request. The key is in the query, because event streams and downloads cannot have headers.
+Browsers send a cookie to all ports of a host, including servers that other users run. The cookie therefore contains
+the token only in encrypted form. The page keeps the key in its local storage, which is separate for each port, and
+adds the key to each request. The key is sent in the query, because event streams and downloads cannot set headers.
 """
 
 import hashlib
@@ -21,14 +21,16 @@ _KEY = re.compile(rb"(?:^|&)session_key=([0-9a-f]{64})$")
 
 
 def session_routes() -> list[Route]:
-    """They are next to the page, so the default path of the cookie fits, also behind a proxy."""
+    """Return the login and logout routes. They are next to the page, so the cookie's default path works behind
+    proxies."""
     return [Route("/login", _log_in, methods=["POST"]), Route("/logout", _log_out, methods=["POST"])]
 
 
 def take_token(request: HTTPConnection) -> str:
     """Return the token in the header or in the session; "" if there is none. Removes the key from the query."""
     query = request.scope["query_string"]
-    if not (key := _KEY.search(query)):
+    key = _KEY.search(query)
+    if not key:
         return _bearer(request)
     request.scope["query_string"] = query[: key.start()]
     try:
@@ -39,7 +41,7 @@ def take_token(request: HTTPConnection) -> str:
 
 
 async def _log_in(request: Request) -> Response:
-    """The gate has checked the token."""
+    """Start a session. The gate has already checked the token."""
     try:
         token = tokens.checked(_bearer(request), "Authorization")
     except InvalidArgument as error:
@@ -63,18 +65,19 @@ def _with_cookie(response: Response, request: Request, value: str) -> Response:
 
 
 def _cookie_name(request: HTTPConnection) -> str:
-    """With the port, so that clusters on one host do not replace each other's cookies."""
+    """Return the cookie's name. It includes the port, so that clusters on one host keep separate cookies."""
     port = re.search(r":([0-9]{1,5})$", request.headers.get("host", ""))
     return f"tiflow-{port[1]}" if port else "tiflow"
 
 
 def _bearer(request: HTTPConnection) -> str:
-    """Other schemes are ignored: they are for a proxy."""
+    """Return the bearer token. Other authorization schemes are ignored, because they are meant for a proxy."""
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
 def _crypt(data: bytes, key: bytes) -> bytes:
-    """Encrypt or decrypt. A key is used for one token, and a changed cookie is only a wrong token."""
+    """Encrypt or decrypt a token. Each key is used once, and tampering with the cookie only yields an invalid
+    token."""
     pad = hashlib.shake_256(key).digest(len(data))
     return (int.from_bytes(data) ^ int.from_bytes(pad)).to_bytes(len(data))

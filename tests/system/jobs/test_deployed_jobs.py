@@ -158,7 +158,7 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
             ("job", "mail", "running", "", ""),
         ]
         assert http.all(f"jobs/{id}/steps?page_size=3", "steps", "number") == ["1", "2", "3", "4"]
-        assert cluster.cli("job", "get", id).stdout.endswith("signals not taken yet: later (1)\n")
+        assert cluster.cli("job", "get", id).stdout.endswith("signals not received yet: later (1)\n")
         wait_until_suspended(client.job("mail-ada"), "signal sent")
         shown = cluster.cli("job", "get", "mail-ada").stdout
         assert re.search(rf"parent: +{id}\n.*signal +sent +waiting .*timeout +waiting .*ends in", shown, re.DOTALL)

@@ -64,7 +64,7 @@ def test_every_command_has_help(command: tuple[str, ...]):
 def test_a_task_is_given_as_tiflow_prints_it(run: Run, command: str):
     code, _, error = run("job", command, "nightly", "--task", "main/x")
     assert code == 2
-    assert "'main/x' is not a task; write INDEX or GROUP/INDEX, for example main/3" in error
+    assert "'main/x' is not a task; use INDEX or GROUP/INDEX, for example main/3" in error
 
     assert Task("", 3).of("main") == Task("main", 3).of("") == Task("main", 3).of("main") == Task("main", 3)
     with pytest.raises(click.BadParameter, match="main/3 is not in --group other"):
@@ -125,7 +125,7 @@ def test_a_group_without_a_command_shows_its_help(run: Run, args: tuple[str, ...
         ("master --addr 0.0.0.0:1", 2, "others cannot connect to this address; set --advertise-addr HOST:1"),
         ("master --peers a:1,b:2,c:3", 2, "does not contain this master's own advertise-addr 127.0.0.1:10240"),
         ("master --config /no/such.toml", 2, "--config = /no/such.toml: cannot be read"),
-        ("executor", 2, "join is empty; name at least one master"),
+        ("executor", 2, "join is empty; specify at least one master"),
         ("executor --join a:1 --labels zone", 2, '--labels = "zone": has no value; write NAME=VALUE'),
         ("job run /no/such.toml", 2, "job file = /no/such.toml: cannot be read"),
         ("job results x --output /no/such/file", 2, "--output = /no/such/file: cannot be written"),
@@ -204,7 +204,7 @@ def test_shows_the_version_and_completes(run: Run):
         ("top", "did you mean `tiflow status --watch`?"),
         ("job submit a.toml", "did you mean `tiflow job run --detach`?"),
         ("job hstory a", "did you mean history?"),
-        ("job run", "give a job file, a deployed function, -- COMMAND, or --from ID"),
+        ("job run", "specify a job file, a deployed function, -- COMMAND, or --from ID"),
         ("job run a.py", "tiflow job run -- python a.py"),
         ("job run a.toml -- x", "takes no arguments"),
         ("job run --from a -- true", "--from can only be combined with a job file"),
@@ -213,7 +213,7 @@ def test_shows_the_version_and_completes(run: Run):
         ("job run --set cron=@daily -- true", "cron"),
         ("job run --set keep-warm=1m -- true", "keep-warm"),
         ("job wait a --timeout soon", "--timeout"),
-        ("deploy . --cron @daily", "put options into its decorators"),
+        ("deploy . --cron @daily", "set other options in its decorators"),
         ("cluster backup b --keys .", "--keys needs --verify"),
     ],
 )

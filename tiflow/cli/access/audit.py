@@ -10,12 +10,20 @@ from tiflow.security.audit import AuditCheck, AuditLine
 
 
 @command()
-@click.option("--by", default="", metavar="NAME", help="Only calls of this caller.")
-@click.option("--project", default="", metavar="NAME", help="Only calls about this project.")
-@click.option("--refused", is_flag=True, help="Only calls that were not allowed.")
+@click.option("--by", default="", metavar="NAME", help="Only calls made by this user or process.")
+@click.option("--project", default="", metavar="NAME", help="Only calls that concern this project.")
+@click.option("--refused", is_flag=True, help="Only calls that were refused.")
 @click.option("--since", "since_s", default="1d", type=Duration(1), help="Only recent calls. Default: 1d.")
-@click.option("--limit", default=100, type=click.IntRange(0), metavar="N", help="Newest lines. Default: 100; 0: all.")
-@click.option("--verify", is_flag=True, help="Check that no line was changed, removed or inserted; else exit with 1.")
+@click.option(
+    "--limit",
+    default=100,
+    type=click.IntRange(0),
+    metavar="N",
+    help="Show the newest N lines; 0 shows all. Default: 100.",
+)
+@click.option(
+    "--verify", is_flag=True, help="Check that no line was changed, removed or inserted. Exit with 1 otherwise."
+)
 def audit(by: str, project: str, refused: bool, since_s: float, limit: int, verify: bool) -> int:
     """Show the audit log of all masters, oldest line first.
 
@@ -58,8 +66,12 @@ def _state(check: AuditCheck) -> str:
 
 
 def _row(line: AuditLine) -> list[str]:
-    who = line.principal if line.kind == "user" else f"{line.kind} {line.principal}".strip()
-    outcome = line.outcome + f" ({line.count} times)" * (line.count > 1)
+    who = line.principal
+    if line.kind != "user":
+        who = f"{line.kind} {who}".strip()
+    outcome = line.outcome
+    if line.count > 1:
+        outcome += f" ({line.count} times)"
     cells = (
         local_time(int(line.time.timestamp() * 1_000))[:19],
         who,

@@ -18,9 +18,9 @@ def cert() -> None:
     """Create, rotate and revoke TLS certificates.
 
     \b
-    Create an authority, and give both of its files to each master:
+    Create a certificate authority (CA), and copy both of its files to each master:
       tiflow cert ca certs
-    Or keep ca-key.pem to yourself, and issue each certificate:
+    Or keep ca-key.pem off the masters, and issue each certificate yourself:
       tiflow cert issue certs m0 --kind master --host ip0
       tiflow cert issue certs e0 --kind executor --host ip3
       tiflow cert issue certs ops --role admin
@@ -50,7 +50,12 @@ def ca(directory: Path, days: int) -> None:
 @cert.command(local=True)
 @click.argument("directory", type=OutputPath(path_type=Path))
 @click.argument("name")
-@click.option("--kind", type=click.Choice(("master", "executor", "user")), default="user", help="Default: user.")
+@click.option(
+    "--kind",
+    type=click.Choice(("master", "executor", "user")),
+    default="user",
+    help="Kind of certificate. Default: user.",
+)
 @click.option("--role", type=ROLE, help="Role of a user; see `tiflow token --help`.")
 @projects_option
 @click.option("--cluster", default="default", metavar="NAME", help="Name of the cluster, if several share the CA.")
@@ -59,7 +64,7 @@ def ca(directory: Path, days: int) -> None:
     "hosts",
     multiple=True,
     metavar="HOST",
-    help="Address or name at which others reach the process; may be repeated. Not for users.",
+    help="Address or host name of the master or executor. May be repeated. Not for users.",
 )
 @click.option(
     "--days", default=365, type=click.IntRange(1, 36_500), metavar="N", help="Validity in days. Default: 365."
@@ -68,7 +73,7 @@ def ca(directory: Path, days: int) -> None:
     "--after-revocation",
     type=click.IntRange(1, 2**47),
     metavar="N",
-    help="For a name that was revoked: the number that `tiflow cert revoke` has printed.",
+    help="To reissue a revoked certificate: the number printed by `tiflow cert revoke`.",
 )
 def issue(
     directory: Path,
@@ -95,18 +100,17 @@ def issue(
 
     if kind == USER and (hosts or not role):
         raise InvalidArgument(
-            "the certificate of a user needs --role and has no --host; for a process, add --kind master or "
+            "a user certificate requires --role and does not accept --host; for a server, add --kind master or "
             "--kind executor"
         )
     if kind != USER and (role or projects or not hosts):
-        raise InvalidArgument(f"--kind = {kind}: needs --host, and has no --role and no --project")
+        raise InvalidArgument(f"--kind = {kind}: requires --host, and does not accept --role or --project")
     if role:
         check_role(role, projects, tuple(ROLE.choices))
-    principal = Principal(
-        kind, name, role or "", projects, issued_at_ms=after_revocation + 1 if after_revocation else 0
-    )
+    issued_at_ms = after_revocation + 1 if after_revocation else 0
+    principal = Principal(kind, name, role or "", projects, issued_at_ms=issued_at_ms)
     paths = certificates.issue(directory, principal, hosts, days, cluster)
-    hide_from_tasks(paths.key_path)  # also after a renewal, because running tasks see the new file
+    hide_from_tasks(paths.key_path)  # needed after a renewal too, because running tasks see the new file
     _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path})
 
 
@@ -115,8 +119,8 @@ def issue(
 def revoke(name: str) -> None:
     """Revoke the certificates of a user or an executor.
 
-    Its open streams end, and the tasks of an executor run elsewhere. A new certificate for the name needs the number
-    that this prints. Those of masters cannot be revoked.
+    Open streams are closed, and the tasks of a revoked executor move to other executors. To issue a new certificate
+    for the same name, you need the number that this command prints. Master certificates cannot be revoked.
 
     \b
     Example: tiflow cert revoke e7
@@ -130,7 +134,7 @@ def revoke(name: str) -> None:
     for id in tokens:
         echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
     if not (is_executor or tokens):
-        echo(f"warning: no executor has the name {name}; if it is that of a user, check its spelling", err=True)
+        echo(f"warning: no executor is named {name}; if you meant a user, check the spelling", err=True)
     print_outcome(
         {"name": name, "revocation": number},
         f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`",
@@ -144,15 +148,15 @@ def revoke(name: str) -> None:
     "old",
     type=click.Path(path_type=Path),
     metavar="DIRECTORY",
-    help="Begin. The directory has ca.pem and ca-key.pem of the current CA.",
+    help="Begin the rotation. The directory must contain ca.pem and ca-key.pem of the current CA.",
 )
-@click.option("--finish", is_flag=True, help="Retire the old CA. Refuses while a process or a token needs it.")
+@click.option("--finish", is_flag=True, help="Retire the old CA. Fails while a process or token still uses it.")
 @click.option(
     "--ignore",
     "ignored",
     multiple=True,
     metavar="NAME",
-    help="A master, an executor or a token that may be locked out; may contain *, and may be repeated.",
+    help="Do not wait for this master, executor or token; it may be locked out. Accepts *. May be repeated.",
 )
 @timeout_option
 def rotate(
@@ -160,8 +164,8 @@ def rotate(
 ) -> None:
     """Replace the certificate authority while the cluster runs.
 
-    Each of the two steps writes files into DIRECTORY, and waits until you have installed them. The first step creates
-    a CA there, unless the directory has one. It is safe to interrupt and repeat a step.
+    A rotation has two steps. Each step writes files into DIRECTORY and waits until you have installed them. The first
+    step creates a new CA in DIRECTORY, unless it already contains one. It is safe to interrupt and repeat a step.
 
     \b
     Example:
@@ -179,8 +183,8 @@ def rotate(
     else:
         fingerprint = rotation.begin_authority(directory, old)
         message = (
-            "masters and executors use the new CA. Now give each client a new token, and replace its ca.pem and its "
-            f"certificate if it has them. Then run `tiflow cert rotate {directory} --finish`"
+            "masters and executors use the new CA. Now give each client a new token, and replace any ca.pem or "
+            f"certificate that it uses. Then run `tiflow cert rotate {directory} --finish`"
         )
     print_outcome({"authority": fingerprint}, message)
 

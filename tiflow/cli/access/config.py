@@ -23,7 +23,7 @@ from tiflow.spec.rules import check_id
 
 
 class ContextInfo(Struct, frozen=True):
-    """A context without its token. "": not set."""
+    """A context without its token. Fields that are not set are empty."""
 
     name: str
     current: bool
@@ -33,7 +33,7 @@ class ContextInfo(Struct, frozen=True):
     cert_path: str
     key_path: str
     token_file: str
-    token_id: str  #: of the stored token, as in `tiflow token list`
+    token_id: str  #: id of the stored token, as in `tiflow token list`
 
 
 @click.group(cls=Group)
@@ -41,7 +41,7 @@ def config() -> None:
     """Save clusters with their credentials as contexts, and switch between them.
 
     \b
-    Commands and tiflow.connect() use the first of:
+    Commands and tiflow.connect() choose the cluster in this order:
       1. --context or --master-addrs
       2. $TIFLOW_CONTEXT or $TIFLOW_MASTER_ADDRS
       3. the current context, in ~/.config/tiflow/config.toml
@@ -56,17 +56,19 @@ def config() -> None:
 
 @config.command(name="set-context", local=True)
 @click.argument("name", shell_complete=complete_context)
-@click.option("--master-addrs", metavar="HOST:PORT,...", help="The masters. Name all of them.")
+@click.option("--master-addrs", metavar="HOST:PORT,...", help="Addresses of all masters.")
 @click.option("--ca-path", type=click.Path(), metavar="FILE", help="CA certificate of a cluster with TLS (PEM).")
 @click.option("--cert-path", type=click.Path(), metavar="FILE", help="Your certificate (PEM).")
 @click.option("--key-path", type=click.Path(), metavar="FILE", help="Private key of your certificate (PEM).")
-@click.option("--token-file", type=click.Path(), metavar="FILE", help="File with your token; read at each use.")
-@click.option("--token-stdin", is_flag=True, help="Ask for the token, or read it from stdin, and store it.")
-@click.option("--project", type=PROJECT, metavar="NAME", help="Project of jobs and schedules that name none.")
+@click.option(
+    "--token-file", type=click.Path(), metavar="FILE", help="File that contains your token; read on every use."
+)
+@click.option("--token-stdin", is_flag=True, help="Prompt for the token, or read it from stdin, and store it.")
+@click.option("--project", type=PROJECT, metavar="NAME", help="Default project for jobs and schedules.")
 def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
     """Create or change a context.
 
-    Options that are not given keep their values. An empty value removes one, and --token-file "" removes any token.
+    Options that you omit keep their values. An empty value clears a setting, and --token-file "" removes any token.
 
     \b
     Examples:
@@ -80,13 +82,13 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
         is_moved = set(changes.get("master-addrs", ())).isdisjoint(table.get("master-addrs", ()))
         has_old_token = "token" not in changes and (table.get("token") or table.get("token-file"))
         if "master-addrs" in changes and is_moved and has_old_token:
-            echo("warning: the old token goes to the new masters; --token-stdin replaces it", err=True)
+            echo("warning: the old token will be sent to the new masters; use --token-stdin to replace it", err=True)
         for key, value in changes.items():
             if value:
                 table[key] = value
             elif key in table:
                 del table[key]
-        if is_new:  # errors then name the option, and not a key that the file does not have
+        if is_new:  # so that errors name the option, and not a key that is not in the file yet
             check_context(name, msgspec.convert(table.unwrap(), Context), "--")
     from tiflow.security.tokens import ClientToken
 
@@ -94,43 +96,48 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
     info = _info(saved, name)
     is_local = all(is_local_address(one) for one in info.master_addrs)
     context = saved.contexts[name]
-    hide_from_tasks(context.token_file, context.key_path)  # the file of the contexts is hidden already
+    hide_from_tasks(context.token_file, context.key_path)  # the config file itself is already hidden
     names_authority = ClientToken((), context.token, context=name, file=context.token_file).authority()
     if not (info.ca_path or is_local or names_authority) and (info.token_id or info.token_file):
         echo("warning: a token is sent to other machines only with TLS; set --ca-path", err=True)
     if not print_data(info):
-        echo(f"{'created' if is_new else 'changed'} context {name}")
+        verb = "created" if is_new else "changed"
+        echo(f"{verb} context {name}")
         if not info.current:
             note(f"to make it the current one: tiflow config use-context {name}")
 
 
 def _changes(options: dict[str, str], token_stdin: bool) -> dict[str, Any]:
-    """Check the options, and return the new values by their keys in the file."""
+    """Check the options, and return the new values, keyed as in the config file."""
     changes: dict[str, Any] = {key.replace("_", "-"): value for key, value in options.items()}
     for key in (one.replace("_", "-") for one in PATHS if options.get(one)):
         if parse(changes[key])[0]:
             raise InvalidArgument(f"--{key}: must be a file, got a token; use --token-stdin")
         changes[key] = path = os.path.abspath(os.path.expanduser(changes[key]))
         if not (os.path.isfile(path) and os.access(path, os.R_OK)):
-            raise InvalidArgument(f"--{key} = {path}: cannot be read; name an existing file")
+            raise InvalidArgument(f"--{key} = {path}: cannot be read; specify an existing file")
     if "master-addrs" in changes:
         changes["master-addrs"] = list(parse_addresses(changes["master-addrs"], "--master-addrs"))
     if changes.get("project"):
         check_id("--project", changes["project"])
     if changes.get("token-file"):
         if token_stdin:
-            raise click.UsageError("give either --token-file or --token-stdin")
+            raise click.UsageError("specify either --token-file or --token-stdin")
         read_token(changes["token-file"], "--token-file")
     if token_stdin:
-        is_asked = sys.stdin.isatty()
-        text = click.prompt("token", hide_input=True, err=True) if is_asked else sys.stdin.read(2 * CHARS_MAX)
+        if sys.stdin.isatty():
+            text = click.prompt("token", hide_input=True, err=True)
+        else:
+            text = sys.stdin.read(2 * CHARS_MAX)
         return changes | {"token": checked(text, "stdin"), "token-file": ""}
-    return changes | {"token": ""} if "token-file" in changes else changes
+    if "token-file" in changes:
+        changes["token"] = ""
+    return changes
 
 
 @config.command(name="use-context", local=True)
 @click.argument("name", shell_complete=complete_context, required=False)
-@click.option("--none", is_flag=True, help="Use no context: `tiflow dev`, or 127.0.0.1:10240.")
+@click.option("--none", is_flag=True, help="Use no context; connect to `tiflow dev` or 127.0.0.1:10240.")
 def use_context(name: str | None, none: bool) -> None:
     """Make a context the current one, in all your terminals.
 
@@ -140,17 +147,18 @@ def use_context(name: str | None, none: bool) -> None:
     Example: tiflow config use-context prod
     """
     if (name is not None) == none:
-        raise click.UsageError("give either the name of a context or --none")
+        raise click.UsageError("specify either a context name or --none")
     with edit_config() as document:
         if name is None:
             document.pop("current-context", None)
         else:
             _info(read_config(), name)
             document["current-context"] = name
-    info = None if name is None else _info(read_config(), name)
-    print_outcome(
-        info, f"the current context is {name}: {', '.join(info.master_addrs)}" if info else "no context is current"
-    )
+    if name is None:
+        print_outcome(None, "no context is current")
+    else:
+        info = _info(read_config(), name)
+        print_outcome(info, f"the current context is {name}: {', '.join(info.master_addrs)}")
     _warn_if_overridden(name or "")
 
 
@@ -192,7 +200,8 @@ def delete_context(names: tuple[str, ...]) -> int:
 
 
 def _info(saved: Config, name: str) -> ContextInfo:
-    if (one := saved.contexts.get(name)) is None:
+    one = saved.contexts.get(name)
+    if one is None:
         raise _not_found(name)
     paths = {key: getattr(one, key) for key in PATHS}
     token_id = one.token and (parse(one.token)[0] or "unknown")
@@ -214,12 +223,14 @@ def _row(one: ContextInfo) -> list[str]:
 
 
 def _warn_if_overridden(current: str) -> None:
-    """Say so if commands in this terminal would not use the current context."""
+    """Warn if commands in this terminal would not use the current context."""
     try:
         name, settings = choose(Context())
     except InvalidArgument as error:
         echo(f"warning: {error}", err=True)
         return
     if name != current:
-        used = f"{name} (TIFLOW_CONTEXT)" if name else f"{','.join(settings.master_addrs)} (TIFLOW_MASTER_ADDRS)"
+        used = f"{name} (TIFLOW_CONTEXT)"
+        if not name:
+            used = f"{','.join(settings.master_addrs)} (TIFLOW_MASTER_ADDRS)"
         echo(f"warning: commands in this terminal use {used}, not the current context", err=True)

@@ -20,7 +20,7 @@ _COLUMNS = ("PROJECT", "NAME", "STATE", "CONCURRENCY", "RATE", "KEY", *_USE, "QU
 
 @click.group(cls=Group)
 def limit() -> None:
-    """List, change and pause limits on concurrency and rate.
+    """List, change and pause concurrency and rate limits.
 
     \b
     Example: tiflow limit set mail --rate 2/s
@@ -30,11 +30,13 @@ def limit() -> None:
 @limit.command(name="list", reads=True)
 @click.argument("name", default="")
 def list_(name: str) -> None:
-    """List limits with their use and their queues. With NAME, also show who waits, and the busiest keys.
+    """List limits with their usage and queues.
 
-    STARTS counts the attempts that have started within the window of the rate. QUEUED is WAITING without the calls
-    of paused and delayed jobs. HELD-BY says whether the limit holds the queue back, and CLEARS is the shortest time
-    in which its rate lets the whole queue start.
+    With NAME, also show the waiting callers and the busiest keys of that limit.
+
+    STARTS is the number of attempts that started within the rate's time window. QUEUED is WAITING minus the calls of
+    paused and delayed jobs. HELD-BY shows whether the limit is holding the queue back. CLEARS is the shortest time in
+    which the rate allows all queued calls to start.
 
     \b
     Examples:
@@ -54,23 +56,25 @@ def list_(name: str) -> None:
 
 @limit.command(name="set")
 @click.argument("name")
-@click.option("--concurrency", type=click.IntRange(0), metavar="N", help="Attempts at a time; 0 means unlimited.")
-@click.option("--rate", metavar="RATE", help="Starts per window, such as 10/s or 5/10m; '' means unlimited.")
-@click.option("--pause/--resume", "paused", default=None, help="Start no attempts, or start them again.")
-@click.option("--reset", is_flag=True, help="Return to the declared concurrency and rate.")
+@click.option(
+    "--concurrency", type=click.IntRange(0), metavar="N", help="Maximum concurrent attempts; 0 means unlimited."
+)
+@click.option("--rate", metavar="RATE", help="Maximum start rate, such as 10/s or 5/10m; '' means unlimited.")
+@click.option("--pause/--resume", "paused", default=None, help="Stop or resume starting new attempts.")
+@click.option("--reset", is_flag=True, help="Restore the concurrency and rate declared in the code.")
 @project_option
 def set_(
     name: str, concurrency: int | None, rate: str | None, paused: bool | None, reset: bool, project: str
 ) -> None:
     """Create, change, pause or resume a limit.
 
-    The values win over those in the code until they are reset. Running attempts continue.
+    These values override the values in the code until you use --reset. Running attempts continue.
 
     \b
     Example: tiflow limit set mail --concurrency 2 --rate 100/m
     """
     if concurrency is None and rate is None and paused is None and not reset:
-        raise click.UsageError("nothing to change; give --concurrency, --rate, --pause, --resume or --reset")
+        raise click.UsageError("nothing to change; specify --concurrency, --rate, --pause, --resume or --reset")
     info = connect().limits.set(name, concurrency=concurrency, rate=rate, paused=paused, reset=reset, project=project)
     if not print_data(info):
         _print_limits([info])
@@ -103,7 +107,7 @@ def _print_queue(info: "LimitInfo") -> None:
         keys = [(one.key, one.running, one.recent_starts, one.queued, one.held_by or "-") for one in info.keys]
         print_table(("KEY", "RUNNING", "STARTS", "QUEUED", "HELD-BY"), keys)
         if info.keys_read < info.queued:
-            note(f"the keys count only the first {info.keys_read:,} of {info.queued:,} queued calls")
+            note(f"the counts per key cover only the first {info.keys_read:,} of {info.queued:,} queued calls")
 
 
 def _with_declared(value: int | str, declared: int | str) -> str:

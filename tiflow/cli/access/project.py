@@ -19,7 +19,8 @@ QUOTA = click.IntRange(0, 1_000_000_000)
 def project() -> None:
     """Manage projects and their quotas.
 
-    A job file sets `project = "NAME"`. Other jobs belong to the project of your context or token, or to `default`.
+    A job file chooses its project with `project = "NAME"`. Other jobs belong to the project of your context or token,
+    or to `default`.
 
     \b
     Example: tiflow project set research --slots 40 --weight 3
@@ -33,18 +34,16 @@ def project() -> None:
 )
 @click.option("--tasks", type=QUOTA, metavar="N", help="Maximum number of waiting tasks. 0: unlimited.")
 @click.option("--jobs", type=QUOTA, metavar="N", help="Maximum number of unfinished jobs. 0: unlimited.")
-@click.option(
-    "--weight", type=click.IntRange(1, 1_000), metavar="W", help="Weight of its share of the slots. Default: 1."
-)
+@click.option("--weight", type=click.IntRange(1, 1_000), metavar="W", help="Relative share of the slots. Default: 1.")
 @click.option(
     "--data-max",
     metavar="SIZE",
-    help="Maximum size of its large values, items and files, such as 100GiB. 0: data.quota of the masters.",
+    help="Maximum size of its large values, items and files, such as 100GiB. 0: use the masters' data.quota.",
 )
 @click.option(
     "--memory-max",
     metavar="SIZE",
-    help="Maximum memory of its jobs, results and steps in the masters, such as 1GiB. 0: the default.",
+    help="Maximum master memory for its jobs, results and steps, such as 1GiB. 0: use the default.",
 )
 def set_(
     name: str,
@@ -55,10 +54,10 @@ def set_(
     data_max: str | None,
     memory_max: str | None,
 ) -> None:
-    """Create or change a project. Options that are not given keep their values.
+    """Create or change a project. Options that you omit keep their values.
 
-    New jobs that would exceed a quota are refused, and running jobs wait for room. Projects that compete for slots at
-    the same priority get them in proportion to their weights.
+    New jobs that would exceed a quota are refused, and running jobs wait until they are within the quota again. When
+    projects compete for slots at the same priority, the slots are shared in proportion to their weights.
 
     \b
     Example: tiflow project set research --slots 40 --tasks 1000000 --jobs 100 --weight 3
@@ -88,17 +87,20 @@ def list_(names: tuple[str, ...]) -> None:
 
 @project.command()
 @click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask on a terminal.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 def delete(names: tuple[str, ...], yes: bool) -> int:
-    """Delete projects with their tokens, secrets, apps, schedules and jobs.
+    """Delete projects and everything in them.
 
-    All jobs must have ended. A token with several projects loses the deleted ones. `default` is reset instead.
+    This includes their tokens, secrets, apps, schedules and jobs.
+
+    All jobs of the project must have ended. A token for several projects stays valid for the remaining ones. The
+    project `default` is reset instead of deleted.
 
     \b
     Example: tiflow project delete research
     """
     if not yes and sys.stdin.isatty():
-        question = f"Delete {', '.join(names)} for good, with all tokens, secrets, schedules, jobs and results?"
+        question = f"Permanently delete {', '.join(names)}, with all tokens, secrets, schedules, jobs and results?"
         if not click.confirm(question, err=True):
             raise click.ClickException("not confirmed; nothing has changed")
     return delete_each(names, connect().projects.delete, "project")

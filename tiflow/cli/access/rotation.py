@@ -1,6 +1,6 @@
 """The steps of `tiflow cert rotate` and `tiflow secret rotate-key`. See docs/decisions/0058-rotation-of-keys.md.
 
-A command remembers nothing. It asks each process what that process uses now, so it can be repeated at any time.
+The commands keep no state. They ask each process which keys it currently uses, so they can be repeated at any time.
 """
 
 import math
@@ -18,7 +18,7 @@ from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.tls import fingerprints
 from tiflow.views.diagnosis import HostInfo
 
-if TYPE_CHECKING:  # tiflow-client has no `cryptography`, and can still rotate the key of the secrets
+if TYPE_CHECKING:  # tiflow-client lacks `cryptography`, but must be able to rotate the secret key
     from tiflow.security.certificates import Authority
 
 POLL_S = 1.0
@@ -27,7 +27,7 @@ DAYS = 3_650
 
 
 class Rotation:
-    """Checks and waits for the processes of a cluster. It skips those whose name matches a pattern in `ignored`."""
+    """Checks the processes of a cluster and waits for them. Skips names that match a pattern in `ignored`."""
 
     def __init__(self, masters: MasterChannel, timeout_s: float | None, ignored: Sequence[str] = ()) -> None:
         self._masters = masters
@@ -46,8 +46,8 @@ class Rotation:
         used = self._masters.call(api.GetAuthority())
         if new.fingerprint == old.fingerprint or used not in (old.fingerprint, new.fingerprint):
             raise FailedPrecondition(
-                f"--from = {old_directory}: must have the CA that the masters use, and {directory} must not; copy "
-                "ca.pem and ca-key.pem of a master into one directory, and name a new directory for the new CA"
+                f"--from = {old_directory}: must contain the CA that the masters use, and {directory} must not; copy "
+                "ca.pem and ca-key.pem from a master into one directory, and use a new directory for the new CA"
             )
         if used == old.fingerprint and not new.cross_certificates:
             new.succeed(old)
@@ -60,18 +60,21 @@ class Rotation:
         from tiflow.security.certificates import Authority
 
         new = Authority.in_directory(directory)
-        if lagging := [*self._without_certificate(new), *self._locked_out(new)]:
+        lagging = [*self._without_certificate(new), *self._locked_out(new)]
+        if lagging:
             raise FailedPrecondition(
-                f"the old CA is still needed: {_listed(lagging)}. Try again when this is done, or name what may be "
-                "locked out with --ignore"
+                f"the old CA is still needed: {_listed(lagging)}. Fix this and try again, or use --ignore to "
+                "accept that they are locked out"
             )
         new.drop_predecessor()
         allowed = set(fingerprints(new.reloaded().trusted()))
 
         def problem(host: HostInfo) -> str:
-            return "" if host.authority and allowed.issuperset(host.trusted) else "still trusts the old CA"
+            if host.authority and allowed.issuperset(host.trusted):
+                return ""
+            return "still trusts the old CA"
 
-        echo(f"install {new.path} again, on each master and wherever a ca-path names a copy", err=True)
+        echo(f"install {new.path} again, on each master and wherever a ca-path points to a copy", err=True)
         self._wait(lambda: self._lagging(self._all_hosts(), problem))
         return new.fingerprint
 
@@ -93,12 +96,14 @@ class Rotation:
         def problem(host: HostInfo) -> str:
             if new.fingerprint not in host.trusted:
                 return "lacks the new ca.pem"
-            return "" if host.authority == new.fingerprint else "has no certificate of the new CA yet"
+            if host.authority != new.fingerprint:
+                return "has no certificate of the new CA yet"
+            return ""
 
         return self._lagging(self._all_hosts(), problem)
 
     def _locked_out(self, new: "Authority") -> Iterator[str]:
-        """Yield the clients that would not recognize the masters without the old CA, as far as they are known."""
+        """Yield the known clients that would no longer trust the masters once the old CA is retired."""
         tls = self._masters.tls
         if tls is not None and new.fingerprint not in tls.trusted():
             yield f"this command does not trust the new CA (use a new token, or --ca-path {new.path})"

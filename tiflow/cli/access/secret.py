@@ -14,9 +14,9 @@ from tiflow.cli.common.several import delete_each
 
 @click.group(cls=Group)
 def secret() -> None:
-    """Store the secrets of jobs.
+    """Store secrets for jobs.
 
-    The name of a secret is PROJECT/NAME, and all jobs of that project can use it. Tasks get it as an environment
+    A secret is named PROJECT/NAME, and all jobs of that project can use it. Tasks receive it as an environment
     variable. No command shows its value.
 
     \b
@@ -34,8 +34,8 @@ def secret() -> None:
 def put(name: str) -> None:
     """Create or replace a secret.
 
-    Asks for the value, or reads it from stdin without its last newline. Tasks that are already placed keep the old
-    value.
+    Prompts for the value, or reads it from stdin and drops the trailing newline. Tasks that are already assigned to
+    an executor keep the old value.
 
     \b
     Example: tiflow secret put payroll/db < password.txt
@@ -81,8 +81,8 @@ def delete(names: tuple[str, ...]) -> int:
 def rotate_key(timeout_s: float | None) -> None:
     """Encrypt all secrets with a new key, and delete the old key.
 
-    Waits until all masters run. Jobs are not disturbed, and it is safe to interrupt and repeat the command. Older
-    backups still need the old key, so first copy secret-keys/ from the data directory of a master.
+    Waits until all masters are running. Jobs are not affected, and it is safe to interrupt and repeat the command.
+    Older backups still need the old key, so first copy secret-keys/ from the data directory of a master.
 
     \b
     Example: tiflow secret rotate-key

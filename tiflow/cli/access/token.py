@@ -29,16 +29,16 @@ projects_option = click.option(
 def token() -> None:
     """Create, list and revoke tokens.
 
-    Commands use the token in --token-file, the context, $TIFLOW_TOKEN, $TIFLOW_TOKEN_FILE or
-    ~/.config/tiflow/tokens/HOST:PORT. The first token of a cluster is in the file admin-token in the data directory
-    of each master.
+    Commands read the token from --token-file, the context, $TIFLOW_TOKEN, $TIFLOW_TOKEN_FILE or
+    ~/.config/tiflow/tokens/HOST:PORT. A new cluster writes its first token to the file admin-token in the data
+    directory of each master.
 
     \b
-    Roles; each of the first four includes the roles above it:
+    Roles (each of the first four includes the roles listed above it):
       viewer     see jobs, tasks, schedules, logs and results
       submitter  submit, pause, cancel and delete jobs and schedules
-      operator   drain executors, transfer the leadership, manage projects
-      admin      tokens, secrets, backups, upgrades and the audit log
+      operator   drain executors, transfer leadership, manage projects
+      admin      manage tokens, secrets, backups and upgrades; read the audit log
       metrics    read /metrics, and nothing else
       executor   join the cluster once, as an executor
 
@@ -49,15 +49,23 @@ def token() -> None:
 
 @token.command()
 @click.argument("name", default="", metavar="NAME")
-@click.option("--role", type=click.Choice((*ROLE.choices, "executor")), help="See `tiflow token --help`.")
+@click.option(
+    "--role", type=click.Choice((*ROLE.choices, "executor")), help="Role of the token; see `tiflow token --help`."
+)
 @projects_option
-@click.option("--ttl", metavar="DURATION", help='Time until it expires, or "never". Default: 90d; executors: 15m.')
-@click.option("--offline", is_flag=True, help="Only print a random token, for [security] tokens of the masters.")
+@click.option(
+    "--ttl", metavar="DURATION", help='Time until it expires, or "never". Default: 90d, or 15m for executors.'
+)
+@click.option(
+    "--offline", is_flag=True, help="Only print a random token, for the masters' [security] tokens setting."
+)
 def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | None, offline: bool) -> None:
-    """Print a new token for the person, program or executor NAME. It cannot be shown again.
+    """Create and print a token for a person, program or executor.
 
-    An executor uses its token once, with `tiflow executor --token-file`. It then gets a certificate, which it renews
-    by itself.
+    The token cannot be shown again.
+
+    An executor uses its token only once, with `tiflow executor --token-file`. It then receives a certificate, which
+    it renews automatically.
 
     \b
     Examples:
@@ -71,15 +79,17 @@ def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | No
 
     if offline:
         if name or role or projects or ttl:
-            raise click.UsageError("--offline takes no other arguments; the masters' settings give the name and role")
+            raise click.UsageError(
+                "--offline takes no other arguments; set the name and role in the masters' settings"
+            )
         print_token(new_token())
         return
     if not (name and role):
-        raise click.UsageError("give a NAME and a --role")
+        raise click.UsageError("NAME and --role are required")
     if ttl is None:
         ttl = "15m" if role == "executor" else "90d"
     if role == "executor" and (projects or ttl == "never"):
-        raise click.UsageError("the token of an executor must expire, and cannot have a --project")
+        raise click.UsageError("an executor token must expire, and does not accept --project")
     if ttl == "never":
         print_token(connect().tokens.create(name, role, projects=projects, ttl=None))
         return
@@ -91,7 +101,7 @@ def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | No
 
 
 def print_token(text: str) -> None:
-    """Print a new token. If that goes to a file, other users lose their access to it."""
+    """Print a new token. If stdout is a file, remove other users' access to that file."""
     from tiflow.security.tokens import parse
 
     with suppress(OSError, ValueError):
@@ -118,14 +128,15 @@ def list_() -> None:
 def revoke(ids: tuple[str, ...]) -> int:
     """Revoke tokens, and end their open streams. Their jobs and schedules continue.
 
-    A master whose own token is revoked writes a new one into its data directory.
+    If you revoke a master's own token, the master writes a new one to its data directory.
 
     \b
     Example: tiflow token revoke 3f9a1c07be52
     """
     from tiflow.security.tokens import parse
 
-    public = [parse(id)[0] or id for id in ids]  # errors may repeat them, and one may be a whole token
+    # errors may quote the ids, and the user may have passed a whole token
+    public = [parse(id)[0] or id for id in ids]
     return for_each(public, connect().tokens.revoke, lambda one: echo(f"token {one.id} of {one.name} is revoked"))
 
 
@@ -140,14 +151,20 @@ def whoami() -> None:
     me = client.admin.whoami()
     if print_data(me):
         return
+    context = client.context
+    if client.project:
+        context += f" (default project {client.project})"
+    projects = ", ".join(me.projects)
+    if not projects and me.has_role("viewer"):
+        projects = "all"
     print_fields(
         (
-            ("context", client.context + (f" (default project {client.project})" if client.project else "")),
+            ("context", context),
             ("name", me.name),
             ("kind", me.kind),
             ("role", "admin" if me.has_role("admin") else me.role),
-            ("projects", ", ".join(me.projects) or ("all" if me.has_role("viewer") else "")),
-            ("proof", f"{me.proof} {me.proof_id}".strip() or "none: this cluster asks for none"),
+            ("projects", projects),
+            ("proof", f"{me.proof} {me.proof_id}".strip() or "none: this cluster does not require authentication"),
             ("expires", "with this attempt" if me.kind == "task" else _expiry(me.expires_at_ms)),
         )
     )

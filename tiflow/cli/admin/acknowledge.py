@@ -1,4 +1,4 @@
-"""`tiflow acknowledge`: takes failures out of what needs attention."""
+"""`tiflow acknowledge`: dismisses the alerts for failures."""
 
 import click
 
@@ -11,14 +11,14 @@ from tiflow.views.overview import Problem
 
 @command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
-@click.option("--executor", is_flag=True, help="The names are those of lost executors.")
-@click.option("--all", "everything", is_flag=True, help="All failures so far, also those that are not shown.")
+@click.option("--executor", is_flag=True, help="Acknowledge lost executors instead of jobs.")
+@click.option("--all", "everything", is_flag=True, help="Acknowledge all failures so far, even those not shown.")
 def acknowledge(names: tuple[str, ...], *, executor: bool, everything: bool) -> int:
-    """Mark failures as seen, so that they need no attention.
+    """Mark failures as seen, and dismiss their alerts.
 
-    NAME is a job that has failed or is failing, or a schedule that could not start. The failure leaves `tiflow
-    status` and the dashboard for everybody, and later failures show again. The job itself does not change.
-    Conditions that last, such as a job that waits, stay until their cause is removed.
+    NAME is a job that has failed or is failing, or a schedule that could not start a run. The alert disappears from
+    `tiflow status` and the dashboard for all users. Later failures raise a new alert, and the job itself does not
+    change. Alerts for ongoing conditions, such as a waiting job, remain until you remove their cause.
 
     \b
     Examples:
@@ -27,7 +27,7 @@ def acknowledge(names: tuple[str, ...], *, executor: bool, everything: bool) -> 
       tiflow acknowledge --all
     """
     if everything == bool(names) or (everything and executor):
-        raise click.UsageError("give names, or only --all")
+        raise click.UsageError("specify names, or --all on its own")
     admin = connect().admin
     if everything:
         admin.acknowledge_all()

@@ -26,7 +26,7 @@ _keys_option = click.option(
     "--keys",
     metavar="DIR",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Directory with secret-keys/ and tls/ of an old master, such as its data directory.",
+    help="Directory that contains secret-keys/ and tls/ from an old master, such as its data directory.",
 )
 
 RISKS_SHOWN = 20  #: without --keys, every waiting call of an app with a secret is at risk
@@ -39,7 +39,7 @@ RISKS_SHOWN = 20  #: without --keys, every waiting call of an app with a secret 
     "data_dir",
     metavar="DATA-DIR",
     type=click.Path(path_type=Path),
-    help="Back up the stopped master that has this data directory.",
+    help="Back up a stopped master from its data directory.",
 )
 @click.option(
     "--executor-dir",
@@ -57,12 +57,12 @@ def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], ver
     unfinished jobs and schedules. It contains no keys. For regular backups, see [backup] in the masters' settings.
 
     To move a cluster without losing any change, stop all masters and back up a majority of them with --offline. Leave
-    the executors running, because code and data are read from them. If the master's settings name its certificate,
-    pass the same --ca-path, --cert-path and --key-path.
+    the executors running, because code and data are read from them. If the master was configured with certificate
+    files, pass the same --ca-path, --cert-path and --key-path.
 
-    --verify restores FILE below $TMPDIR, and names the jobs and schedules that could not continue. FILE may also be a
-    URL, or a directory of regular backups. The exit code is 1 if a restore would lose something; missing keys count
-    only with --keys.
+    --verify restores FILE under $TMPDIR, and lists the jobs and schedules that could not continue. FILE may also be a
+    URL, or a directory of regular backups. The exit code is 1 if a restore would lose something. Missing keys count
+    as a loss only if you pass --keys.
 
     \b
     Examples:
@@ -111,13 +111,13 @@ def _credentials(data_dir: Path, ca_path: str, cert_path: str, key_path: str) ->
         return Tls.given(ca_path, cert_path, key_path)
     if (own / "master.pem").exists():
         return Tls(ca_path or str(own / "ca.pem"), str(own / "master.pem"), str(own / "master-key.pem"))
-    with suppress(FailedPrecondition):  # the user of a service may have no home directory
+    with suppress(FailedPrecondition):  # a service account may have no home directory
         return LocalKey.load(MASTER, "backup")
     return None
 
 
 def save(parts: Iterable[bytes], file: Path) -> None:
-    """Write a backup, and show what it contains and lacks."""
+    """Write a backup, and show what it contains and what is missing."""
     from tiflow.master.archive import backup as backup_file
 
     with _disk_errors(file):
@@ -126,7 +126,9 @@ def save(parts: Iterable[bytes], file: Path) -> None:
         found = {"file": str(file), "size": file.stat().st_size} | facts(made.backup, made.machine.state)
         findings = backup_file.inspect(made)
     if findings.lacks:
-        echo(f"warning: {file} lacks {findings.lacks}; only other masters or older backups can have them", err=True)
+        echo(
+            f"warning: {file} lacks {findings.lacks}; only other masters or older backups may contain them", err=True
+        )
     elif not findings.is_complete:
         echo(f"warning: {file} lacks code or data of jobs or schedules", err=True)
     show_facts(found, findings)
@@ -144,7 +146,7 @@ def _verify(source: str, keys: Path | None) -> int:
 
 @contextmanager
 def _local_file(source: str) -> Iterator[Path]:
-    """Return a backup as a file on this machine. `source`: its path or URL, or those of scheduled backups."""
+    """Return a backup as a local file. `source` is the path or URL of a backup, or of a directory of backups."""
     from tiflow.master.archive.scheduled_backups import Destination
 
     with TemporaryDirectory(prefix="tiflow-backup-") as scratch:
@@ -153,12 +155,12 @@ def _local_file(source: str) -> Iterator[Path]:
             path = place.path
             if place.files.isdir(path):
                 if len({name.rpartition("-")[0] for _, name in place.backups()}) != 1:
-                    raise ValueError("it must contain scheduled backups of one cluster; name a file instead")
+                    raise ValueError("expected the scheduled backups of one cluster; specify a file instead")
                 path = place.backups()[-1][1]
             file = Path(path) if place.is_local else Path(scratch, Path(path).name)
             if not place.is_local:
                 place.files.get_file(path, str(file))
-        except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
+        except Exception as error:  # noqa: BLE001  fsspec's backends raise their own exception types
             raise InvalidArgument(redact(f"{source}: cannot be read: {error}", source)) from None
         yield file
 
@@ -193,9 +195,13 @@ def _disk_errors(path: Path | str) -> Iterator[None]:
     "--data-from",
     metavar="FILE",
     multiple=True,
-    help="Another backup, from which only code, data and checkpoints are taken. Can be repeated.",
+    help="Another backup from which to take only code, data and checkpoints. May be repeated.",
 )
-@click.option("--allow-loss", is_flag=True, help="Accept backups of a minority, missing data, and missing keys.")
+@click.option(
+    "--allow-loss",
+    is_flag=True,
+    help="Restore despite missing data, missing keys, or backups from only a minority of masters.",
+)
 def restore(
     files: tuple[str, ...],
     data_dir: Path,
@@ -209,15 +215,18 @@ def restore(
 ) -> None:
     """Create the data directory of a new master from backups.
 
-    Run this for each new master, with the same FILEs and --peers, before you start the first one. No backup
-    has keys, so name them with --keys. If anything would be lost, this command names it and writes nothing.
+    Run this command for each new master, with the same FILEs and --peers, before you start any of them. FILE may be a
+    URL, or a directory of backups. Backups contain no keys, so pass the keys with --keys. If anything would be lost,
+    the command lists it and writes nothing.
 
-    From a backup with --offline: the cluster keeps its id, its executors and its metadata database. Never start the
-    old masters again. From any other backup: the cluster gets a new id. It must not use the metadata database of the
-    old one. Restart the executors that should join it. FILE may be a URL, or a directory of backups.
+    If the backup was made with --offline, the cluster keeps its id, its executors and its metadata database. Never
+    start the old masters again.
+
+    With any other backup, the cluster gets a new id and must not use the old cluster's metadata database. Restart the
+    executors that should join the new cluster.
 
     \b
-    Example, from one master to three; the same on ip1 and ip2 with their own --advertise-addr:
+    Example, from one master to three (repeat on ip1 and ip2 with their own --advertise-addr):
       tiflow cluster restore m0.backup --data-dir data/master --advertise-addr ip0:10240 \\
           --peers ip0:10240,ip1:10240,ip2:10240
     """
@@ -226,8 +235,8 @@ def restore(
     from tiflow.master.archive import backup as backup_file
     from tiflow.security.files import check_trusted
 
-    check_trusted(data_dir, "--data-dir")  # before it gets the keys
-    # checks the arguments
+    check_trusted(data_dir, "--data-dir")  # before any keys are written to it
+    # this validates the arguments
     config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)
     itself, members = config.roster_entries()
     with ExitStack() as stack, _disk_errors(data_dir):
@@ -267,7 +276,8 @@ def show_facts(facts: dict[str, Any], findings: "Findings", *, is_refused: bool 
     result = "ok" if findings.is_complete else "incomplete"
     if is_refused:
         result = "refused"
-    facts = facts | {"archive_and_checkpoints": f"without {findings.lacks}" if findings.lacks else "included"}
+    archive = f"without {findings.lacks}" if findings.lacks else "included"
+    facts = facts | {"archive_and_checkpoints": archive}
     losses = [one for one in findings.problems if one.is_loss]
     risks = [one for one in findings.problems if not one.is_loss]
     risks.sort(key=lambda one: one.kind == "job")  # many jobs must not hide a missing CA

@@ -1,4 +1,4 @@
-"""`tiflow cluster`: the maintenance of the cluster."""
+"""`tiflow cluster`: cluster maintenance."""
 
 import click
 
@@ -22,10 +22,11 @@ def cluster() -> None:
 
 @cluster.command("finalize-upgrade")
 def finalize_upgrade() -> None:
-    """Finalize an upgrade: enable the new features. Masters can no longer go back to the previous release.
+    """Finalize an upgrade and enable its new features.
 
-    All masters must be running the new release. Without this command, the upgrade is finalized after [raft]
-    finalize-after, 24 hours by default.
+    Afterwards, masters can no longer be downgraded to the previous release. All masters must be running the new
+    release. Without this command, the upgrade is finalized automatically after [raft] finalize-after (24 hours by
+    default).
 
     \b
     Example: tiflow cluster finalize-upgrade
@@ -36,10 +37,11 @@ def finalize_upgrade() -> None:
 
 @cluster.command("close-joining")
 def close_joining() -> None:
-    """Require a token from every executor that joins from now on.
+    """Stop executors from joining without a token.
 
     A new cluster with [security] open-join lets executors join without a token for an hour. This command ends that
-    hour early, and cannot be undone. Executors that have joined stay; `tiflow cert revoke NAME` removes one.
+    hour early, and cannot be undone. Executors that have already joined stay in the cluster; use `tiflow cert revoke
+    NAME` to remove one.
 
     \b
     Example: tiflow cluster close-joining
@@ -61,9 +63,9 @@ cluster.add_command(restore)
 def hold(duration: float, new_masters: tuple[str, ...]) -> int:
     """Keep tasks running while all masters are stopped.
 
-    For DURATION (at most 1h), executors keep their tasks without a leader, and no master places them elsewhere, even
-    if their machine dies. A hold can be extended, but not ended early. The exit code is 1 if an executor has not
-    confirmed it within 15 s.
+    For DURATION (at most 1h), executors keep running their tasks without a leader, and masters do not reschedule
+    these tasks, even if an executor's machine dies. A hold can be extended, but not ended early. The exit code is 1
+    if an executor does not confirm the hold within 15 s.
 
     \b
     Example: tiflow cluster hold 10m --new-masters ip0:10240,ip1:10240,ip2:10240

@@ -10,7 +10,7 @@ import click
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import byte_printer, echo, is_live, is_wide, note, print_data
+from tiflow.cli.common.output import byte_printer, echo, is_live, is_wide, note, plural, print_data
 from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import TiflowError
 from tiflow.views.diagnosis import Diagnosis, Finding
@@ -24,17 +24,19 @@ NAMES_MAX, MISSING_MAX = 8, 5
 @click.option(
     "--bundle",
     type=OutputPath(dir_okay=False, allow_dash=True),
-    help="Also write a .tar.gz archive for a bug report; -: only that, to stdout.",
+    help="Also write a .tar.gz archive for a bug report. With -, write only the archive, to stdout.",
 )
-@click.option("--data-dir", metavar="DIR", help="Also check this machine, and the disk of this directory.")
+@click.option("--data-dir", metavar="DIR", help="Also check this machine, and the disk that holds DIR.")
 def doctor(bundle: str | None, data_dir: str | None) -> int:
-    """Check the masters, the executors and this client, and say what to do. The exit code is 1 if a check fails.
+    """Check the masters, the executors and this client, and suggest fixes.
 
     The checks cover quorum, peers, ports, clocks, disks, fsync times, certificates, versions, the metadata database,
-    cgroups and open files. They need no leader. If no master answers, this machine is checked instead.
+    cgroups and open files. They work without a leader. If no master answers, this machine is checked instead. The
+    exit code is 1 if a check fails.
 
-    A bundle has the findings, the state of the cluster, recent jobs, and with the role admin settings and logs.
-    The specs and errors of jobs are left out. Secrets are masked by pattern, so read it before you share it.
+    A bundle contains the findings, the state of the cluster and recent jobs. If you have the admin role, it also
+    contains settings and logs. Job specs and job errors are left out. Secrets are only masked by pattern, so review
+    the bundle before you share it.
 
     \b
     Examples:
@@ -51,11 +53,12 @@ def doctor(bundle: str | None, data_dir: str | None) -> int:
         ):
             _show(found.findings)
     if bundle:
-        note(f"wrote {'the bundle' if bundle == '-' else bundle}; read it before you share it")
+        written = "the bundle" if bundle == "-" else bundle
+        note(f"wrote {written}; read it before you share it")
         for line in found.missing[:MISSING_MAX]:
             note(f"it lacks {line}")
         if len(found.missing) > MISSING_MAX:
-            note("its file missing.txt lists what else it lacks")
+            note("see missing.txt in the bundle for the full list")
     return 0 if found.healthy else 1
 
 
@@ -75,7 +78,8 @@ def _print_bundle(data_dir: str) -> Diagnosis:
     if sys.stdout.isatty() or given().watch or given().format != "table":
         raise click.UsageError("--bundle - writes an archive to stdout; redirect it, and use neither -o nor --watch")
     with TemporaryDirectory(prefix="tiflow-doctor-") as directory:
-        found = _diagnose(data_dir, path := f"{directory}/bundle")
+        path = f"{directory}/bundle"
+        found = _diagnose(data_dir, path)
         with open(path, "rb") as file:
             byte_printer(sys.stdout)(file.read())
     return found
@@ -103,14 +107,18 @@ def _show(findings: tuple[Finding, ...]) -> None:
         if one.names and where != _names(one) and (one.status != "ok" or is_wide()):
             shown = one.names if is_wide() else one.names[:NAMES_MAX]
             more = len(one.names) - len(shown)
-            texts.append(f"on: {', '.join(shown)}" + f" and {more} more (-o wide)" * bool(more))
-        texts += [f"fix: {one.remedy}"] * bool(one.remedy)
+            texts.append(f"on: {', '.join(shown)}")
+            if more:
+                texts[-1] += f" and {more} more (-o wide)"
+        if one.remedy:
+            texts.append(f"fix: {one.remedy}")
         line(one.status.upper() if is_trouble else one.status, one.check, where, texts, bold=is_trouble)
     counts = Counter(one.status for one in findings)
-    unknown = f"{counts['unknown']} unknown, " * bool(counts["unknown"])
-    warnings = f"{counts['warn']} warning{'s' * (counts['warn'] != 1)}"
+    summary = f"{counts['fail']} failed, {plural(counts['warn'], 'warning')}, "
+    if counts["unknown"]:
+        summary += f"{counts['unknown']} unknown, "
     echo()
-    echo(f"{counts['fail']} failed, {warnings}, {unknown}{counts['ok']} ok", bold=True)
+    echo(f"{summary}{counts['ok']} ok", bold=True)
 
 
 def _names(finding: Finding) -> str:
@@ -123,4 +131,4 @@ def _where(finding: Finding) -> str:
         return {"cluster": "cluster", "client": "this client", "machine": "this machine"}.get(kind, f"{kind}s")
     if len(_names(finding)) <= WHERE_CHARS_MAX and (finding.status != "ok" or count == 1):
         return _names(finding)
-    return f"{count} {kind}{'s' * (count > 1)}"
+    return f"{count} {kind}s" if count > 1 else f"{count} {kind}"

@@ -19,19 +19,19 @@ _LEVELS = {
 
 
 @command(follows=True)
-@click.option("-f", "--follow", is_flag=True, help="Also show new events, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep showing new events until Ctrl-C.")
 @click.option("--job", multiple=True, type=JOB, metavar="ID", help="Only the events of this job; may be repeated.")
 @click.option(
     "--tail", default=100, type=click.IntRange(0, 10_000), metavar="N", help="Number of past events. Default: 100."
 )
 def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
-    """Show what has happened to jobs, executors, schedules and the leader.
+    """Show recent events of jobs, executors, schedules and the leader.
 
-    Any master answers, also without a leader. Each keeps the last 10,000 events in memory. `tiflow job history ID`
-    shows the whole history of a job, however old it is.
+    This works even without a leader, because each master keeps the last 10,000 events in memory. For the full history
+    of a job, however old, use `tiflow job history ID`.
 
-    If its master fails, --follow continues at another one, and no event is lost or repeated. If that is not possible,
-    it shows the event `reset`.
+    If the master fails during --follow, the command continues with another master, without losing or repeating
+    events. If that is not possible, it shows a `reset` event.
 
     \b
     Examples:
@@ -44,7 +44,9 @@ def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
         for event in stream:
             if not print_record(event):
                 _show(event)
-    elif not print_data(found := tuple(stream)):
+        return
+    found = tuple(stream)
+    if not print_data(found):
         for event in found:
             _show(event)
         if job:
@@ -54,10 +56,10 @@ def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
 
 
 def _show(event: ClusterEvent) -> None:
-    """There is no table, because the widths of later events are unknown."""
+    """Print one event. This does not use a table, because the column widths of later events are unknown."""
     if is_wide() or given().utc:
         at = when(event.at_ms)
-    else:  # a relative time would become wrong on the screen
+    else:  # a relative time would go out of date on the screen
         at = time.strftime("%b %d %H:%M:%S", time.localtime(event.at_ms / 1_000))
     more = {"by": event.by} | ({"project": event.project, "revision": event.revision} if is_wide() else {})
     details = ", ".join(f"{name} {value}" for name, value in more.items() if value)

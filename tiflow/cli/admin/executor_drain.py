@@ -30,8 +30,8 @@ SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results 
 @command()
 @click.argument("names", nargs=-1, type=EXECUTOR, metavar="[NAME]...")
 @label_option
-@click.option("--deadline", "deadline_s", type=Duration(), help="Move tasks that still run after this time.")
-@click.option("--undo", is_flag=True, help="End the drain, so that the executors get new tasks again.")
+@click.option("--deadline", "deadline_s", type=Duration(), help="Move tasks that are still running after this time.")
+@click.option("--undo", is_flag=True, help="End the drain, so that the executors accept tasks again.")
 @click.option("--wait", is_flag=True, help="Wait until the tasks have ended and the data is copied.")
 @dry_run_option
 def drain(
@@ -39,11 +39,14 @@ def drain(
 ) -> int:
     """Drain executors: schedule no new tasks on them.
 
-    Running tasks finish, unless there is a deadline: then they get SIGTERM, SIGKILL after their grace period, and run
-    again on another executor. This does not count as a failed attempt. An executor stays drained when it restarts,
-    until you use --undo. Draining it again can only bring the deadline forward.
+    Running tasks are allowed to finish. With --deadline, tasks that are still running at the deadline receive
+    SIGTERM, then SIGKILL after their grace period, and run again on another executor. This does not count as a failed
+    attempt.
 
-    Large results, logs and output files stay on the executor. A warning names the jobs with results that exist only
+    An executor stays drained, even across restarts, until you use --undo. Draining it again can only shorten the
+    deadline.
+
+    Large results, logs and output files stay on the executor. The command warns about jobs whose results exist only
     there.
 
     \b
@@ -70,7 +73,7 @@ def drain(
     if dry_run:
         done = {name: one for name, one in by_name(client.admin.executors()).items() if name in names}
     elif wait:
-        for name in names:  # all before the wait, so that no task moves to one of the others
+        for name in names:  # drain all of them before waiting, so that no task moves from one to another
             with suppress(NotFound):  # reported below
                 start(name)
         done = _wait(client, done)
@@ -95,10 +98,13 @@ def _undo(names: Sequence[str], labels: tuple[str, ...], dry_run: bool) -> int:
 
 
 def _select(names: Sequence[str], labels: tuple[str, ...], *, with_gone: bool) -> Sequence[str]:
-    """Return the names, or those of the executors with the labels; `with_gone` also of drained ones that are gone."""
+    """Return `names`, or the names of the executors that match `labels`.
+
+    `with_gone` includes drained executors that are gone.
+    """
 
     if bool(names) == bool(labels):
-        raise click.UsageError("give either names of executors, or --label", click.get_current_context())
+        raise click.UsageError("specify either executor names or --label", click.get_current_context())
     if labels:
         wanted = parse_label_option(labels)
         found = (one for one in by_name(connect().admin.executors()).values() if matches(one, (), wanted))
@@ -109,14 +115,18 @@ def _select(names: Sequence[str], labels: tuple[str, ...], *, with_gone: bool) -
 
 
 def _wait(client: "Client", drained: "dict[str, ExecutorInfo]") -> "dict[str, ExecutorInfo]":
-    """Return the executors when they run no tasks and their blobs are safe elsewhere. One that is no longer listed
-    has neither."""
+    """Wait until the executors run no tasks and their blobs are copied elsewhere, and return their final state.
+
+    An executor that is no longer listed counts as done.
+    """
     from msgspec.structs import replace
 
-    if running := sum(one.running for one in drained.values()):
-        note(f"waiting for running tasks: {running}; Ctrl-C ends the wait, but not the drain")
-    if blobs := sum(one.blobs_left for one in drained.values()):
-        note(f"waiting until other machines with room have copied data of jobs ({blobs} files)")
+    running = sum(one.running for one in drained.values())
+    if running:
+        note(f"waiting for running tasks: {running}; Ctrl-C stops waiting, but the drain continues")
+    blobs = sum(one.blobs_left for one in drained.values())
+    if blobs:
+        note(f"waiting for job data to be copied to other machines with free space ({blobs} files)")
     while any(one.running or one.blobs_left for one in drained.values()):
         time.sleep(POLL_S)
         listed = by_name(client.admin.executors())
@@ -125,8 +135,10 @@ def _wait(client: "Client", drained: "dict[str, ExecutorInfo]") -> "dict[str, Ex
 
 
 def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
-    """Name the jobs with results that would be lost with the executors, whose `names` are given by uid. Check the
-    newest jobs, for a limited time."""
+    """Warn about jobs whose results would be lost with the executors. `names` maps executor uids to names.
+
+    Only the newest jobs are checked, and only for a limited time.
+    """
     from tiflow.spec.model import KeptResult, decode_results
 
     if not names:
@@ -136,9 +148,10 @@ def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
     is_complete = not (jobs.next or jobs.warning)
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for id, row in _rows(client, jobs):
-        for one in decode_results(row.results) if row.executor in names and row.results else ():
-            if isinstance(one, KeptResult) and not (one.url or one.is_blob):
-                counts[names[row.executor]][id] += 1
+        if row.executor in names and row.results:
+            for one in decode_results(row.results):
+                if isinstance(one, KeptResult) and not (one.url or one.is_blob):
+                    counts[names[row.executor]][id] += 1
         if time.monotonic() > stop_s:
             is_complete = False
             break

@@ -28,10 +28,10 @@ from tiflow.views.executors import by_name, find
 from tiflow.views.records import ExecutorInfo, ReservedRoom
 from tiflow.views.usage import GpuUsage, Usage
 
-REASONS_MAX = 10  #: lines below the list
+REASONS_MAX = 10  #: maximum number of explanations printed below the list
 
 label_option = click.option(
-    "-l", "--label", "labels", metavar="K=V,...", multiple=True, help="Executors with all of these labels."
+    "-l", "--label", "labels", metavar="K=V,...", multiple=True, help="Only executors with all of these labels."
 )
 
 
@@ -46,16 +46,18 @@ def parse_label_option(labels: Iterable[str]) -> dict[str, str]:
 
 
 @command("list", reads=True, stale=True)
-@click.option("--state", metavar="STATE,...", multiple=True, help="alive, draining, drained or gone.")
+@click.option(
+    "--state", metavar="STATE,...", multiple=True, help="Only these states: alive, draining, drained or gone."
+)
 @label_option
 def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     """List executors, including those that are gone.
 
-    CPU (in cores) and MEMORY are what an executor offers. USED is what its tasks and warm worker processes use now,
-    and REQ is what its tasks have requested. The GPU columns appear if an executor has GPUs, and RESERVED
-    appears if an executor keeps room free for a job.
+    CPU (in cores) and MEMORY are the executor's capacity. The USED columns show what its tasks and warm worker
+    processes currently use, and the REQ columns show what its tasks have requested. The GPU columns appear only if an
+    executor has GPUs, and RESERVED only if an executor is reserving capacity for a job.
 
-    -o wide adds addresses, all resources, the size of stored data, and the labels that executors set by themselves.
+    -o wide adds addresses, all resources, the size of stored data, and the labels that executors set automatically.
 
     \b
     Examples:
@@ -94,8 +96,12 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         note(f"executor {one.name} is {describe(one)}")
     if len(troubled) > REASONS_MAX:
         note(f"and {len(troubled) - REASONS_MAX} more; `tiflow doctor` groups them")
-    if not executors:
-        note("no executor matches" if state or labels else "no executor has registered; see `tiflow executor --help`")
+    if executors:
+        return
+    if state or labels:
+        note("no executor matches")
+    else:
+        note("no executor has registered; see `tiflow executor --help`")
 
 
 class ExecutorDetails(ExecutorInfo, frozen=True, kw_only=True):
@@ -106,10 +112,10 @@ class ExecutorDetails(ExecutorInfo, frozen=True, kw_only=True):
 
 @command(reads=True, stale=True)
 @click.argument("names", nargs=-1, required=True, type=EXECUTOR, metavar="NAME...")
-@click.option("--log", is_flag=True, help="Print the last 256 KiB of the executor's own log. Needs the role admin.")
+@click.option("--log", is_flag=True, help="Print the last 256 KiB of the executor's log. Requires the admin role.")
 @click.option("--tail", type=click.IntRange(1), metavar="N", help="With --log: print only the last N lines.")
 def get(names: tuple[str, ...], log: bool, tail: int | None) -> int:
-    """Show executors with their resources, GPUs, reservations, health and tasks.
+    """Show the resources, reservations, health and tasks of executors.
 
     \b
     Examples:
@@ -140,7 +146,8 @@ def _show(info: ExecutorDetails) -> None:
         echo()
         columns = ("JOB", "TASK", "ATTEMPT", "STATE", "PLACED", "CPU", "MEMORY", "DETAILS", "RUNS")
         print_table(columns, map(_task_row, info.tasks))
-    if projects := ", ".join(connect().admin.whoami().projects):
+    projects = ", ".join(connect().admin.whoami().projects)
+    if projects:
         note(f"you see only the tasks of your projects ({projects}); executor {info.name} may have others")
 
 
@@ -167,7 +174,7 @@ def _task_row(task: PlacedTask) -> tuple[object, ...]:
 
 
 def describe(info: ExecutorInfo) -> str:
-    """Return the state of an executor, with all that is special about it."""
+    """Return the state of an executor, including any special conditions."""
     left = f" ({span(info.drain_left_ms / 1_000)} left)" if info.drain_left_ms and info.running else ""
     if info.blobs_left and not info.running:
         left = f" (files left to copy: {info.blobs_left})"
@@ -194,7 +201,6 @@ def _conditions(info: ExecutorInfo) -> dict[str, str]:
 def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
     from tiflow.base.values import show_offset
 
-    is_up, offset_ms = info.state != "gone", info.clock_offset_ms
     resources, used = [], _used(info.usage, info.gpus)
     for name, amount in info.capacity.items():
         text = f"{_amount(name, info.requested.get(name, 0))} of {_amount(name, amount)} requested by tasks"
@@ -202,7 +208,13 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
             text += f", {used[name]} in use"
         resources.append((name, text))
     lease = "unknown" if info.lease_age_ms is None else f"renewed {span(info.lease_age_ms / 1_000)} ago"
+    data = known_size(info.data_bytes)
+    if info.state == "gone":
+        data = lease = ""
     failed = "unknown" if info.failed_last_hour is None else f"{info.failed_last_hour} in the last hour"
+    clock = ""
+    if abs(info.clock_offset_ms) >= 100:
+        clock = f"{show_offset(info.clock_offset_ms)} the leader"
     return [
         ("executor", info.name),
         ("state", describe(info)),
@@ -212,11 +224,11 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
         *resources,
         *((f"gpu {one.device}", _gpu_text(one)) for one in info.gpus or ()),
         ("reserved", "\n".join(map(_reserved_text, info.reservations or ()))),
-        ("data", known_size(info.data_bytes) if is_up else ""),
+        ("data", data),
         ("failed attempts", failed),
         ("crashes", f"{info.failures}, last: {info.failure}" if info.failures else ""),
-        ("lease", lease if is_up else ""),
-        ("clock", f"{show_offset(offset_ms)} the leader" if abs(offset_ms) >= 100 else ""),
+        ("lease", lease),
+        ("clock", clock),
         ("labels", "\n".join(f"{key}={value}" for key, value in info.labels.items())),
         ("registered", when(info.registered_at_ms)),
         ("version", info.version),
@@ -248,7 +260,7 @@ def _reserved_text(room: ReservedRoom) -> str:
 
 
 def _used(usage: Usage | None, gpus: tuple[GpuUsage, ...] | None = None) -> dict[str, str]:
-    """Return what is known to be in use, by resource. Two devices that are half busy count as one."""
+    """Return the measured usage of each resource. Two GPUs that are half busy count as one."""
     if usage is None or not shows_live_values():
         return {}
     used = {"cpu": cores(usage.cpu_cores), "memory": size(usage.memory_bytes)}
@@ -258,7 +270,7 @@ def _used(usage: Usage | None, gpus: tuple[GpuUsage, ...] | None = None) -> dict
 
 
 def _resource_cells(info: ExecutorInfo, name: str) -> tuple[str, str, str]:
-    """Return how much of a resource an executor offers, uses and has promised to tasks."""
+    """Return the capacity, the usage and the requested amount of one resource of an executor."""
     used = _used(info.usage, info.gpus).get(name, "-")
     return _amount(name, info.capacity.get(name)), used, _amount(name, info.requested.get(name))
 

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 def metadata() -> None:
     """Inspect and migrate the metadata database.
 
-    Masters migrate it automatically when they start. Use this command to check it, or before a downgrade.
+    Masters migrate the database automatically when they start. Use this command to check its version, or to migrate
+    it before a downgrade.
 
     \b
     Example: tiflow metadata migrate --config master.toml
@@ -25,9 +26,11 @@ def metadata() -> None:
 
 
 @metadata.command(local=True)
-@click.option("--config", metavar="FILE", help="Settings file of a master, to read the URL from [metadata].")
+@click.option("--config", metavar="FILE", help="Read the URL from [metadata] in this master settings file.")
 @click.option(
-    "--url", metavar="URL", help="For example mysql+pymysql://USER:PASSWORD@HOST/DATABASE or sqlite:///FILE."
+    "--url",
+    metavar="URL",
+    help="Database URL, such as mysql+pymysql://USER:PASSWORD@HOST/DATABASE or sqlite:///FILE.",
 )
 @click.option("--check", is_flag=True, help="Only show the version, and exit with 1 if a migration is needed.")
 @click.option(
@@ -35,7 +38,7 @@ def metadata() -> None:
     default="head",
     show_default=True,
     metavar="VERSION",
-    help="Version to migrate to. base: remove all tables.",
+    help="Version to migrate to; base removes all tables.",
 )
 @click.option("--sql", is_flag=True, help="Print the SQL statements without executing them.")
 def migrate(config: str | None, url: str | None, to: str, *, sql: bool, check: bool) -> int:
@@ -69,13 +72,11 @@ def _check(config: str | None, url: str | None) -> int:
     with _engine(config, url) as engine:
         version, newest = schema.current(engine), schema.known()[-1]
         found = read_projection(engine) if version == newest else None
-    facts = {
-        "url": shown(engine.url),
-        "version": version,
-        "newest": newest,
-        "cluster_id": found[0] if found is not None else "",
-        "revision": found[1].revision if found is not None else None,
-    }
+    facts: dict[str, object] = {"url": shown(engine.url), "version": version, "newest": newest}
+    if found is None:
+        facts.update(cluster_id="", revision=None)
+    else:
+        facts.update(cluster_id=found[0], revision=found[1].revision)
     if not print_data(facts):
         print_fields((name.replace("_", " "), value) for name, value in facts.items())
     return 0 if version == newest else 1
@@ -83,7 +84,7 @@ def _check(config: str | None, url: str | None) -> int:
 
 @contextmanager
 def _engine(config: str | None, url: str | None) -> "Iterator[sa.Engine]":
-    """Open the database. Its errors become TiflowErrors."""
+    """Open the database, and convert its errors to `TiflowError`."""
     import sqlalchemy as sa
 
     from tiflow.config.master import load_master
@@ -93,7 +94,8 @@ def _engine(config: str | None, url: str | None) -> "Iterator[sa.Engine]":
 
     if url is None and config is None:
         raise InvalidArgument("no database given; use --url URL or --config FILE")
-    if not (url := url or load_master(config).metadata.url):
+    url = url or load_master(config).metadata.url
+    if not url:
         raise InvalidArgument(f"{config}: names no database; set [metadata] url, or use --url URL")
     engine = open_engine(url)
     try:

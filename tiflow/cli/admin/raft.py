@@ -21,20 +21,22 @@ def raft() -> None:
 
 @raft.command(reads=True)
 def status() -> int:
-    """Show all masters. The exit code is 1 if the cluster cannot schedule: no quorum, no leader, or a full disk.
+    """Show the state of all masters.
+
+    The exit code is 1 if the cluster cannot schedule, because it has no quorum, no leader, or a full disk.
 
     \b
     ROLE     a learner has lost its data and votes again when it has caught up;
              an ex-leader has lost its majority and is about to step down
-    LEADER   the leader that a master follows; none if that one is gone
-    LAG      entries by which a follower is behind the leader
+    LEADER   the leader that a master follows, or none if that leader is gone
+    LAG      how many entries a follower is behind the leader
     DISK     free space; below raft.disk-reserve-bytes a leader accepts no new work
     CONTACT  time since the last response to the leader
 
     \b
-    With -o wide also, among others:
+    -o wide adds more columns, including:
     MATCH    last log entry that a follower has on disk
-    CLOCK    how far its clock is ahead of the leader's; a warning above 500 ms
+    CLOCK    how far a master's clock is ahead of the leader's; warns above 500 ms
 
     \b
     Example: tiflow raft status --master-addrs ip0:10240,ip1:10240,ip2:10240
@@ -61,12 +63,12 @@ def status() -> int:
 @raft.command()
 @click.argument("to", required=False, default="", metavar="[MASTER]", type=MASTER)
 def transfer(to: str) -> None:
-    """Transfer the leadership to another master.
+    """Transfer leadership to another master.
 
     MASTER is a name or an address. Default: the most up-to-date follower.
 
     \b
-    Example, before the leader's machine is shut down:
+    Example, before you shut down the leader's machine:
       tiflow raft transfer
     """
     leader = connect().admin.transfer_leadership(to)
@@ -98,15 +100,18 @@ def print_masters(masters: Sequence[MasterInfo]) -> None:
 
 
 def _cells(master: MasterInfo, masters: Sequence[MasterInfo]) -> dict[str, object]:
-    """Return the cells that are known. Masters know each other by address, and a single one knows itself by name."""
+    """Return the known cells of a master's row. Peers are listed by address, but a single master by its name."""
     leader = leader_of(masters)
     cells: dict[str, object] = {"NAME": master.name, "ADDRESS": master.address, "ROLE": role_of(master, masters)}
-    for peer in leader.peers if leader else ():
-        if peer.name in (master.name, master.address):
-            contact = (
-                "not in this term" if peer.last_contact_ms is None else f"{span(peer.last_contact_ms / 1_000)} ago"
-            )
-            cells |= {"MATCH": peer.match_index, "LAG": peer.lag, "CONTACT": contact}
+    leader_cell = "none"
+    if leader:
+        if master.leader in (leader.name, leader.address):
+            leader_cell = leader.name
+        for peer in leader.peers:
+            if peer.name in (master.name, master.address):
+                cells |= {"MATCH": peer.match_index, "LAG": peer.lag, "CONTACT": "not in this term"}
+                if peer.last_contact_ms is not None:
+                    cells["CONTACT"] = f"{span(peer.last_contact_ms / 1_000)} ago"
     if not master.reachable:
         return cells
     if leader and (offset_ms := leader.master_clocks_ms.get(master.address)) is not None:
@@ -115,7 +120,7 @@ def _cells(master: MasterInfo, masters: Sequence[MasterInfo]) -> dict[str, objec
         cells["SNAPSHOT"] = f"{master.snapshot_index}, {span(master.snapshot_age_s)} ago"
     return cells | {
         "TERM": master.term,
-        "LEADER": leader.name if leader and master.leader in (leader.name, leader.address) else "none",
+        "LEADER": leader_cell,
         "DISK": f"{size(master.disk_free_bytes)} free" if master.disk == "ok" else disk_shortage(master),
         "COMMIT": master.commit_index,
         "APPLIED": master.applied_index,

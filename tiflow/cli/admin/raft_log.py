@@ -27,14 +27,16 @@ TERMS_SHOWN = 10
     default=100,
     show_default=True,
     metavar="N",
-    help="Maximum number of records to show, newest first to keep. All are checked.",
+    help="Show only the last N records. All records are still checked.",
 )
 def log(directory: str, first: int | None, last: int | None, limit: int) -> int:
     """Show and check the log of a stopped master. Nothing is written.
 
     The exit code is 1 if a record or the snapshot is damaged. An unfinished write at the end is not damage: the
-    master removes it when it starts. A `snapshot` record says where the log begins; a `truncate` record removes the
-    entries after an index; the first records of a segment may repeat earlier entries.
+    master removes it when it starts.
+
+    A `snapshot` record marks where the log begins, and a `truncate` record removes the entries after an index. The
+    first records of a segment may repeat earlier entries.
 
     \b
     Examples:
@@ -101,6 +103,8 @@ def _log_row(record: "LogRecord", commands: dict[str, int]) -> tuple[object, ...
 def _log_summary(found: "Summary") -> list[tuple[str, object]]:
     snapshot = found.snapshot
     terms = ", ".join(f"{one.term} ({one.first}..{one.last})" for one in found.terms[-TERMS_SHOWN:])
+    if len(found.terms) > TERMS_SHOWN:
+        terms = f"… {terms}"
     return [
         ("directory", found.directory),
         ("cluster", found.cluster_id),
@@ -114,8 +118,8 @@ def _log_summary(found: "Summary") -> list[tuple[str, object]]:
         ("segments", f"{found.segments}, {size(found.log_bytes)}, {found.records} records"),
         ("entries", found.last_index and f"{found.first_index}..{found.last_index}"),
         ("committed", f"at least up to {found.commit_index}" if found.commit_index else ""),
-        ("terms", ("… " if len(found.terms) > TERMS_SHOWN else "") + terms),
+        ("terms", terms),
         ("voted", f"for {found.vote or '-'} in term {found.term}"),
         ("torn", found.torn and f"{found.torn.file} at offset {found.torn.offset}: {found.torn.what}"),
-        ("damage", f"{len(found.damage)}" if found.damage else "none"),
+        ("damage", str(len(found.damage) or "none")),
     ]

@@ -44,13 +44,13 @@ JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", 
 def status() -> int:
     """Show the state of the cluster, and what needs attention.
 
-    Each alert comes with the command to run next, and `tiflow acknowledge` removes the alerts of failures. --watch
-    also lists the jobs that have not ended. `-o wide` adds
-    all alerts, the details of the masters, the archive, the metadata database and backups. `-o name` prints the
-    topics of the alerts.
+    Each alert suggests the command to run next. Use `tiflow acknowledge` to dismiss the alerts for failures.
 
-    Without a leader, this shows the last known state of a master. The exit code is 1 if the cluster cannot schedule,
-    and 7 if no master answers. Warnings, such as failed jobs, do not change it.
+    --watch also lists the unfinished jobs. `-o wide` adds all alerts and details on the masters, the archive, the
+    metadata database and backups. `-o name` prints only the topics of the alerts.
+
+    Without a leader, the command shows the last state known to a master. The exit code is 1 if the cluster cannot
+    schedule, and 7 if no master answers. Warnings, such as failed jobs, do not affect the exit code.
 
     \b
     Examples:
@@ -103,7 +103,8 @@ def _show_alerts(alerts: Sequence["Alert"]) -> None:
             echo_parts("  ", line)
         since = f"  # {when(alert.at_ms)}" if alert.at_ms else ""
         echo_parts("    ", (alert.command, "bold"), since)
-    if hidden := len(alerts) - len(shown):
+    hidden = len(alerts) - len(shown)
+    if hidden:
         echo_parts(f"  and {hidden} more: ", ("tiflow status -o wide", "bold"))
 
 
@@ -131,7 +132,8 @@ def _show_joining(info: "OpenJoinInfo") -> None:
     shown = info.joined if is_wide() else info.joined[:JOINED_MAX]
     for joiner in shown:
         _field("", f"{joiner} joined without a token")
-    if hidden := len(info.joined) - len(shown):
+    hidden = len(info.joined) - len(shown)
+    if hidden:
         _field("", f"and {hidden} more: ", ("tiflow status -o wide", "bold"))
 
 
@@ -143,15 +145,20 @@ def _moment(at_ms: int) -> str:
 def _show_work(overview: "ClusterOverview") -> None:
     slots, total = overview.slots, sum(overview.slots.values())
     if overview.stale:
-        if not (at_ms := known_at_ms(overview)):
+        at_ms = known_at_ms(overview)
+        if not at_ms:
             _field("Executors", "unknown")
             _field("Jobs", f"unknown: {overview.answered_by} has not heard from a leader since it started")
             return
         echo()
         echo_parts((f"Last known state, from {overview.answered_by}, as of {when(at_ms)}:", "warning"))
-    others = {} if overview.stale else {name: slots[name] for name in ("free", "drained", "unavailable")}
     _field("Executors", _counts(overview.executors) or "0 alive")
-    _field("Slots", f"{slots['used']:,} of {total:,} in use", f", {rest}" if (rest := _counts(others)) else "")
+    usage = f"{slots['used']:,} of {total:,} in use"
+    if not overview.stale:
+        others = _counts({name: slots[name] for name in ("free", "drained", "unavailable")})
+        if others:
+            usage += f", {others}"
+    _field("Slots", usage)
     jobs = {name: overview.jobs.get(name, 0) for name in JOB_STATES}
     _field("Jobs", _counts(jobs) or "0 running")
     _field("Tasks", f"{overview.tasks_waiting:,} waiting")
@@ -171,9 +178,10 @@ def _show_throughput(work: "Throughput", now_ms: int) -> None:
     if not ended:
         _field("Throughput", "unknown")
         return
-    recent = ended[-2:]  # the last period is still going on
+    recent = ended[-2:]  # the last period is still incomplete
     rate = sum(recent) * 1_000 / max(1_000, (len(recent) - 1) * work.period_ms + now_ms % work.period_ms)
-    _field("Throughput", f"{rate:,.{0 if rate >= 10 or not rate else 2}f} tasks/s")
+    decimals = 2 if 0 < rate < 10 else 0
+    _field("Throughput", f"{rate:,.{decimals}f} tasks/s")
     text = f"{sum(ended):,} attempts ended, {sum(filter(None, work.failed)):,} failed"
     if work.wait_p95_ms is not None:
         text += f"; 95% waited at most {span(work.wait_p95_ms / 1_000)}"
@@ -217,7 +225,8 @@ def _automatic_upgrade(overview: "ClusterOverview") -> str:
 
 def _show_active_jobs() -> None:
     active = [state for state in JOB_STATES if state not in ENDED]
-    if jobs := connect().jobs(state=active, limit=WATCHED_JOBS_MAX):
+    jobs = connect().jobs(state=active, limit=WATCHED_JOBS_MAX)
+    if jobs:
         echo()
         print_jobs(jobs)
 

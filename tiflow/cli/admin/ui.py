@@ -23,11 +23,11 @@ BROWSER_S = 1.0  #: some browsers return only when they are closed
 @command()
 @click.argument("job_id", metavar="[JOB]", default="", type=JOB)
 @click.option("--no-browser", is_flag=True, help="Only print the address.")
-@click.option("--show-token", is_flag=True, help="Only print an address that logs in. It contains your token.")
+@click.option("--show-token", is_flag=True, help="Only print a login address, which contains your token.")
 def ui(job_id: str, no_browser: bool, show_token: bool) -> None:
     """Open the dashboard in a browser, and log in with your token.
 
-    It also prints the address, without the token. $BROWSER chooses the browser.
+    The command also prints the address, without the token. Set $BROWSER to choose the browser.
 
     \b
     Examples:
@@ -46,19 +46,25 @@ def ui(job_id: str, no_browser: bool, show_token: bool) -> None:
     echo(shown.login_url or shown.url)
     if show_token or no_browser:
         return
-    if not _has_display() or not open_browser(_private_url(found.login_url) if found.login_url else found.url):
-        login = "; `tiflow ui --show-token` prints one that logs in" if found.login_url else ""
-        note(f"no browser was found: open this address yourself{login}")
+    url, hint = found.url, "no browser was found: open this address yourself"
+    if found.login_url:
+        hint += "; `tiflow ui --show-token` prints one that logs in"
+    if _has_display():
+        if found.login_url:
+            url = _private_url(found.login_url)
+        if open_browser(url):
+            return
+    note(hint)
 
 
 def write_login_page(path: Path, login_url: str) -> None:
-    """Write a page that leads to `login_url`. All local users could read that in the arguments of a browser."""
+    """Write a page that redirects to `login_url`. As a browser argument, the URL would be visible to all users."""
     refresh = f'<meta http-equiv="refresh" content="0; url={html.escape(login_url)}">'
     write_file(path, f"<!doctype html>{refresh}<title>tiflow</title>\n".encode())
 
 
 def open_browser(url: str) -> bool:
-    """Return False if there is no browser."""
+    """Open the URL in a browser. Return False if there is no browser."""
     import webbrowser
 
     opened = [True]
@@ -70,11 +76,12 @@ def open_browser(url: str) -> bool:
 
 def _private_url(login_url: str) -> str:
     runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or os.devnull)  # it is in memory, and emptied at logout
-    path = (runtime / "tiflow" if runtime.is_dir() else config_dir()).absolute() / "dashboard.html"
+    directory = runtime / "tiflow" if runtime.is_dir() else config_dir()
+    path = directory.absolute() / "dashboard.html"
     write_login_page(path, login_url)
     return path.as_uri()
 
 
 def _has_display() -> bool:
-    """Without one, `webbrowser` starts a text browser, which cannot show the dashboard."""
+    """Whether there is a graphical display. Otherwise `webbrowser` starts a text browser, which is of no use."""
     return sys.platform in ("darwin", "win32") or any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")))

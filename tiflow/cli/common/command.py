@@ -1,5 +1,6 @@
-"""The base classes of commands. They add the options of `options`."""
+"""The base classes of commands, which add the common options from `options`."""
 
+import re
 from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -13,7 +14,7 @@ from tiflow.cli.common.options import CONNECTION, FOLLOW, LONG_FORMAT, OUTPUT, S
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-#: commands of other tools, and ours for the same purpose
+#: maps command names that are familiar from other tools to our equivalents
 _HABITS = {
     **dict.fromkeys(("status", "describe", "show", "inspect"), "get"),
     **dict.fromkeys(("stop", "kill"), "cancel"),
@@ -21,7 +22,7 @@ _HABITS = {
     "ls": "list",
     "log": "logs",
 }
-#: commands that users may expect, and the command lines that do the same
+#: maps commands that users may expect to the command lines that do the job
 _ELSEWHERE = {
     **dict.fromkeys(("run", "submit", "job start"), "job run"),
     "job events": "job history",
@@ -38,14 +39,17 @@ _ELSEWHERE = {
     "executor undrain": "executor drain --undo",
     "project get": "project list",
 }
-PROJECT_HINT = "write PROJECT:ID for a job or schedule of another project, or set TIFLOW_PROJECT"
+#: the range that click appends to the help of a number, such as `[x>=0]`; the error for a bad value still shows it
+_RANGE = re.compile(r"  \[(?:\d+<=x<=\d+|x>=\d+)\]$")
+PROJECT_HINT = "use PROJECT:ID for a job or schedule of another project, or set TIFLOW_PROJECT"
 
 
 class Command(click.Command):
     """A command with the common options.
 
-    A command that only `reads` has --watch, and with `stale` also --stale. If it `follows` changes by itself, --watch
-    means --follow. A `local` command needs no cluster, and has no connection options.
+    `reads` marks a read-only command, which accepts --watch. `stale` adds --stale. `follows` marks a command that
+    streams changes, for which --watch means --follow. A `local` command needs no cluster, so it has no connection
+    options.
     """
 
     def __init__(
@@ -64,7 +68,10 @@ class Command(click.Command):
         self._output = (*OUTPUT, *(option for option, has in optional if has))
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        return [*super().get_params(ctx), *self._output, *(() if self.local else CONNECTION)]
+        params = [*super().get_params(ctx), *self._output]
+        if not self.local:
+            params += CONNECTION
+        return params
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
@@ -86,7 +93,7 @@ class Command(click.Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         options, run = given(), super().invoke
-        if ctx.parent is None:  # the root only takes the options for its commands
+        if ctx.parent is None:  # the root command only accepts these options on behalf of its subcommands
             return run(ctx)
         if options.stale and not self.stale:
             ctx.fail("--stale is not supported by this command")
@@ -140,7 +147,8 @@ class Group(click.Group):
 class LazyGroup(Group):
     """A group that imports a command only when it is used, and lists its commands by purpose.
 
-    `sections` has the commands for each title of the help: MODULE:NAME below `tiflow.cli`, and a summary.
+    `sections` maps each help heading to its commands. A command is given as MODULE:NAME, relative to `tiflow.cli`,
+    with a summary.
     """
 
     def __init__(self, *args: Any, sections: dict[str, dict[str, tuple[str, str]]], **settings: Any) -> None:
@@ -193,7 +201,7 @@ def command(name: str | None = None, **settings: Any) -> Callable[[Callable[...,
 
 
 def only_on_linux() -> None:
-    """Refuse the current command on other systems, which lack the packages and system calls of servers."""
+    """Refuse to run the command except on Linux. Servers need Linux-only packages and system calls."""
     command = click.get_current_context().command_path
     require_linux(f"`{command}`", "run it on another machine, in docker compose or in WSL (docs/install.md)")
 
@@ -201,4 +209,4 @@ def only_on_linux() -> None:
 def _write_options(ctx: click.Context, formatter: click.HelpFormatter, title: str, options: Any) -> None:
     with formatter.section(title):
         records = (one.get_help_record(ctx) for one in options if isinstance(one, click.Option))
-        formatter.write_dl([record for record in records if record])
+        formatter.write_dl([(names, _RANGE.sub("", text)) for names, text in filter(None, records)])

@@ -15,14 +15,15 @@ if TYPE_CHECKING:
 
 REFUSED_S = 3.0  #: how long to retry while every master refuses the connection; a person is waiting
 WARN_EVERY_S = 60.0
-WATCH_S = 4.0  #: time after which --watch shows an outage, and no longer its last view
+WATCH_S = 4.0  #: after this time, --watch reports an outage instead of showing its last view
 
 
 def connect(timeout_s: float | None = None) -> "Client":
     """Return a client for the cluster that the options name. It is closed when the command ends."""
     context = click.get_current_context()
     root = context.find_root()
-    if (key := f"{__name__}.{timeout_s}") not in root.meta:
+    key = f"{__name__}.{timeout_s}"
+    if key not in root.meta:
         root.meta[key] = root.with_resource(_new_client(timeout_s))
         if timeout_s is None:  # otherwise the command has its own way to show an outage
             explain_outages(root.meta[key], getattr(context.command, "stale", False))
@@ -31,8 +32,10 @@ def connect(timeout_s: float | None = None) -> "Client":
 
 
 def outlast_outages(timeout_s: float | None = None) -> None:
-    """Let the reads of a command that waits for a job go on through an outage, for at most `timeout_s` from now on.
-    They still fail if no master has ever answered."""
+    """Make reads retry through an outage, for at most `timeout_s` from now. For commands that wait for a job.
+
+    Reads still fail if no master has ever answered.
+    """
     began_s, warned_s = time.monotonic(), float("-inf")
 
     def goes_on(error: Exception) -> bool:
@@ -54,13 +57,16 @@ def _new_client(timeout_s: float | None) -> "Client":
         from tiflow.rpc.to_masters import TIMEOUT_S
         from tiflow.security.tokens import read_token
 
-    options = given()
+    options, token = given(), ""
+    if options.token_file:
+        token = read_token(options.token_file, "--token-file")
+    default_s = WATCH_S if options.watch else TIMEOUT_S
     return Client(
         options.master_addrs or None,
         context=options.context or None,
-        timeout=timeout_s or (WATCH_S if options.watch else TIMEOUT_S),
+        timeout=timeout_s or default_s,
         refused_s=REFUSED_S,
-        token=read_token(options.token_file, "--token-file") if options.token_file else "",
+        token=token,
         ca_path=options.ca_path,
         cert_path=options.cert_path,
         key_path=options.key_path,

@@ -21,24 +21,28 @@ _set_option = click.option(
     multiple=True,
     metavar="KEY=VALUE",
     help="Override a key of the job file: retries=5, env.MODE=fast, group.NAME.count=2. "
-    "VALUE is TOML, or else a string. May be repeated.",
+    "VALUE is parsed as TOML, or else taken as a string. May be repeated.",
 )
 project_option = click.option(
-    "--project", default="", type=PROJECT, metavar="NAME", help="Default: from the job, the context or the token."
+    "--project",
+    default="",
+    type=PROJECT,
+    metavar="NAME",
+    help="Project of the job. Default: from the job file, context or token.",
 )
 _ITEMS = ("items", "items-glob", "items-file")
 _PART = r'"[^"]+"|[^\s."=]+'
 
 
 def set_options(command: Callable[..., Any]) -> Any:
-    """Add the options that override keys of the job file. The command gets them all in `sets`."""
+    """Add the options that override keys of the job file. The command receives them all in `sets`."""
 
     @click.option(
         "--on-failure",
         metavar="TARGET",
         help="If the job fails, notify a URL or secret:PROJECT/NAME, or run a job file or '[\"COMMAND\"]'.",
     )
-    @click.option("--on-success", metavar="TARGET", help="The same if the job succeeds.")
+    @click.option("--on-success", metavar="TARGET", help="Like --on-failure, but for when the job succeeds.")
     @_set_option
     @wraps(command)
     def wrapper(sets: tuple[str, ...], on_failure: str | None, on_success: str | None, **others: Any) -> Any:
@@ -76,7 +80,8 @@ def with_sets(tree: dict[str, Any], sets: Iterable[str]) -> dict[str, Any]:
 def parse(tree: dict[str, Any], file: str, id: str, project: str) -> "tuple[JobSpec, str]":
     """Convert the keys of a job file. Items in other files are not read. Raises InvalidArgument.
 
-    Return the job, and the project that was named for it, or "": a JobSpec cannot tell "default" from none.
+    Return the job and the project that was explicitly chosen for it, or "". The project is returned separately
+    because a JobSpec cannot distinguish "default" from no choice.
     """
     from pathlib import Path
 
@@ -90,7 +95,7 @@ def parse(tree: dict[str, Any], file: str, id: str, project: str) -> "tuple[JobS
 
 @contextmanager
 def errors_name(file: str) -> Iterator[None]:
-    """Make errors in fields of a submitted job name the job file and its keys."""
+    """Rewrite errors about the fields of a submitted job so that they refer to the job file and its keys."""
     from tiflow.spec.field_errors import InvalidField
 
     try:
@@ -110,17 +115,20 @@ def _apply(tree: dict[str, Any], setting: str) -> None:
             groups = tree[part] if isinstance(tree.get(part), list) else []
             table = {str(one.get("name", "main")): one for one in groups if isinstance(one, dict)}
             if len(parents) < 2 or parents[1] not in table:
-                remedy = f"write group.NAME.KEY with one of {', '.join(table)}" if table else "omit group.NAME"
+                remedy = f"use group.NAME.KEY with one of {', '.join(table)}" if table else "omit group.NAME"
                 raise InvalidArgument(f"--set {setting}: the file has no such [[group]]; {remedy}")
-        elif not isinstance(table := table.setdefault(part, {}), dict):
-            raise InvalidArgument(f"--set {setting}: {part} is not a table; set it as a whole")
+        else:
+            table = table.setdefault(part, {})
+            if not isinstance(table, dict):
+                raise InvalidArgument(f"--set {setting}: {part} is not a table; set it as a whole")
     if last in (*_ITEMS, "count") and len(parents) == 2 * (parents[:1] == ["group"]):
-        if last == "count" and (items := next((one for one in _ITEMS if one in table), "")):
+        items = next((one for one in _ITEMS if one in table), "")
+        if last == "count" and items:
             raise InvalidArgument(
                 f"--set {setting}: the file has {items}, with a task for each item; choose other items instead: "
                 f"""--set '{key.strip().removesuffix("count")}items=["a", "b"]'"""
             )
-        for other in (*_ITEMS, "count"):  # they exclude each other
+        for other in (*_ITEMS, "count"):  # these keys are mutually exclusive
             table.pop(other, None)
     is_text = parents[-1:] in (["env"], ["labels"]) and parents[0] != "config"  # env.DEBUG=1 means "1"
     value = _value(text, setting)

@@ -1,4 +1,4 @@
-"""The types of arguments that name things in the cluster. The shell completes them."""
+"""Argument types for the names of jobs, executors and other objects, with shell completion."""
 
 import re
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ from tiflow.errors import TiflowError
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-TIMEOUT_S = 1.0  #: the shell does not react meanwhile
+TIMEOUT_S = 1.0  #: short, because the shell is blocked during completion
 
 
 class Name(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.5
@@ -26,7 +26,9 @@ class Name(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.
         found: dict[str, str] = {}
         with suppress(TiflowError, OSError), ctx.find_root(), ctx:
             found = dict(_existing(self.name, incomplete))
-        typed = value if isinstance(value := ctx.params.get(param.name or ""), tuple) else ()
+        typed = ctx.params.get(param.name or "")
+        if not isinstance(typed, tuple):
+            typed = ()
         return [
             CompletionItem(name, help=state)
             for name, state in found.items()
@@ -36,7 +38,7 @@ class Name(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.
 
 
 def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
-    """Return names with their states; of jobs, only the newest ones that contain `start`."""
+    """Return names with their states. For jobs, return only the newest ones whose id contains `start`."""
     client = connect(TIMEOUT_S)
     match kind:
         case "job":

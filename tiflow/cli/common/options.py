@@ -1,4 +1,4 @@
-"""The options that many commands have. They may come before or after the name of the command."""
+"""The options that many commands share. They may come before or after the name of the command."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -12,7 +12,7 @@ FORMATS = ("table", "wide", "json", "jsonl", "yaml", "name")
 
 @dataclass
 class Options:
-    """Their values on the current command line. "": not given."""
+    """The values of the common options on the current command line. An omitted option is empty."""
 
     format: str = "table"  #: one of FORMATS
     quiet: bool = False
@@ -30,13 +30,13 @@ class Options:
 
 
 def given() -> Options:
-    """Return the options of the current command; the defaults outside of a command."""
+    """Return the options of the current command, or the defaults outside of a command."""
     context = click.get_current_context(silent=True)
     return Options() if context is None else context.ensure_object(Options)
 
 
 def _option(field: str, *names: str, means: str = "", **settings: Any) -> click.Option:
-    """Return an option that sets a field of `Options`: to its value, or to what the flag `means`."""
+    """Return an option that stores its value in a field of `Options`. A flag stores `means`, if that is given."""
 
     def store(context: click.Context, option: click.Parameter, value: object) -> None:
         if value == "":  # a script with an unset variable must not reach the default cluster
@@ -86,16 +86,18 @@ OUTPUT = (
         "--format",
         type=_Format(FORMATS),
         metavar="FORMAT",
-        help="table, wide (more columns, absolute times), json, jsonl, yaml or name.",
+        help="Output format: table, wide (more columns, absolute times), json, jsonl, yaml or name.",
     ),
     _option("format", "--json", means="json", is_flag=True, help="Short for -o json."),
     _option("quiet", "-q", "--quiet", is_flag=True, help="Print only ids and warnings."),
     _option("no_headers", "--no-headers", is_flag=True, help="Print tables without their headers."),
     _option("utc", "--utc", is_flag=True, help="Print absolute times in UTC."),
 )
-WATCH = _option("watch", "-w", "--watch", is_flag=True, help="Show each change, until Ctrl-C.")
-FOLLOW = _option("watch", "-w", "--watch", is_flag=True, help="Keep showing what is new.")
-STALE = _option("stale", "--stale", is_flag=True, help="Without a leader, show the last known state of a master.")
+WATCH = _option("watch", "-w", "--watch", is_flag=True, help="Keep the output up to date until Ctrl-C.")
+FOLLOW = _option("watch", "-w", "--watch", is_flag=True, help="Keep printing new output.")
+STALE = _option(
+    "stale", "--stale", is_flag=True, help="If there is no leader, show the last state known to a master."
+)
 LONG_FORMAT = _option("format", "--output", type=_Format(FORMATS), hidden=True)  #: as in kubectl
 CONNECTION = (
     _option(
@@ -111,7 +113,9 @@ CONNECTION = (
         metavar="HOST:PORT,...",
         help="One or more masters. Default: $TIFLOW_MASTER_ADDRS, the current context, or 127.0.0.1:10240.",
     ),
-    _option("token_file", "--token-file", metavar="FILE", help="File with your token. See `tiflow token --help`."),
+    _option(
+        "token_file", "--token-file", metavar="FILE", help="File that contains your token. See `tiflow token --help`."
+    ),
     _option("ca_path", "--ca-path", metavar="FILE", help="CA certificate of a cluster with TLS (PEM)."),
     _option("cert_path", "--cert-path", metavar="FILE", help="Your certificate (PEM)."),
     _option("key_path", "--key-path", metavar="FILE", help="Private key of your certificate (PEM)."),

@@ -1,4 +1,4 @@
-"""What commands do without a leader: they say why they wait, and with --stale they read the copy of a master."""
+"""What commands do without a leader: they explain why they are waiting, or with --stale read from a follower."""
 
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -15,7 +15,7 @@ DIAGNOSIS_S = 2.0
 
 
 def explain_outages(client: "Client", has_stale: bool) -> None:
-    """Make calls name the cause: once on stderr while they wait, and in their error."""
+    """Make calls report the cause of an outage: once on stderr while they wait, and again in their error."""
     masters, is_told = client._masters, given().quiet or given().watch
 
     def why() -> str:
@@ -26,7 +26,8 @@ def explain_outages(client: "Client", has_stale: bool) -> None:
         with suppress(TiflowError):
             found = race(masters, RaftStatus(all=True), lambda found: leader_of(found) is not None, DIAGNOSIS_S)
             if leader_of(found) is None:
-                return diagnose(found) + "; --stale shows the last known state" * has_stale
+                hint = "; --stale shows the last known state" if has_stale else ""
+                return diagnose(found) + hint
         return ""
 
     def tell() -> None:
@@ -44,7 +45,8 @@ def allow_stale(client: "Client") -> None:
     overview, masters = client.admin.overview(), client._masters
     masters.stale_address, given().is_stale = masters.preferred if overview.stale else "", overview.stale
     if overview.stale:
-        if not (at_ms := known_at_ms(overview)):
+        at_ms = known_at_ms(overview)
+        if not at_ms:
             raise Unavailable(
                 f"--stale: master {overview.answered_by} has not heard from a leader since it started; "
                 "see `tiflow status`"
@@ -53,7 +55,9 @@ def allow_stale(client: "Client") -> None:
 
 
 def known_at_ms(overview: "ClusterOverview") -> int | None:
-    """Return when the copy of a master was last current; None if it has none."""
+    """Return when the master's copy of the state was last up to date, or None if it has no copy."""
     if not overview.revision:
         return None
-    return overview.changed_at_ms if overview.age_ms is None else overview.now_ms - overview.age_ms
+    if overview.age_ms is None:
+        return overview.changed_at_ms
+    return overview.now_ms - overview.age_ms

@@ -18,7 +18,7 @@ from tiflow.errors import escape
 
 BROKEN_PIPE = 141  #: exit code, as after SIGPIPE
 DRAWN_CELLS_MAX = 400  #: larger tables are plain text, because rich would be too slow
-#: the symbol of each level, the same in ASCII, and its color
+#: for each level: its symbol, an ASCII fallback, and its color
 _LEVELS = {
     "ok": ("●", "+", "green"),
     "info": ("○", "-", "cyan"),
@@ -30,7 +30,7 @@ _LEVELS = {
 def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int = 2) -> None:
     """Print a message with its control characters escaped. All commands print through this function.
 
-    Further lines are indented, so that text from others cannot imitate another message.
+    Continuation lines are indented, so that untrusted text cannot imitate another message.
     """
     text = escape(text, keep="\n\t").replace("\n", "\n" + " " * indent)
     click.echo(click.style(text, bold=True) if bold else text, err=err)  # noqa: TID251
@@ -73,8 +73,8 @@ def print_notes(error: BaseException) -> None:
 
 
 def end_with_reader() -> None:
-    """Exit when the program that reads stdout does, as `head` may. A command that waits would not notice it."""
-    if sys.platform != "linux":  # others have no `poll`, or do not report this with it
+    """Exit when the reader of stdout exits, as `head` does. A waiting command would otherwise not notice."""
+    if sys.platform != "linux":  # on other systems, `poll` is missing or does not report a closed pipe
         return
     import select
     import threading
@@ -86,7 +86,8 @@ def end_with_reader() -> None:
             os._exit(BROKEN_PIPE)
 
     with suppress(OSError):
-        if stat.S_ISFIFO(os.fstat(fd := sys.stdout.fileno()).st_mode):
+        fd = sys.stdout.fileno()
+        if stat.S_ISFIFO(os.fstat(fd).st_mode):
             threading.Thread(target=wait, args=(fd,), daemon=True).start()
 
 
@@ -106,8 +107,9 @@ def is_live() -> bool:
 
 
 def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
-    """Print a value in the format for programs that was asked for. Return False if none was; the caller then prints
-    text.
+    """Print a value in the requested machine-readable format.
+
+    Return False if no such format was requested. The caller then prints text instead.
 
     `names` are the lines of `-o name`. Default: the `id` or the `name` of the value, or of each of its elements.
     """
@@ -125,7 +127,9 @@ def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
         case "yaml":
             echo(_yaml(value), indent=0)
         case _ if shows_data():
-            for name in map(_name, elements) if names is None else names:
+            if names is None:
+                names = map(_name, elements)
+            for name in names:
                 if name is not None:
                     echo(escape(str(name)))
         case _:
@@ -149,7 +153,9 @@ def print_record(value: Any, name: object = None) -> bool:
 def _name(value: Any) -> object:
     if isinstance(value, Mapping):
         return value.get("id", value.get("name"))
-    return value if isinstance(value, str | int) else getattr(value, "id", getattr(value, "name", None))
+    if isinstance(value, str | int):
+        return value
+    return getattr(value, "id", getattr(value, "name", None))
 
 
 def _print_json(value: Any) -> None:
@@ -162,13 +168,13 @@ def _yaml(value: Any) -> str:
 
     plain, dumper = msgspec.json.decode(json_line(value)), getattr(yaml, "CSafeDumper", yaml.SafeDumper)
     text = yaml.dump(plain, Dumper=dumper, sort_keys=False, allow_unicode=True)
-    if escape(text, keep="\n") != text:  # only YAML's own escapes keep the value
+    if escape(text, keep="\n") != text:  # escaping it afterwards would change the value, so let YAML escape it
         text = yaml.dump(plain, Dumper=dumper, sort_keys=False)
     return text.rstrip("\n")
 
 
 def json_line(value: Any) -> bytes:
-    """Encode a value as a line of JSON. Encoders leave some control characters as they are."""
+    """Encode a value as a line of JSON, escaping the control characters that encoders leave as they are."""
     import msgspec
 
     return escape(msgspec.json.encode(value).decode(errors="replace")).encode() + b"\n"
@@ -239,13 +245,15 @@ def print_fields(fields: Iterable[tuple[str, object]]) -> None:
 
 
 def shows_live_values() -> bool:
-    """Whether to print values that change all the time. In a pipe, --watch prints each change of the output."""
+    """Whether to print constantly changing values. In a pipe, they would make --watch reprint its output."""
     return is_live() or not given().watch
 
 
 def when(at_ms: int | None) -> str:
-    """Format a point in time: `12s ago`, `in 3m12s`, or `-` for none. It is absolute with `-o wide` and --utc, and
-    where --watch compares outputs."""
+    """Format a point in time as `12s ago` or `in 3m12s`, or as `-` if there is none.
+
+    The time is absolute with `-o wide`, with --utc, and when --watch compares outputs.
+    """
     if not at_ms:
         return "-"
     if is_wide() or given().utc or (given().watch and not sys.stdout.isatty()):

@@ -1,4 +1,4 @@
-"""The type of options and arguments that name what a command writes, and the hiding of credentials."""
+"""The argument type for output paths, and a helper that hides credentials from tasks."""
 
 import sys
 from contextlib import suppress
@@ -9,16 +9,17 @@ import click
 
 
 class OutputPath(click.Path):
-    """Refuses an empty name, which is often an unset variable, and `-` unless `allow_dash` makes it stdout."""
+    """A path to write to. Refuses an empty name, which is often an unset variable, and `-` unless `allow_dash`."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(readable=False, **options)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
-            self.fail(f"is empty; name a path{', or - for stdout' * self.allow_dash}", param, ctx)
+            or_stdout = ", or - for stdout" if self.allow_dash else ""
+            self.fail(f"is empty; specify a path{or_stdout}", param, ctx)
         if value == "-" and not self.allow_dash:
-            self.fail("cannot be stdout; name a path, for example ./-", param, ctx)
+            self.fail("cannot be stdout; specify a path, for example ./-", param, ctx)
         return super().convert(value, param, ctx)
 
 
@@ -27,5 +28,5 @@ def hide_from_tasks(*paths: str | Path) -> None:
     if sys.platform == "linux" and any(paths):
         from tiflow.exec.sandbox import private_paths
 
-        with suppress(OSError):  # executors then cannot write the list either, and their label says so
+        with suppress(OSError):  # executors cannot write the list either in this case, and report that in a label
             private_paths.add(map(str, paths))

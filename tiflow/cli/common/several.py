@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class Deleted(Struct, frozen=True):
-    """The data that a command prints for a thing that it deletes."""
+    """The data that a command prints for a deleted object."""
 
     name: str
     deleted: bool = True
@@ -29,8 +29,8 @@ def for_each(
     """Call `call` once for each name, and `show` its value, or print all values as data.
 
     The data is a list if several names were given, or with `as_list`. `spaced` puts an empty line between the values
-    that are shown. After an error, the other names are still tried, and the exit code of the first error is
-    returned. An error that all names would run into is raised.
+    that are shown. After an error, the other names are still tried, and the exit code of the first error is returned.
+    An error that would affect every name, such as an outage, is raised instead.
     """
     names = list(names)
     values, code, is_list = [], 0, as_list or len(names) != 1
@@ -55,7 +55,8 @@ def for_each(
                     show(values[-1])
         is_complete = not code
     finally:
-        if values or (is_list and is_complete):  # an empty list would say that there are none
+        # after an error, an empty list would wrongly suggest that nothing exists
+        if values or (is_list and is_complete):
             print_data(values if is_list else values[0])
     return code
 

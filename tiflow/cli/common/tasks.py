@@ -28,5 +28,5 @@ class TaskType(click.ParamType):  # type: ignore[type-arg]  # generic since clic
         if not slash and index[:1].isalnum() and not index.isdigit():  # a member is the only task of its group
             return Task(index, 0)
         if not (index.isascii() and index.isdigit() and len(index) < 10):
-            self.fail(f"{value!r} is not a task; write INDEX or GROUP/INDEX, for example main/3", param, ctx)
+            self.fail(f"{value!r} is not a task; use INDEX or GROUP/INDEX, for example main/3", param, ctx)
         return Task(group, int(index))

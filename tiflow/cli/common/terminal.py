@@ -51,7 +51,7 @@ def draw_table(headers: Sequence[str], rows: Sequence[Sequence[str]], right: Seq
 
 
 def draw_bars(title: str, bars: Sequence[tuple[str, str, float, float]]) -> None:
-    """Print a Gantt chart. A bar is an escaped label, a state, and its start and end as shares of the width."""
+    """Print a Gantt chart. Each bar has an escaped label, a state, and a start and end as fractions of the width."""
     from rich.bar import Bar
 
     table = Table.grid(padding=(0, 2), expand=True)

@@ -25,7 +25,8 @@ class _Frame(NamedTuple):
 def watch(run: Callable[[], object]) -> None:
     """Redraw the output of `run` on a terminal; elsewhere, print it whenever it changes.
 
-    An outage is shown, and ends the command only if no master has ever answered. Other errors of `run` are raised.
+    An outage is displayed, and ends the command only if no master has ever answered. Other errors of `run` are
+    raised.
     """
     end_with_reader()
     if is_live():
@@ -56,7 +57,7 @@ def _frames(run: Callable[[], object]) -> Iterator[_Frame]:
                 if not has_answered:
                     raise
                 print_error(error)
-                text = None  # what it has printed so far is incomplete
+                text = None  # the output of `run` so far is incomplete
         yield _Frame(text, err.getvalue())
         time.sleep(PERIOD_S)
 

@@ -7,7 +7,7 @@ from tiflow.cli.common.command import LazyGroup
 COMMANDS = {
     "Run": {
         "run": ("job.run:run", "Run a job file, a deployed function or a command."),
-        "wait": ("job.control:wait", "Wait until jobs have ended."),
+        "wait": ("job.control:wait", "Wait for jobs to end."),
         "signal": ("job.signals:signal", "Send a signal to a workflow, or a request to a long-running job."),
     },
     "Inspect": {
@@ -16,7 +16,7 @@ COMMANDS = {
         "tasks": ("job.task_list:tasks", "List the tasks of a job."),
         "history": ("job.history:history", "Show the events of a job, and the attempts of its tasks."),
         "logs": ("job.logs:logs", "Print the output of tasks."),
-        "stack": ("job.stack:stack", "Print where a running Python task is."),
+        "stack": ("job.stack:stack", "Print the stack trace of a running Python task."),
         "results": ("job.results:results", "Print the results of tasks."),
         "files": ("job.files:files", "List or download the output files of tasks."),
     },

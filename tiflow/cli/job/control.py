@@ -1,4 +1,4 @@
-"""Commands that change the state of jobs, or wait for it."""
+"""Commands that change the state of jobs, or wait for jobs to end."""
 
 import io
 import sys
@@ -30,17 +30,18 @@ RESUME = Action("resume", ("pausing", "paused"))
 RETRY = Action("retry", ("failed", "canceled"), default_states=("failed",))
 DELETE = Action("delete", ("succeeded", "failed", "canceled"))
 
-reason_option = click.option("--reason", default="", help="Text for the history of the jobs.")
+reason_option = click.option("--reason", default="", help="Reason to record in the job history.")
 
 
 @command()
 @selection_options
 @reason_option
-@click.option("--force", is_flag=True, help="Do not let workflows clean up, and stop those that are cleaning up.")
+@click.option("--force", is_flag=True, help="Stop workflows without cleanup, even if they are already cleaning up.")
 def cancel(reason: str, force: bool, **options: Any) -> int:
-    """Cancel jobs. Running tasks get SIGTERM, and SIGKILL after their grace period.
+    """Cancel jobs.
 
-    tiflow.Canceled is then raised inside a workflow, whose `except` and `finally` blocks can take further steps.
+    Running tasks receive SIGTERM, and SIGKILL after their grace period. In a workflow, tiflow.Canceled is then
+    raised, so that its `except` and `finally` blocks can run cleanup steps.
 
     \b
     Examples:
@@ -65,8 +66,9 @@ def cancel(reason: str, force: bool, **options: Any) -> int:
 def pause(reason: str, **options: Any) -> int:
     """Pause jobs: start no new tasks. Running tasks finish.
 
-    A job is pausing while tasks run, then paused. Its timeouts keep running. The job master and the workers of a
-    long-running job are stopped, and continue from their checkpoints when the job is resumed.
+    The job's state is `pausing` while tasks are still running, and then `paused`. Its timeouts keep running. The job
+    master and the workers of a long-running job are stopped, and continue from their checkpoints when the job is
+    resumed.
 
     \b
     Examples:
@@ -105,8 +107,8 @@ def resume(reason: str, **options: Any) -> int:
 @click.option(
     "--task", "tasks", multiple=True, type=TaskType(), help="Only this task; may be repeated for one group."
 )
-@click.option("--same-version", is_flag=True, help="Continue workflows with the code that they have.")
-@click.option("--from", "from_step", metavar="STEP", help="Repeat workflows from the step with this number or name.")
+@click.option("--same-version", is_flag=True, help="Continue workflows with the version that they ran before.")
+@click.option("--from", "from_step", metavar="STEP", help="Rerun workflows from the step with this number or name.")
 @click.option("--wait", "waits", is_flag=True, help="Wait until the jobs have ended, like `tiflow job wait`.")
 def retry(
     group: str, tasks: tuple[Task, ...], same_version: bool, from_step: str | None, waits: bool, **options: Any
@@ -114,14 +116,15 @@ def retry(
     """Retry the failed tasks of jobs that have ended, or restart long-running jobs.
 
     Tasks that failed or were canceled run again, and so do the groups that were skipped because of them. Tasks that
-    succeeded keep their results. The functions of an app run its current version, and other jobs keep their code.
-    --all selects canceled jobs only with --state canceled.
+    succeeded keep their results. Functions of an app run with the app's current version; other jobs keep their code.
+    --all includes canceled jobs only if you add --state canceled.
 
-    A workflow continues at the step that failed. An executor first checks that the current version fits the steps
-    that are kept, also with --dry-run. Succeeded steps that --from repeats get new idempotency keys.
+    A workflow continues at the step that failed. An executor first checks that the current version is compatible with
+    the steps that are kept; --dry-run performs this check too. Successful steps that --from reruns get new
+    idempotency keys.
 
-    The members of a long-running job are stopped if they are running, and continue from their checkpoints. --task
-    restarts only one member.
+    The members of a long-running job are stopped if they are running, and continue from their checkpoints. Use --task
+    to restart only one member.
 
     \b
     Examples:
@@ -163,7 +166,7 @@ def _note_repair(job: JobInfo, verb: str) -> None:
     if repair is None:
         return
     if not repair.version:
-        text = f"job {job.id} is not a workflow of an app, so it {verb} with the code of its start"
+        text = f"job {job.id} is not a workflow of an app, so it {verb} with its original code"
     elif repair.previous == repair.version:
         text = f"job {job.id} {verb} with the same version, {repair.version}"
     else:
@@ -182,8 +185,8 @@ def _note_repair(job: JobInfo, verb: str) -> None:
 def upgrade(**options: Any) -> int:
     """Move waiting workflows, with their children, to the current version of their app.
 
-    An executor first checks that the new code fits the recorded steps of each run. A run that does not fit, or that
-    is running a step, keeps its version. --dry-run only makes these checks.
+    An executor first checks that the new code is compatible with the recorded steps of each run. A run keeps its
+    version if it is incompatible, or if it is running a step. --dry-run only performs these checks.
 
     \b
     Examples:
@@ -230,21 +233,24 @@ def delete(**options: Any) -> int:
 @click.argument("ids", metavar="ID...|-", nargs=-1, required=True, type=JOB)
 @timeout_option
 def wait(ids: tuple[str, ...], timeout_s: float | None) -> int:
-    """Wait until jobs have ended. The exit code is 0 if all succeeded, 8 after a timeout, otherwise 1.
+    """Wait for jobs to end.
+
+    The exit code is 0 if all jobs succeeded, 8 after a timeout, and 1 otherwise.
 
     \b
     Examples:
       tiflow job wait nightly --timeout 10m
       tiflow job list --label batch=7 -q | tiflow job wait -
     """
-    if not (found := read_ids(ids)):  # a script must not take this for a success
-        raise InvalidArgument("no ids on stdin; give at least one job to wait for")
+    found = read_ids(ids)
+    if not found:  # a script must not mistake this for success
+        raise InvalidArgument("no ids on stdin; specify at least one job to wait for")
     jobs = [connect().job(id) for id in found]  # report a wrong id now, and not after the jobs before it
     return _wait(jobs, len(found) > 1 or ids == ("-",), timeout_s)
 
 
 class _TimedOut(TiflowError):
-    """Unlike after OutcomeUnknown, `for_each` continues with the other jobs."""
+    """A wait has timed out. Unlike with OutcomeUnknown, `for_each` continues with the other jobs."""
 
     exit_code = OutcomeUnknown.exit_code
 

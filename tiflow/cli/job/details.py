@@ -36,7 +36,7 @@ LAST_STEPS, PAGE_STEPS = 20, 1_000
 
 @command(reads=True, stale=True)
 @click.argument("job_ids", metavar="ID...", type=JOB, nargs=-1, required=True)
-@click.option("--spec", is_flag=True, help="Show the description instead, without items and with secrets masked.")
+@click.option("--spec", is_flag=True, help="Show the job spec instead, without items and with secrets masked.")
 @click.option(
     "--steps-from",
     type=click.IntRange(1, 1 << 32),
@@ -47,11 +47,12 @@ LAST_STEPS, PAGE_STEPS = 20, 1_000
 def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None, steps_state: StepState | None) -> int:
     """Show the state of jobs, why they wait, and why they failed.
 
-    A running job shows the CPU and the memory that its tasks use now; `tiflow job tasks` shows them for each task.
-    ENDED-CPU and ENDED-MEMORY are the total CPU time and the highest memory of the attempts that have ended.
+    For a running job, this shows the current CPU and memory usage of its tasks; `tiflow job tasks` shows the usage of
+    each task. ENDED-CPU and ENDED-MEMORY are the total CPU time and the peak memory of the attempts that have ended.
 
     Failed tasks are grouped by their errors. If no executor can run a task, a table shows how many executors each
-    condition excludes. Workflows also show their steps, and long-running jobs their members and checkpoints.
+    condition excludes. The output also includes the steps of a workflow, and the members and checkpoints of a
+    long-running job.
 
     \b
     Examples:
@@ -69,7 +70,7 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None, steps_stat
         first = steps_from or (1 if steps_state else -LAST_STEPS)
         job = connect().job(id)
         info = job.info(details=True, steps_from=first, steps_limit=PAGE_STEPS, steps_state=steps_state or "")
-        return replace(info, spec=None)  # only --spec shows it, because that masks secrets
+        return replace(info, spec=None)  # the spec may contain secrets, and only --spec masks them
 
     return for_each(job_ids, read, _show_job, spaced=True)
 
@@ -82,7 +83,7 @@ def _describe(id: str) -> JobDescription:
     assert spec is not None
     shown = masked(spec)
     for group in shown["groups"]:
-        del group["items"]  # masters do not send them, and [] would say that there are none
+        del group["items"]  # masters do not send the items, and [] would suggest that there are none
     return JobDescription(id, shown, masked_config(master_of(spec).config) if spec.framework else None)
 
 
@@ -158,7 +159,7 @@ def _usage_fields(info: JobInfo) -> list[tuple[str, str]]:
 
 def print_errors(info: JobDetails, *, err: bool) -> None:
     """Print the failed tasks of a job grouped by their errors, and the command that shows their output."""
-    if info.has_members:  # the error of the job says more, and steps may fail harmlessly
+    if info.has_members:  # the job's own error is more useful, because a failed step may be harmless
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")
             if info.durable and info.version and not info.parent:
@@ -176,7 +177,8 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
         if one.example.strip() != one.message:
             example += f": {one.example.strip()}"
         echo(f"{one.count} \N{MULTIPLICATION SIGN} {one.message}, {_places(one)}\nexample: {example}", err=err)
-    if (more := info.failed - sum(one.count for one in shown)) > 0:
+    more = info.failed - sum(one.count for one in shown)
+    if more > 0:
         echo(f"… and {more} more; see `tiflow job tasks {info.id} --state failed`", err=err)
     if shown:
         note(f"to see the output: tiflow job logs {info.id} --task {task_name(shown[0])}")
@@ -187,7 +189,8 @@ def _places(error: ErrorGroup) -> str:
     if len(most) == 1:
         return f"on {most[0][0]}" if error.count == 1 else f"all on {most[0][0]}"
     places = [f"{count} on {name}" for name, count in most]
-    if others := error.count - sum(count for _, count in most):
+    others = error.count - sum(count for _, count in most)
+    if others:
         places.append(f"{others} on others")
     return ", ".join(places)
 
@@ -248,8 +251,7 @@ def _show_steps(job_id: str, page: JobSteps) -> None:
                 task_name(step) if step.group else "-",
                 step.line or "-",
                 when(step.began_at_ms),
-                span(step.waited_ms / 1_000) if step.waited_ms and _are_times_shown(step) else "-",
-                span(step.ran_ms / 1_000) if step.started_at_ms and _are_times_shown(step) else "-",
+                *_step_times(step),
                 long_cell(step.arguments),
                 long_cell(_step_result(step)),
             )
@@ -262,11 +264,22 @@ def _show_steps(job_id: str, page: JobSteps) -> None:
         echo(f"… {page.total} steps in total; see `tiflow job get {job_id} --steps-from {page.next or 1}`")
         echo(f"{counts}; choose a state with --steps-state")
     if page.signals:
-        echo("signals not taken yet: " + ", ".join(f"{name} ({count})" for name, count in page.signals.items()))
+        echo("signals not received yet: " + ", ".join(f"{name} ({count})" for name, count in page.signals.items()))
+
+
+def _step_times(step: StepInfo) -> tuple[str, str]:
+    """Return how long a step waited and ran."""
+    waited = ran = "-"
+    if _are_times_shown(step):
+        if step.waited_ms:
+            waited = span(step.waited_ms / 1_000)
+        if step.started_at_ms:
+            ran = span(step.ran_ms / 1_000)
+    return waited, ran
 
 
 def _are_times_shown(step: StepInfo) -> bool:
-    """The times of a step that has not ended grow, and --watch would print each change."""
+    """The times of an unfinished step keep growing, which would make --watch reprint its output."""
     return step.ended_at_ms is not None or shows_live_values()
 
 
@@ -284,7 +297,7 @@ def _show_spec(job: JobDescription) -> None:
 
 
 def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Yield dotted keys with their values. Settings that are empty or 0 are left out, unless that has a meaning."""
+    """Yield dotted keys with their values. Omit settings that are empty or 0, unless that value is meaningful."""
     for key, value in table.items():
         if isinstance(value, dict):
             yield from _flat(value, f"{prefix}{key}.")
@@ -300,7 +313,8 @@ def _follow_up(info: FollowUpInfo) -> tuple[str, str]:
 
 
 def _status_cell(status: dict[str, Any]) -> str:
-    if isinstance(summary := status.get("summary"), str) and summary and not is_wide():
+    summary = status.get("summary")
+    if isinstance(summary, str) and summary and not is_wide():
         return cell_text(summary)
     return " ".join(f"{key}={cell(value)}" for key, value in status.items()) or "-"
 

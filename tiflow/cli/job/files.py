@@ -28,10 +28,10 @@ from tiflow.errors import FailedPrecondition
     help="Copy the files to DIR, or to DIR/GROUP/TASK if there are several tasks.",
 )
 def files(job_id: str, task: Task | None, group: str, directory: str | None) -> int:
-    """List the output files of a job, or copy them here.
+    """List or download the output files of a job.
 
     A job keeps the files that match its `outputs`, for example outputs = ["*.csv"], until it is deleted. The exit
-    code is 1 if an executor with such files does not respond.
+    code is 1 if an executor that stores some of these files does not respond.
 
     \b
     Examples:
@@ -77,7 +77,7 @@ def _save(path: Path, parts: Iterable[bytes], advance: Callable[[int], None]) ->
     from tiflow.security.files import is_special
 
     try:
-        if is_special(path):  # the task chose this name, so a link is not followed
+        if is_special(path):  # the task chose this name, so never follow a link
             raise FailedPrecondition(f"{path}: is not a regular file; remove it, or use another directory")
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_writer(path, mode=0o666, durable=False) as file:

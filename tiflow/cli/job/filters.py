@@ -38,7 +38,7 @@ _OPTIONS = (
         "--project",
         type=PROJECT,
         metavar="NAME,...",
-        help="Only jobs of these projects; '*': all. Default: the context's project, or all.",
+        help="Only jobs in these projects, or '*' for all. Default: the context's project, if any.",
         **_LIST,
     ),
     click.option("--type", metavar="TYPE,...", help="Only jobs of these types, such as command or python.", **_LIST),
@@ -53,14 +53,17 @@ _OPTIONS = (
     ),
     click.option("--search", metavar="TEXT", callback=_not_empty, help="Only jobs whose id contains this text."),
     click.option(
-        "--since", metavar="TIME", callback=_not_empty, help="Only jobs submitted after: 2h (ago), 2026-11-25T02:30."
+        "--since",
+        metavar="TIME",
+        callback=_not_empty,
+        help="Only jobs submitted after this time, such as 2h (ago) or 2026-11-25T02:30.",
     ),
     click.option("--until", metavar="TIME", callback=_not_empty, help="Only jobs submitted before this time."),
 )
 
 
 def filter_options(function: F) -> F:
-    """Add the options whose values `list_arguments` takes."""
+    """Add the filter options. Pass their values to `list_arguments`."""
     for option in reversed(_OPTIONS):
         function = option(function)
     return function
@@ -73,10 +76,13 @@ def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
 
     labels = parse_pairs(filters["label"], "--label", "team=search")
     if len(labels) < len(set(filters["label"])):
-        raise InvalidArgument("--label: has two values for one key, and no job has both; use one")
+        raise InvalidArgument("--label: the same key is given with two values, so no job can match; remove one")
+    projects: str | tuple[str, ...] = ()
+    if ALL_PROJECTS not in filters["project"]:
+        projects = filters["project"] or default_project(filters)
     return {
         "state": parse_states(filters["state"], "--state"),
-        "project": () if ALL_PROJECTS in filters["project"] else filters["project"] or default_project(filters),
+        "project": projects,
         "type": filters["type"],
         "labels": labels,
         "function": filters["function"] or "",
@@ -93,7 +99,7 @@ def default_project(filters: dict[str, Any]) -> str:
 
 
 def scope(filters: dict[str, Any]) -> str:
-    """Return the words that tell a person that the context hides jobs."""
+    """Return a phrase that tells the user that only the context's project is shown, or ""."""
     project = default_project(filters)
     return f" in project {project} (--project '*': all projects)" if project else ""
 

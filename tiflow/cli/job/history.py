@@ -34,14 +34,16 @@ DRAWN_MAX = 100
 @command(reads=True, stale=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Show the attempts of this task or member, with their resources.")
-@click.option("--chart", is_flag=True, help="Show when the attempts ran: as bars on a terminal, else as a table.")
+@click.option(
+    "--chart", is_flag=True, help="Chart when the attempts ran. Prints a table if stdout is not a terminal."
+)
 @click.option("--from", "from_s", type=Duration(), help="Begin the chart this long after the job was submitted.")
 @click.option("--to", "to_s", type=Duration(1), help="End the chart this long after the job was submitted.")
 def history(job_id: str, task: Task | None, chart: bool, from_s: float | None, to_s: float | None) -> None:
     """Show the events of a job, and the attempts of its tasks.
 
-    The table shows who changed the job, when and where each attempt ran, and why it ended. Neighboring tasks with the
-    same event share a line. For a large job, only the newest events of tasks are kept.
+    The table shows who changed the job, when and where each attempt ran, and why it ended. Consecutive tasks with the
+    same event share a line. For a large job, only the newest task events are kept.
 
     \b
     Examples:
@@ -102,13 +104,16 @@ def _show_events(found: JobHistory) -> None:
 
 
 def _clock(at_ms: int) -> str:
-    """Format a time. A terminal has little room, so it omits the date of recent events."""
+    """Format a time. On a terminal, omit the date of recent events to save space."""
     if is_live() and not is_wide() and time.time() - at_ms / 1_000 < 12 * 3_600:
         return local_time(at_ms)[11:23]
     return local_time(at_ms)
 
 
 def _show_attempts(attempts: Sequence[Attempt]) -> None:
+    wide = ["PLACED", "ENDED"]
+    if not any(one.gpus for one in attempts):
+        wide.append("GPU")
     print_table(
         ("TASK", "ATTEMPT", "OUTCOME", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED, "GPU"),
         [
@@ -123,14 +128,14 @@ def _show_attempts(attempts: Sequence[Attempt]) -> None:
             )
             for one in attempts
         ],
-        wide=("PLACED", "ENDED") if any(one.gpus for one in attempts) else ("PLACED", "ENDED", "GPU"),
+        wide=wide,
     )
     if not attempts:
         note("no attempt has run")
 
 
 def _step_names(page: JobSteps | None) -> dict[str, str]:
-    """Return the calls of a workflow with their arguments, by the names of their tasks."""
+    """Map the task names of a workflow to its calls, including their arguments."""
     if page is None:
         return {}
     calls = (step for step in page.steps if step.group)

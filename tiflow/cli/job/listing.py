@@ -30,18 +30,31 @@ ORDERS: dict[str, Callable[[JobInfo], Any]] = {
 
 @command(name="list", reads=True, stale=True)
 @filter_options
-@click.option("--sort", type=click.Choice(list(ORDERS)), metavar="KEY", help=f"{', '.join(ORDERS)}.")
+@click.option("--sort", type=click.Choice(list(ORDERS)), metavar="KEY", help=f"Sort by one of: {', '.join(ORDERS)}.")
 @click.option("--reverse", is_flag=True, help="Reverse the order.")
-@click.option("--limit", default=100, type=click.IntRange(0), metavar="N", help="Jobs to show. Default: 100; 0: all.")
-@click.option("--before", default=0, type=click.IntRange(0, 1 << 53), metavar="UID", help="Start of the next page.")
+@click.option(
+    "--limit",
+    default=100,
+    type=click.IntRange(0),
+    metavar="N",
+    help="Number of jobs to show; 0 shows all. Default: 100.",
+)
+@click.option(
+    "--before",
+    default=0,
+    type=click.IntRange(0, 1 << 53),
+    metavar="UID",
+    help="Show the next page: only jobs older than UID.",
+)
 def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: Any) -> None:
     """List jobs, newest first, including archived ones.
 
     CALL is the function with its arguments, or the command.
 
-    PROGRESS counts the tasks that succeeded, or shows what a running call reports. --sort puts the latest time or the
-    highest number first. It sorts the newest 1,000 jobs that match, and warns if there are more; with --limit 0 it
-    sorts all.
+    PROGRESS counts the tasks that succeeded, or shows the progress that a running call reports.
+
+    --sort puts the latest time or the highest number first. It sorts only the newest 1,000 matching jobs, and warns
+    if there are more. Use --limit 0 to sort all jobs.
 
     \b
     Examples:
@@ -50,15 +63,17 @@ def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: A
       tiflow job list --search nightly --sort took --limit 5
       tiflow job list --label team=search -o wide
     """
-    limit, sorts = limit or sys.maxsize, sort not in (None, "submitted") or reverse
-    found = connect().jobs(
-        limit=max(limit, SORTED_MAX) if sorts else limit, before_uid=before, **list_arguments(filters)
-    )
+    limit = limit or sys.maxsize
+    sorts = sort not in (None, "submitted") or reverse
+    fetched = max(limit, SORTED_MAX) if sorts else limit
+    found = connect().jobs(limit=fetched, before_uid=before, **list_arguments(filters))
     jobs = tuple(sorted(found, key=ORDERS[sort or "submitted"], reverse=reverse)[:limit])
     if not print_data(jobs):
         print_jobs(jobs)
-        if not jobs:
-            note(f"no jobs{' match' if any(filters.values()) else ''}{scope(filters)}")
+        if not jobs and any(filters.values()):
+            note(f"no jobs match{scope(filters)}")
+        elif not jobs:
+            note(f"no jobs{scope(filters)}")
         elif scope(filters):
             note(f"only jobs{scope(filters)}")
     if found.warning:
@@ -96,13 +111,13 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
 def _progress(job: JobInfo) -> str:
     if job.progress is not None:
         return short_progress(job.progress)
-    if job.has_members or not job.total:  # workers and steps come and go, so their number says nothing
+    if job.has_members or not job.total:  # workers and steps come and go, so their number is not meaningful
         return "   -"
     return f"{percent(job):>4} {job.succeeded}/{job.total}"
 
 
 def _waits_for(job: JobInfo) -> str:
-    if not job.waiting:  # one request explains only some jobs
+    if not job.waiting:  # a list request returns the reasons for only some of the jobs
         may_wait = not job.ended if given().is_stale else job.state == "waiting"
         return "unknown" if may_wait and job.total else "-"
     if is_wide():
@@ -112,7 +127,7 @@ def _waits_for(job: JobInfo) -> str:
 
 
 def _failures(job: JobInfo) -> int:
-    """The function of a workflow usually fails because a step has failed, which is not a further failure."""
+    """Count failed tasks. A workflow's function usually fails because a step failed, so it is not counted twice."""
     if job.durable and job.failed > 1:
         return job.failed - job.groups[0].failed
     return job.failed

@@ -30,7 +30,7 @@ LINE_BYTES_MAX = 64 << 10  #: a longer line is split if it has a prefix
 
 
 class LogPrinter:
-    """Prints from the main thread only. `filters` are further arguments of `Job.logs`."""
+    """Prints from the main thread only. `filters` are passed on to `Job.logs`."""
 
     def __init__(
         self, job: "Job[Any]", *, names_tasks: bool = True, timestamps: bool = False, **filters: Any
@@ -77,8 +77,10 @@ class LogPrinter:
 
         `from_first` also prints the attempts that have already been retried.
         """
-        if not states and (total := sum(one.total for one in groups_of(info, group))) > PAGE:
-            raise InvalidArgument(f"--all -f: follows at most {PAGE} tasks, got {total}; use --failed or --group")
+        if not states:
+            total = sum(one.total for one in groups_of(info, group))
+            if total > PAGE:
+                raise InvalidArgument(f"--all -f: follows at most {PAGE} tasks, got {total}; use --failed or --group")
         parts: Queue[tuple[Task, LogChunk | Exception | None]] = Queue(STREAMS_MAX)
         newest: dict[Task, int] = {}
         left: list[tuple[Task, int]] = []
@@ -93,11 +95,14 @@ class LogPrinter:
         while streams or left or not info.ended or revision != info.revision:
             if time.monotonic() >= poll_at_s:
                 info = self._job.info()
-                for one in each_task(self._job, info, group, states) if info.revision != revision else ():
-                    task, last = Task(one.group, one.index), _newest_attempt(one)
-                    first = newest.get(task, 0) + 1 if (from_first or revision >= 0) and not states else max(1, last)
-                    left += [(task, number) for number in range(first, last + 1) if number > newest.get(task, 0)]
-                    newest[task] = max(last, newest.get(task, 0))
+                if info.revision != revision:
+                    prints_earlier = (from_first or revision >= 0) and not states
+                    for one in each_task(self._job, info, group, states):
+                        task, last = Task(one.group, one.index), _newest_attempt(one)
+                        seen = newest.get(task, 0)
+                        first = seen + 1 if prints_earlier else max(seen + 1, last)
+                        left += [(task, number) for number in range(first, last + 1)]
+                        newest[task] = max(last, seen)
                 revision, poll_at_s = info.revision, time.monotonic() + pause_s
                 pause_s = min(POLL_S, 1.5 * pause_s)
                 if streams <= STREAMS_MAX < info.running and not states and len(left) > STREAMS_MAX:
@@ -135,7 +140,8 @@ class LogPrinter:
             return
         if isinstance(part, NotFound | Unavailable):
             self._is_incomplete = True
-            echo(f"warning: {task_name(task)}: {part.reason.text if isinstance(part, NoOutput) else part}", err=True)
+            reason = part.reason.text if isinstance(part, NoOutput) else part
+            echo(f"warning: {task_name(task)}: {reason}", err=True)
             return
         if isinstance(part, Exception):
             raise part
@@ -145,8 +151,10 @@ class LogPrinter:
             print_record(LogRecord(part.stream, part.attempt, text, task.group, task.index, part.at_ms))
             return
         prefix = f"[{task_name(task)}] " if self._names_tasks else ""
-        if self._timestamps:
-            prefix += f"{iso_time(part.at_ms) if part.at_ms else '-'} "
+        if self._timestamps and part.at_ms:
+            prefix += f"{iso_time(part.at_ms)} "
+        elif self._timestamps:
+            prefix += "- "
         if prefix:
             data = b"".join(prefix.encode() + line + b"\n" for line in data.removesuffix(b"\n").split(b"\n"))
         self._write["stderr" if part.stream == "stderr" else "stdout"](data)
@@ -167,14 +175,14 @@ def _attempts(history: JobHistory) -> dict[tuple[Task, int], None]:
 
 
 def _newest_attempt(task: TaskInfo) -> int:
-    """Return the number of the newest attempt that has started; 0 if none has."""
+    """Return the number of the newest attempt that has started, or 0 if no attempt has started."""
     if task.state in ("waiting", "placed"):
         return max(0, task.attempt - 1)
     return task.attempt or int(task.state in ("succeeded", "failed"))
 
 
 def _cut_at(chunks: Iterable[LogChunk], find_end: Callable[[bytes], int]) -> Iterator[LogChunk]:
-    """Yield chunks that end where `find_end` says. The rest of each is put before the next chunk of its stream."""
+    """Cut each chunk at the position that `find_end` returns. The remainder starts the stream's next chunk."""
     rests: dict[str, LogChunk] = {}
     for chunk in chunks:
         data = (rests.pop(chunk.stream).data if chunk.stream in rests else b"") + chunk.data

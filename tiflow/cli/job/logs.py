@@ -33,11 +33,13 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 @click.option("--all", "every", is_flag=True, help="All tasks.")
 @click.option("--group", default="", help="Only tasks of this group.")
 @click.option("--attempt", default=0, type=_NUMBER, metavar="N", help="Attempt number. Default: the newest.")
-@click.option("-p", "--previous", is_flag=True, help="The attempt before the current one.")
-@click.option("-f", "--follow", is_flag=True, help="Keep printing until the attempt, or with --all the job, ends.")
+@click.option("-p", "--previous", is_flag=True, help="Print the previous attempt.")
+@click.option(
+    "-f", "--follow", is_flag=True, help="Keep printing until the attempt ends, or with --all until the job ends."
+)
 @click.option("--tail", type=_NUMBER, metavar="N", help="Only the last N lines of stdout, and of stderr.")
 @click.option(
-    "--since", "since_s", type=Duration(1, 366 * 86_400_000), help="Only output of this last period, for example 10m."
+    "--since", "since_s", type=Duration(1, 366 * 86_400_000), help="Only recent output, for example the last 10m."
 )
 @click.option("--timestamps", is_flag=True, help="Begin each line with the time when it was written.")
 @click.option("--stdout", "only_stdout", is_flag=True, help="Only stdout.")
@@ -61,12 +63,14 @@ def logs(
 ) -> int:
     """Print the output of tasks.
 
-    Without --task, --failed or --all, it prints the first failed tasks, the job master, or else all tasks. Lines of
-    several tasks begin with [GROUP/INDEX]. For a workflow, it prints all attempts of the function and of its steps,
-    one after the other; --tail applies to each, and --follow continues until the job has ended.
+    By default, this prints the output of the first failed tasks. If no task failed, it prints the output of the job
+    master, or of all tasks. When several tasks are printed, each line begins with [GROUP/INDEX].
 
-    Stdout goes to stdout, stderr to stderr. Control characters are escaped on a terminal, but not in a pipe or a
-    file. Timestamps are precise to a second, or to a thousandth of the time for which the attempt had run.
+    For a workflow, it prints all attempts of the function and its steps, one after the other. --tail applies to each
+    attempt, and --follow continues until the job has ended.
+
+    A task's stdout goes to stdout, and its stderr to stderr. Control characters are escaped on a terminal, but not in
+    a pipe or a file. Timestamps are accurate to one second, or to 0.1% of the attempt's running time.
 
     \b
     Examples:
@@ -79,11 +83,14 @@ def logs(
     from tiflow.cli.job.log_printer import LogPrinter
 
     if bool(task) + bool(step) + failed + every > 1:
-        raise click.UsageError("--task, --step, --failed and --all exclude each other")
+        raise click.UsageError("--task, --step, --failed and --all are mutually exclusive")
     if attempt and previous:
-        raise click.UsageError("--attempt and --previous exclude each other")
-    stream = "" if only_stdout == only_stderr else "stdout" if only_stdout else "stderr"
-    task = task.of(group) if task else None
+        raise click.UsageError("--attempt and --previous are mutually exclusive")
+    stream = ""
+    if only_stdout != only_stderr:
+        stream = "stdout" if only_stdout else "stderr"
+    if task:
+        task = task.of(group)
     job = connect().job(job_id)
     info = job.info()
     if follow:
@@ -100,8 +107,9 @@ def logs(
         return printer.print_attempts(info, follow)
     if not (task or failed or every):
         several = _first_failed(job, info, group)
-        task = None if several else _main_task(info, group)
-        if len(several) == 1:
+        if not several:
+            task = _main_task(info, group)
+        elif len(several) == 1:
             task = Task(several[0].group, several[0].index)
     if task is not None:
         task = in_group(info, task)
@@ -124,7 +132,7 @@ def _call_step(job: Job[Any], number: int) -> StepInfo:
         raise NotFound(f"job {job.id} has no step {number}; `tiflow job get {job.id}` lists the steps of a workflow")
     step = page.steps[0]
     if step.child:
-        raise NotFound(f"step {number} is a job of its own; use `tiflow job logs {step.child}`")
+        raise NotFound(f"step {number} is a separate job; use `tiflow job logs {step.child}`")
     if not step.group:
         raise NotFound(f"step {number} of job {job.id} has no output, because it is a {step.kind} and not a call")
     return step
@@ -137,9 +145,10 @@ def _first_failed(job: Job[Any], info: JobInfo, group: str) -> list[TaskInfo]:
         found = list(islice(each_task(job, info, group, ("failed",), page=SHOWN_FAILED), SHOWN_FAILED))
     if len(found) == 1:
         note(f"output of failed task {task_name(found[0])}, one of {total} tasks; choose another with --task")
+    elif found and failed > len(found):
+        note(f"output of {len(found)} of the {failed} failed tasks; --failed shows all of them")
     elif found:
-        more = "--failed shows all of them" if failed > len(found) else "choose others with --task or --all"
-        note(f"output of {f'{len(found)} of ' * (failed > len(found))}the {failed} failed tasks; {more}")
+        note(f"output of the {failed} failed tasks; choose others with --task or --all")
     return found
 
 

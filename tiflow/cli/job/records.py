@@ -1,4 +1,4 @@
-"""The data that job commands print and that the client has no type for."""
+"""Records that the job commands print, for data that has no type in the client."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ class StartedJob(Struct, frozen=True):
 
 
 class SentSignal(Struct, frozen=True):
-    id: str  #: of the job
+    id: str  #: the job's id
     name: str
 
 
@@ -20,11 +20,11 @@ class JobDescription(Struct, frozen=True):
 
     id: str
     spec: dict[str, Any]
-    config: Any  #: of a long-running job; otherwise None
+    config: Any  #: the config of a long-running job; None for other jobs
 
 
 class ResultRecord(Struct, frozen=True):
-    """The outcome of a task: a `Result` without its exception, which is not data."""
+    """The outcome of a task: a `Result` without its exception, which cannot be serialized."""
 
     group: str
     index: int

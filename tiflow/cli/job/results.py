@@ -28,7 +28,7 @@ FIRST_EXPLANATION_S, NEXT_EXPLANATION_S = 1.0, 5.0
 
 def _not_a_format(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
     if value in FORMATS:
-        raise InvalidArgument(f"--output = {value}: takes a file; write -o {value} for the format, or ./{value}")
+        raise InvalidArgument(f"--output = {value}: expected a file; use -o {value} for the format, or ./{value}")
     return value
 
 
@@ -37,7 +37,7 @@ output_option = click.option(
     type=OutputPath(allow_dash=True),
     metavar="FILE",
     callback=_not_a_format,
-    help="Write all results to FILE as JSON lines; -: stdout.",
+    help="Write all results to FILE as JSON lines. Use - for stdout.",
 )
 
 
@@ -49,13 +49,13 @@ output_option = click.option(
 def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) -> int:
     """Print the results of a job.
 
-    Each task is a line with a JSON object, printed as soon as the result is available. The exit code is 0 if all
-    tasks succeeded and their results could be printed, otherwise 1. `-o table` waits for all results, and
-    shows the first 1,000 with their items.
+    Each task's result is printed as one line of JSON as soon as it is available. `-o table` waits for all results
+    instead, and shows the first 1,000 with their items. The exit code is 0 if all tasks succeeded and their results
+    could be printed, and 1 otherwise.
 
-    Python values are converted: tuples and sets to arrays, dataclasses to objects, and dates, NaN and infinities to
-    strings. Other objects, and values that need a pickle of more than 1 MiB, can only be read in Python: their lines
-    have an error and no value.
+    Python values are converted to JSON: tuples and sets become arrays, dataclasses become objects, and dates, NaN and
+    infinities become strings. Other objects, and values whose pickle exceeds 1 MiB, can only be read from Python.
+    Their lines contain an error instead of a value.
 
     \b
     Examples:
@@ -121,7 +121,7 @@ def _format() -> str:
 
 @contextmanager
 def explaining(job: Job[Any]) -> Iterator[None]:
-    """Say on stderr why the job waits, whenever none of its tasks runs and the reason is new."""
+    """Explain on stderr why the job is waiting, whenever no task is running and the reason has changed."""
     done = threading.Event()
 
     def explain() -> None:
@@ -154,8 +154,10 @@ def _with_named_floats(result: Result) -> ResultRecord:
 
 @contextmanager
 def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
-    """Open the file for results before the job is submitted, so that a wrong name is found first. It keeps its
-    content until `write_results` has results."""
+    """Open the results file before the job is submitted, so that a bad path is reported early.
+
+    The file keeps its old content until `write_results` receives the first result.
+    """
     if output is None:
         yield None
     elif output == "-":
@@ -174,7 +176,8 @@ def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
 def write_results(file: IO[bytes], results: Iterable[Result]) -> set[str]:
     """Write results as JSON lines, with a warning about the first one that is missing. Return their states."""
     states: set[str] = set()
-    first = list(islice(results := iter(results), 1))
+    results = iter(results)
+    first = list(islice(results, 1))
     if file is not sys.stdout.buffer:
         with suppress(OSError):  # a pipe or a device
             file.truncate(0)

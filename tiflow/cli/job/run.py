@@ -66,15 +66,17 @@ def run(
 ) -> int:
     """Run a job file, a deployed function or a command, wait for the job, and print its results.
 
-    An ARGUMENT of a function is VALUE or KEY=VALUE. The function's type hints convert it: a VALUE is
-    JSON if that fits, or else a string. Put -- before a negative
-    number. A COMMAND runs without a shell, and its output is printed while it runs.
+    Each ARGUMENT of a function is VALUE or KEY=VALUE, and is converted according to the function's type hints. A
+    VALUE is parsed as JSON if the result fits the type, and is otherwise taken as a string. Put -- before a negative
+    number.
 
-    --from ID runs all tasks of an earlier job again. A long-running job continues from the checkpoints of job ID
-    instead, with the settings in FILE if one is given.
+    A COMMAND runs without a shell, and its output is printed while it runs.
 
-    --schedule follows the overlap rule of the schedule, and also works while it is paused. A FUNCTION with cron that
-    gets no arguments and options is a run of its schedule, too.
+    --from ID runs all tasks of an earlier job again. A long-running job instead continues from the checkpoints of job
+    ID, with the settings in FILE if you pass one.
+
+    --schedule follows the schedule's overlap rule, and works even if the schedule is paused. Running a FUNCTION that
+    has a cron schedule, without arguments or options, also counts as a run of that schedule.
 
     Ctrl-C does not stop the job. The exit code is 0 if the job succeeded and its results could be read, otherwise 1.
 
@@ -88,15 +90,15 @@ def run(
     if output is not None and (detach or dry_run):
         raise click.UsageError("--output needs the results, so it cannot be used with --detach or --dry-run")
     if output == "-" and given().format not in ("table", "wide"):
-        raise click.UsageError("--output - prints the results as JSON lines; remove -o and --json, or name a file")
+        raise click.UsageError("--output - prints the results as JSON lines; remove -o and --json, or specify a file")
     if from_job == "":
         raise click.BadParameter("is empty", param_hint="--from")
     if from_job and dry_run:
         raise click.UsageError("--from cannot be used with --dry-run")
     if schedule and any((words, after_dashes, from_job, job_id, sets, dry_run)):
-        raise click.UsageError("--schedule runs the job of the schedule as it is; remove the other arguments")
+        raise click.UsageError("--schedule runs the schedule's job unchanged; remove the other arguments")
     if not (words or after_dashes or from_job or schedule):
-        raise click.UsageError("give a job file, a deployed function, -- COMMAND, or --from ID")
+        raise click.UsageError("specify a job file, a deployed function, -- COMMAND, or --from ID")
     is_command = bool(after_dashes) and not words
     is_file = bool(words) and _is_file(words[0])
     if from_job and (words or after_dashes) and not is_file:
@@ -138,7 +140,7 @@ def run(
         details = job.info(details=True, steps_limit=1)
         if results_file is None and not is_command:
             is_complete = _show_results(job, details)
-        is_explained = prints_logs and info.total == 1  # by its output and the last line
+        is_explained = prints_logs and info.total == 1  # the task's output and the verdict already explain a failure
         if info.state != "succeeded" and not is_explained:
             print_errors(details, err=True)
     if not given().quiet or info.state != "succeeded":
@@ -147,7 +149,7 @@ def run(
 
 
 def _is_file(word: str) -> bool:
-    """Tell a job file from the name of a deployed function. The file may also be a pipe, such as /dev/stdin."""
+    """Whether the word names a job file, not a deployed function. The file may be a pipe, such as /dev/stdin."""
     if word.endswith(".py"):
         raise InvalidArgument(
             f"{word}: is not a job file; run `tiflow job run -- python {word}`, or deploy its workflows with "
@@ -245,11 +247,13 @@ def _wait(job: Job[Any], prints_logs: bool) -> JobInfo:
     note(f"started job {job.id}")
     outlast_outages()
     try:
-        if prints_logs and (info := job.info()).total <= PAGE:
-            from tiflow.cli.job.log_printer import LogPrinter
+        if prints_logs:
+            info = job.info()
+            if info.total <= PAGE:
+                from tiflow.cli.job.log_printer import LogPrinter
 
-            with explaining(job):
-                LogPrinter(job, names_tasks=info.total > 1).follow_tasks(info, "", (), from_first=True)
+                with explaining(job):
+                    LogPrinter(job, names_tasks=info.total > 1).follow_tasks(info, "", (), from_first=True)
         return job.wait(progress=not given().quiet)
     except KeyboardInterrupt:
         echo(
@@ -297,10 +301,11 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
 @job_file.project_option
 @job_file.set_options
 def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
-    """Change a long-running job to what FILE says.
+    """Apply the settings in FILE to a long-running job.
 
-    The job master checks the new [config] first; if it refuses, nothing changes. Then it restarts, and starts, stops
-    and replaces workers as needed. The keys path, retries, backoff, timeout, grace and [ulimits] may change, too.
+    The job master validates the new [config] first, and nothing changes if it rejects the config. Otherwise the job
+    master restarts, and then starts, stops and replaces workers as needed. You can also change path, retries,
+    backoff, timeout, grace and [ulimits].
 
     \b
     Example: tiflow job update mirror mirror.toml
@@ -311,8 +316,12 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     if print_data(change):
         return
     job_id = change.id
-    echo(f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date")
+    if change.changed:
+        echo(f"updated job {job_id}: {', '.join(change.changed)}")
+    else:
+        echo(f"job {job_id} is up to date")
     if change.unchecked:
         echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
-    if remedy := {"paused": "resume", "failed": "retry", "canceled": "retry"}.get(change.state):
+    remedy = {"paused": "resume", "failed": "retry", "canceled": "retry"}.get(change.state)
+    if remedy:
         echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)

@@ -29,24 +29,26 @@ from tiflow.errors import (
 from tiflow.views.records import JobInfo
 
 SHOWN_MAX = 20
-#: Concurrent requests, which share commits. With many more, those to a busy leader time out and are sent again.
+#: Number of concurrent requests, which lets them share commits. With many more, requests to a busy leader time out
+#: and are sent again.
 AT_ONCE = 16
-TYPED_ABOVE = 100  #: if more tasks are running, their number must be typed
+TYPED_ABOVE = 100  #: if more tasks are running, the user must type their number to confirm
 
 
 class Action(NamedTuple):
     verb: str
-    states: tuple[str, ...]  #: of the jobs that it changes
-    default_states: tuple[str, ...] = ()  #: for --all without --state; (): `states`
+    states: tuple[str, ...]  #: the job states that the action applies to
+    default_states: tuple[str, ...] = ()  #: the states that --all selects without --state; empty: `states`
     applies: Callable[[JobInfo], bool] = lambda job: True  #: whether --all selects a job that matches the filters
-    has_dry_run: bool = False  #: whether the command does its dry run itself
-    check: Callable[[JobInfo], None] = lambda job: None  #: for other dry runs: raises what the change would raise
+    has_dry_run: bool = False  #: whether the command implements its own dry run
+    #: otherwise, a dry run calls this to raise the error that the change would raise
+    check: Callable[[JobInfo], None] = lambda job: None
 
 
 class Selection(NamedTuple):
     """The jobs to change."""
 
-    uids: dict[str, int]  #: by id; 0: whichever job has the id
+    uids: dict[str, int]  #: maps job ids to uids; 0 matches any job with that id
     is_list: bool  #: whether data is printed as a list
 
     @property
@@ -65,7 +67,7 @@ class Selection(NamedTuple):
         return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
 
     def _apply_concurrently(self, change: Callable[[Job[Any]], Any], summary: str) -> int:
-        """Change many jobs, the oldest first, and print their number instead of a line for each."""
+        """Change many jobs, the oldest first, and print a count instead of a line for each."""
         from concurrent.futures import ThreadPoolExecutor
 
         from tiflow.client.display.progress_bar import ProgressBar, hidden
@@ -80,7 +82,7 @@ class Selection(NamedTuple):
                     try:
                         if not future.cancelled():
                             values.append(future.result())
-                    except (Unavailable, OutcomeUnknown, Unauthenticated) as error:  # all jobs would meet it
+                    except (Unavailable, OutcomeUnknown, Unauthenticated) as error:  # this would fail for every job
                         outage = outage or error
                         threads.shutdown(wait=False, cancel_futures=True)
                     except TiflowError as error:
@@ -98,12 +100,16 @@ class Selection(NamedTuple):
 
 
 def selection_options(function: F) -> F:
-    """Add the arguments and options whose values `select` takes."""
+    """Add the arguments and options that choose jobs. Pass their values to `select`."""
     for option in (
         dry_run_option,
-        click.option("-y", "--yes", is_flag=True, help="Do not ask. --all needs it without a terminal."),
+        click.option(
+            "-y", "--yes", is_flag=True, help="Do not ask for confirmation. Required for --all without a terminal."
+        ),
         filter_options,
-        click.option("--all", "by_filter", is_flag=True, help="All jobs that match the filters, after a question."),
+        click.option(
+            "--all", "by_filter", is_flag=True, help="Select all jobs that match the filters, after confirmation."
+        ),
         click.argument("ids", metavar="[ID...|-]", nargs=-1, type=JOB),
     ):
         function = option(function)
@@ -120,7 +126,7 @@ def select(
     if named and not by_filter:
         raise click.UsageError(f"{named[0]}: needs --all instead of ids, to {action.verb} all jobs that match")
     if bool(ids) == by_filter:
-        raise click.UsageError("give either the ids of jobs, or --all with filters")
+        raise click.UsageError("specify either job ids, or --all with filters")
     if ids:
         selection = Selection(dict.fromkeys(read_ids(ids), 0), ids == ("-",) or len(ids) > 1)
         if not selection.uids:
@@ -131,7 +137,9 @@ def select(
     if yes and not (named or dry_run):
         raise click.UsageError("--all --yes: needs a filter; add --project '*' if you mean the jobs of all projects")
     if not (yes or dry_run or (sys.stdin.isatty() and sys.stderr.isatty())):
-        raise click.UsageError("--all: cannot ask without a terminal; check with --dry-run, then add --yes")
+        raise click.UsageError(
+            "--all: cannot ask for confirmation without a terminal; check with --dry-run, then add --yes"
+        )
     jobs = _find(action, filters)
     if not jobs:
         note(f"no jobs to {action.verb}{scope(filters)}")
@@ -139,16 +147,17 @@ def select(
         raise click.exceptions.Exit(_list_dry_run(action, jobs))
     if jobs and not (yes or dry_run):
         _confirm(action, jobs)
-        # the question may have taken minutes, in which a failed job can be retried and succeed
+        # confirmation may have taken minutes, during which a failed job may have been retried and succeeded
         matching = {job.uid for job in _find(action, filters)}
-        if changed := [job.id for job in jobs if job.uid not in matching]:
+        changed = [job.id for job in jobs if job.uid not in matching]
+        if changed:
             echo(f"warning: skipping jobs that no longer match: {', '.join(changed)}", err=True)
         jobs = tuple(job for job in jobs if job.uid in matching)
     return Selection({job.id: job.uid for job in jobs}, True)
 
 
 def _list_dry_run(action: Action, jobs: Sequence[JobInfo]) -> int:
-    """Print the jobs that the action would change, and the errors of the others. Return the exit code."""
+    """Print the jobs that the action would change, and an error for each other job. Return the exit code."""
     passed, code = [], 0
     for job in jobs:
         try:
@@ -171,7 +180,7 @@ def read_ids(arguments: Sequence[str]) -> list[str]:
     for id in ids:
         if id.split() != [id]:
             raise InvalidArgument(
-                f"id = {id[:40]!r}: is not a job id; give one per argument or line, as in `tiflow job list -q`"
+                f"id = {id[:40]!r}: is not a job id; pass one per argument or line, as in `tiflow job list -q`"
             )
     return ids
 
@@ -184,7 +193,7 @@ def _find(action: Action, filters: dict[str, Any]) -> tuple[JobInfo, ...]:
     wanted["state"] = wanted["state"] or action.default_states or action.states
     jobs = connect().jobs(limit=sys.maxsize, **wanted)
     if jobs.warning:
-        raise Unavailable(f"{jobs.warning}; nothing has changed; retry later, or give ids")
+        raise Unavailable(f"{jobs.warning}; nothing has changed; retry later, or specify ids")
     if not jobs and filters["project"]:
         _check_projects(wanted["project"])
     newest: dict[str, JobInfo] = {}
@@ -196,7 +205,8 @@ def _find(action: Action, filters: dict[str, Any]) -> tuple[JobInfo, ...]:
 def _check_projects(names: Sequence[str]) -> None:
     """A misspelled name must not look like a project without jobs."""
     known = [one.name for one in connect().projects.list()]
-    if unknown := [name for name in names if name not in known]:
+    unknown = [name for name in names if name not in known]
+    if unknown:
         raise NotFound(f"--project {unknown[0]}: not found; the projects are {', '.join(known)}")
 
 
@@ -221,7 +231,7 @@ def _extent(jobs: Sequence[JobInfo]) -> str:
 
 
 def _check(action: Action, found: Job[Any]) -> JobInfo:
-    """Return a job that the action would change. Raises FailedPrecondition for another one."""
+    """Return the job if the action would change it. Raises FailedPrecondition otherwise."""
     job = found.info()
     if job.state not in action.states and not (action.verb == "retry" and job.long_running and not job.ended):
         raise FailedPrecondition(f"would not {action.verb} job {job.id}, which is {job.state}")

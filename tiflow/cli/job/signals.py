@@ -19,14 +19,15 @@ from tiflow.errors import InvalidArgument
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.argument("name")
 @click.argument("text", required=False, metavar="[VALUE]")
-@click.option("--key", metavar="KEY", help="Idempotency key: a workflow ignores a repeated NAME and KEY.")
+@click.option("--key", metavar="KEY", help="Idempotency key: a workflow ignores repeats with the same NAME and KEY.")
 def signal(job_id: str, name: str, text: str | None, key: str | None) -> int:
     """Send a signal to a workflow, or a request to a long-running job.
 
-    A workflow receives VALUE from tiflow.signal(NAME), now or later. VALUE is JSON, or else a string. Default: null.
+    A workflow receives VALUE from tiflow.signal(NAME), now or later. VALUE is parsed as JSON, or else taken as a
+    string. It defaults to null.
 
-    For a long-running job, NAME is a route of the job master, or workers/WORKER/ROUTE. The request is a POST if it
-    has a VALUE, and otherwise a GET. The answer is printed, and the exit code is 1 if it has an error status.
+    For a long-running job, NAME is a route of the job master, or workers/WORKER/ROUTE. The request is a POST if you
+    pass a VALUE, and a GET otherwise. The response is printed, and the exit code is 1 if it has an error status.
 
     \b
     Examples:
@@ -58,7 +59,7 @@ def signal(job_id: str, name: str, text: str | None, key: str | None) -> int:
 
 
 def parse_value(text: str) -> Any:
-    """Return a value from the command line: JSON, or else the string itself."""
+    """Parse a command-line value as JSON, or else return the string itself."""
     try:
         return json.decode(text)
     except (DecodeError, RecursionError) as error:

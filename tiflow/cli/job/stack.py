@@ -1,4 +1,4 @@
-"""`tiflow job stack`: where a running Python task is."""
+"""`tiflow job stack`: the stack trace of a running Python task."""
 
 import click
 
@@ -14,9 +14,9 @@ from tiflow.cli.job.text import task_name
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.argument("task", metavar="[TASK]", type=TaskType(), required=False)
 def stack(job_id: str, task: Task | None) -> None:
-    """Print where a running Python task is.
+    """Print the stack trace of a running Python task.
 
-    It shows the calls of all threads and waiting coroutines, like a traceback. The task keeps running undisturbed.
+    The output covers all threads and waiting coroutines. The task keeps running undisturbed.
 
     TASK is INDEX, GROUP/INDEX or the name of a member. Default: the first task that is running.
 

@@ -40,16 +40,21 @@ MEASURED = ("TOOK", "CPU", "MEMORY", "EXIT", "REASON")
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--group", default="", help="Only tasks of this group.")
 @click.option("--state", multiple=True, metavar="STATE,...", help=f"Only tasks in these states: {', '.join(STATES)}.")
-@click.option("--executor", default="", type=EXECUTOR, metavar="NAME", help="Only tasks that ran there last.")
-@click.option("--start", default=0, type=click.IntRange(0), help="First index to show. Default: 0.")
-@click.option("--limit", default=100, type=click.IntRange(1, PAGE), help="Maximum number of tasks. Default: 100.")
+@click.option(
+    "--executor", default="", type=EXECUTOR, metavar="NAME", help="Only tasks that last ran on this executor."
+)
+@click.option("--start", default=0, type=click.IntRange(0), metavar="INDEX", help="First task to show. Default: 0.")
+@click.option(
+    "--limit", default=100, type=click.IntRange(1, PAGE), metavar="N", help="Maximum number of tasks. Default: 100."
+)
 def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start: int, limit: int) -> None:
     """List the tasks of a job.
 
-    Short Python tasks are measured in batches and show an equal share. An EXIT of -N means signal N.
+    Short Python tasks are measured in batches, and each shows an equal share of its batch. An EXIT of -N means that
+    the task was killed by signal N.
 
-    For an ended task, CPU and MEMORY are its CPU time and its peak. A running task shows what it uses now, and what
-    it has requested, as in "1.5 of 2 cores".
+    For a task that has ended, CPU and MEMORY are its CPU time and peak memory. For a running task, they show the
+    current usage and the requested amount, as in "1.5 of 2 cores".
 
     \b
     Examples:
@@ -57,10 +62,12 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
       tiflow job tasks nightly --start 500 --limit 20
     """
     states = {one.strip().lower() for text in state for one in text.split(",")}
-    if unknown := states - set(STATES):
+    unknown = states - set(STATES)
+    if unknown:
         raise InvalidArgument(f"--state = {min(unknown)!r}: must be one of {', '.join(STATES)}")
     job = connect().job(job_id)
-    rows = job.tasks(group=group, start=start, limit=1 if states or executor else limit)  # checks options
+    first_page = 1 if states or executor else limit  # with a filter, this request only validates the options
+    rows = job.tasks(group=group, start=start, limit=first_page)
     info = job.info()
     if executor:
         found = each_placed_task(job, info, group, states, start)
@@ -106,7 +113,7 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
 
 
 def groups_of(info: JobInfo, group: str) -> list[GroupProgress]:
-    """Return the group with this name; with "", all groups. Raises NotFound."""
+    """Return the group with this name, or all groups if the name is empty. Raises NotFound."""
     found = [one for one in info.groups if group in ("", one.name)]
     if not found:
         names = ", ".join(one.name for one in info.groups[:20])
@@ -131,7 +138,7 @@ def each_task(
 def each_placed_task(
     job: Job[Any], info: JobInfo, group: str, states: Collection[str], start: int = 0
 ) -> Iterator[TaskInfo]:
-    """Like `each_task`, without the tasks that were never placed. There may be millions of them."""
+    """Like `each_task`, but skip the tasks that were never placed, of which there may be millions."""
     from tiflow.client.job import cursors
 
     placed = cursors(job)
@@ -149,15 +156,18 @@ def _pages(
         limit = min(page, indexes.stop - index)
         found = job.tasks(group=group.name, state=states, start=index, limit=limit)
         yield from (task for task in found if task.index in indexes)
-        index = found[-1].index + 1 if len(found) == limit else indexes.stop
+        if len(found) != limit:
+            return
+        index = found[-1].index + 1
 
 
 def _times(job: Job[Any], rows: list[TaskInfo]) -> tuple[dict[TaskInfo, int], ...]:
-    """Return when the attempts of tasks were placed, started and ended, as far as the job's history has them."""
+    """Return when the attempts of tasks were placed, started and ended, as far as the job's history records it."""
     times: dict[str, dict[TaskInfo, int]] = {"placed": {}, "started": {}, "ended": {}}
     rows = sorted(rows, key=lambda one: (one.group, one.index))
     keys = [(one.group, one.index) for one in rows]
-    for step in job.history().tasks if rows else ():
+    steps = job.history().tasks if rows else ()
+    for step in steps:
         kind = "ended" if step.kind in ("succeeded", "failed", "lost", "canceled") else step.kind
         for one in rows[bisect_left(keys, (step.group, step.start)) : bisect_left(keys, (step.group, step.stop))]:
             if kind in times and one.attempt == step.attempt:
@@ -166,7 +176,7 @@ def _times(job: Job[Any], rows: list[TaskInfo]) -> tuple[dict[TaskInfo, int], ..
 
 
 def _so_far(task: TaskInfo, started_at_ms: int | None) -> TaskInfo:
-    """Give a running task the time for which it has run, except where --watch prints each change."""
+    """Fill in how long a running task has run so far, unless that would make --watch reprint its output."""
     if task.state != "running" or not started_at_ms or given().is_stale or not shows_live_values():
         return task
     return replace(task, duration_ms=time.time() * 1_000 - started_at_ms)

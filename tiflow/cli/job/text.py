@@ -16,7 +16,7 @@ _OUTCOMES = {"succeeded": "succeeded", "failed": "failed", "canceled": "was canc
 def verdict(info: JobInfo) -> str:
     """Return one sentence about how a job has ended."""
     outcome = f"job {info.id} {_OUTCOMES.get(info.state, f'is {info.state}')}"
-    if info.has_members or info.total == 1:  # workers and steps come and go, so their number says nothing
+    if info.has_members or info.total == 1:  # workers and steps come and go, so their number is not meaningful
         outcome += f" after {took(info)}"
         if info.state == "failed" and info.error:
             outcome += f": {info.error.strip()}"
@@ -31,12 +31,14 @@ def verdict(info: JobInfo) -> str:
 
 def percent(job: JobInfo) -> str:
     """Return the share of the tasks that succeeded."""
-    total = job.total - job.skipped * (job.state == "succeeded")  # without groups that only run after a failure
+    total = job.total
+    if job.state == "succeeded":
+        total -= job.skipped  # groups that only run after a failure
     return f"{100 * job.succeeded // total}%" if total else "-"
 
 
 def short_progress(progress: Progress) -> str:
-    """For example ` 25% 250/1000`. Fractions are left out."""
+    """Format progress, for example as ` 25% 250/1000`. Fractions are left out."""
     if progress.percent is None:
         return f"   - {progress.done:.0f}"
     return f"{progress.percent:>3}% {progress.done:.0f}/{progress.total:.0f}"
@@ -63,7 +65,7 @@ def cell(value: object) -> str:
 
 
 def long_cell(text: str) -> str:
-    """Return a text for a table, which only -o wide shows in full; "-" if it is empty."""
+    """Return a table cell that is shortened unless -o wide is given, or "-" if the text is empty."""
     return (text if is_wide() else cell_text(text)) or "-"
 
 

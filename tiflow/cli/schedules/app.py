@@ -54,9 +54,10 @@ def list_() -> None:
 @app.command(reads=True, stale=True)
 @names_argument
 def get(names: tuple[str, ...]) -> int:
-    """Show apps with their functions and versions, or a function with its failures.
+    """Show apps, or single functions of an app.
 
-    NAME is APP or APP/FUNCTION. The numbers cover the last 15 minutes, or the time since the leader has changed.
+    NAME is APP, to show its functions and versions, or APP/FUNCTION, to show that function's failures. The
+    statistics cover the last 15 minutes, or less if the leader changed more recently.
 
     \b
     Examples:
@@ -78,9 +79,10 @@ def get(names: tuple[str, ...]) -> int:
 @click.argument("version", default="")
 @dry_run_option
 def rollback(name: str, version: str, dry_run: bool) -> None:
-    """Make an earlier version current again, with its schedules and limits.
+    """Roll an app back to an earlier version.
 
-    The default VERSION is the one that was current before, so a second rollback undoes the first.
+    That version's schedules and limits are restored too. VERSION defaults to the previously current version, so a
+    second rollback undoes the first.
 
     \b
     Example: tiflow app rollback shop
@@ -92,7 +94,7 @@ def rollback(name: str, version: str, dry_run: bool) -> None:
 
 @app.command()
 @names_argument
-@click.option("--force", is_flag=True, help="Delete an app even if it has active jobs. Calls that wait then fail.")
+@click.option("--force", is_flag=True, help="Delete the app even if it has active jobs. Its waiting calls then fail.")
 def delete(names: tuple[str, ...], force: bool) -> int:
     """Delete apps with their versions and schedules.
 

@@ -18,9 +18,11 @@ POLL_S = 0.5
 @command()
 @click.argument("name", type=SCHEDULE)
 @click.option("--from", "start", metavar="DATE", help="The first date, or a time such as 2026-11-01T06:00.")
-@click.option("--to", "end", metavar="DATE", help="The last date or time, which is included.")
-@click.option("--concurrency", type=click.IntRange(1), default=1, metavar="N", help="Runs at a time. Default: 1.")
-@click.option("--only", metavar="STATES", help="failed, missing, or failed,missing. Default: all times.")
+@click.option("--to", "end", metavar="DATE", help="The last date or time (inclusive).")
+@click.option("--concurrency", type=click.IntRange(1), default=1, metavar="N", help="Concurrent runs. Default: 1.")
+@click.option(
+    "--only", metavar="STATES", help="Only dates in these states: failed, missing, or both. Default: all dates."
+)
 @click.option("-d", "--detach", is_flag=True, help="Do not wait for the runs.")
 @click.option("--stop", is_flag=True, help="Start no more runs. Active runs continue.")
 @dry_run_option
@@ -35,14 +37,14 @@ def backfill(
     stop: bool,
     dry_run: bool,
 ) -> int:
-    """Start the runs of a schedule for past times.
+    """Run a schedule for past dates.
 
     Dates are in the time zone of the schedule. The runs follow its overlap rule, so a concurrency above 1 needs
     overlap = "allow". The backfill continues in the cluster after Ctrl-C, and `tiflow schedule get` shows its
-    progress. The exit code is 0 if all times have succeeded, otherwise 1.
+    progress. The exit code is 0 if the runs for all scheduled times succeeded, and 1 otherwise.
 
-    Each run is a new job that starts from the beginning, also with --only failed. To keep the steps that have
-    succeeded, use `tiflow job retry` instead.
+    Each run is a new job that starts from the beginning, even with --only failed. To keep the steps that succeeded,
+    use `tiflow job retry` instead.
 
     \b
     Examples:
@@ -50,7 +52,7 @@ def backfill(
       tiflow backfill etl.nightly --from 2026-11-01 --to 2026-11-30 --only failed
       tiflow backfill etl.nightly --stop
     """
-    name = name.replace("/", ".", 1)  # APP/FUNCTION has the schedule APP.FUNCTION
+    name = name.replace("/", ".", 1)  # the schedule of APP/FUNCTION is named APP.FUNCTION
     if stop:
         if start or end or only or dry_run:
             raise click.UsageError("--stop takes only the name of the schedule")
@@ -58,7 +60,7 @@ def backfill(
         print_outcome(info, backfill_progress(info) or f"schedule {info.name} has no backfill")
         return 0
     if not (start and end):
-        raise click.UsageError("give --from and --to, or --stop")
+        raise click.UsageError("specify --from and --to, or --stop")
     info = connect().schedules.backfill(name, start, end, concurrency=concurrency, only=only or (), dry_run=dry_run)
     if dry_run:
         if not print_data(info):

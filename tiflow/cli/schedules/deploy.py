@@ -20,18 +20,28 @@ from tiflow.views.records import ScheduleInfo
 @command()
 @click.argument("path", default=".", type=click.Path())
 @click.option(
-    "--id", "name", default="", metavar="NAME", help="Name of the schedule. Default: the id in the file, or its name."
+    "--id",
+    "name",
+    default="",
+    metavar="NAME",
+    help="Name of the schedule. Default: the id in the file, or the file's name.",
 )
 @click.option(
-    "--cron", metavar="LINE", help='Cron expression, such as "*/5 * * * *". A sixth field in front: seconds.'
+    "--cron",
+    metavar="LINE",
+    help='Cron expression, such as "*/5 * * * *". An optional sixth field in front sets the seconds.',
 )
 @click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. Default: UTC.")
 @click.option(
-    "--overlap", metavar="RULE", help="If the previous run has not ended: skip (default), allow both, or replace it."
+    "--overlap",
+    metavar="RULE",
+    help="What to do if the previous run has not ended: skip (default), allow or replace.",
 )
-@click.option("--missed", metavar="RULE", help="For times without a leader: skip (default), or run-once.")
+@click.option(
+    "--missed", metavar="RULE", help="What to do about runs missed without a leader: skip (default) or run-once."
+)
 @click.option("--function", metavar="APP/FUNCTION", help="Add a schedule for this deployed function.")
-@click.option("--kwargs", metavar="JSON", help="Arguments of that function, as an object.")
+@click.option("--kwargs", metavar="JSON", help="Arguments for --function, as a JSON object.")
 @click.option("--paused", is_flag=True, help="Pause the schedule.")
 @job_file.project_option
 @job_file.set_options
@@ -41,14 +51,14 @@ def deploy(
 ) -> None:
     """Deploy an app, or a job file with a schedule.
 
-    Without PATH, or with a directory, this deploys the app of [tool.tiflow] in the nearest pyproject.toml.
-    The files are uploaded and imported on an executor. Then the new version becomes current, and its functions,
-    schedules and limits replace those of the old one. --dry-run does everything except this last step.
+    Without PATH, or with a directory, this deploys the app that [tool.tiflow] defines in the nearest pyproject.toml.
+    The files are uploaded and imported on an executor. Then the new version becomes current, and replaces the old
+    version's functions, schedules and limits. --dry-run does everything except this last step.
 
-    A job file needs the key cron, and may have timezone, overlap and missed. The options override these keys.
-    Deploying it again replaces the job and all of its settings.
+    A job file must set `cron`, and may set `timezone`, `overlap` and `missed`. The options below override these keys.
+    Deploying the file again replaces the job and all of its settings.
 
-    A schedule keeps its runs, and stays paused if it is.
+    A redeployed schedule keeps its runs, and a paused schedule stays paused.
 
     \b
     Examples:
@@ -64,13 +74,13 @@ def deploy(
         )
     if function:
         if path != "." or of_job_file.pop("sets") or not (of_job_file["name"] and of_job_file["cron"]):
-            raise click.UsageError("--function needs --id and --cron, and takes neither PATH nor options of jobs")
+            raise click.UsageError("--function needs --id and --cron, and accepts neither PATH nor job options")
         schedule = _schedule_function(function, kwargs or "{}", project=project, dry_run=dry_run, **of_job_file)
     elif kwargs:
         raise click.UsageError("--kwargs needs --function")
     elif Path(path).is_dir() or Path(path).name == "pyproject.toml":
         if any(of_job_file.values()):
-            raise click.UsageError("an app takes only --project and --dry-run; put options into its decorators")
+            raise click.UsageError("an app takes only --project and --dry-run; set other options in its decorators")
         _deploy_app(path, project, dry_run)
         return
     else:

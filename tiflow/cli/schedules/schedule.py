@@ -23,7 +23,7 @@ def schedule() -> None:
     """Inspect, pause and delete schedules.
 
     `tiflow deploy` creates and changes schedules. Each scheduled time starts one run, even if the leader changes.
-    `tiflow job run --schedule NAME` starts a run now, and `tiflow backfill` starts the runs for past times.
+    `tiflow job run --schedule NAME` starts a run now, and `tiflow backfill` starts runs for past dates.
 
     \b
     Examples:
@@ -47,13 +47,25 @@ def list_() -> None:
 @schedule.command(reads=True, stale=True)
 @names_argument
 @click.option(
-    "--next", "times", default=5, type=click.IntRange(1, 100), metavar="N", help="Times to show. Default: 5."
+    "--next",
+    "times",
+    default=5,
+    type=click.IntRange(1, 100),
+    metavar="N",
+    help="Number of upcoming times to show. Default: 5.",
 )
 @click.option(
-    "--last", "columns", default=30, type=click.IntRange(1, 100), metavar="N", help="Times in the grid. Default: 30."
+    "--last",
+    "columns",
+    default=30,
+    type=click.IntRange(1, 100),
+    metavar="N",
+    help="Number of past times in the grid. Default: 30.",
 )
 def get(names: tuple[str, ...], times: int, columns: int) -> int:
-    """Show schedules with their next times, their latest runs, and a grid of the runs by their steps.
+    """Show schedules with their next times and latest runs.
+
+    A grid shows the state of each step in each run.
 
     \b
     Example: tiflow schedule get nightly --next 10

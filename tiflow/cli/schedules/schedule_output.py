@@ -48,7 +48,9 @@ def print_schedules(schedules: Iterable[ScheduleInfo]) -> None:
 
 
 def print_schedule(info: ScheduleInfo) -> None:
-    times = "\n".join(in_zone(at_ms, info) for at_ms in info.times_ms)
+    upcoming = "\n".join(in_zone(at_ms, info) for at_ms in info.times_ms)
+    if info.paused or not upcoming:
+        upcoming = next_run(info)
     print_fields(
         [
             ("name", info.name),
@@ -59,7 +61,7 @@ def print_schedule(info: ScheduleInfo) -> None:
             ("missed", info.missed),
             ("on-failure", info.on_failure),
             ("on-success", info.on_success),
-            ("next", times if times and not info.paused else next_run(info)),
+            ("next", upcoming),
             ("last", f"{in_zone(info.last_at_ms, info)}: {info.note}" if info.last_at_ms else ""),
             ("follow-up", info.follow_up),
             ("backfill", backfill_progress(info)),
@@ -77,7 +79,8 @@ def print_schedule(info: ScheduleInfo) -> None:
     echo()
     rows = [(run.id, run.state, when(run.submitted_at_ms), when(run.ended_at_ms), took(run)) for run in info.runs]
     print_table(("RUN", "STATE", "STARTED", "ENDED", "TOOK"), rows)
-    if failed := next((run for run in info.runs if run.state == "failed"), None):
+    failed = next((run for run in info.runs if run.state == "failed"), None)
+    if failed:
         note(f"to see why a run failed: tiflow job get {failed.id}")
 
 
@@ -96,7 +99,7 @@ def _print_grid(grid: ScheduleGrid, info: ScheduleInfo) -> None:
     used = {state for _, states in lines for state in states}
     echo("  ".join(f"{sign} {state or 'no step'}" for state, sign in _SIGNS.items() if state in used))
     if grid.has_more_rows:
-        note(f"only {len(grid.rows)} names of steps are shown")
+        note(f"only {len(grid.rows)} step names are shown")
 
 
 def backfill_progress(info: ScheduleInfo) -> str:
@@ -124,7 +127,7 @@ def next_run(info: ScheduleInfo) -> str:
 
 
 def in_zone(at_ms: int, info: ScheduleInfo) -> str:
-    """Format a time in the time zone of a schedule, or with --utc in UTC."""
+    """Format a time in the schedule's time zone, or in UTC with --utc."""
     from tiflow.spec.cron import show_local
 
     try:

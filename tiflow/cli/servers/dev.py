@@ -40,12 +40,12 @@ READY_S_MAX = 180.0  #: five processes need over a minute to start on a busy mac
 STOP_S_MAX = 15.0
 POLL_S = 0.2
 HOST = "127.0.0.1"
-#: default ports of the first master; those of the next masters are PORT_STEP higher, as with docker-compose
+#: default ports of the first master; each further master adds PORT_STEP, as in docker-compose
 PORT, HTTP_PORT, PORT_STEP = 10240, 10250, 1_000
 EXECUTOR_PORT = 10301  #: port of the first executor
 PLAN = "plan.json"  #: names and addresses, reused by the next start
 DESCRIPTION = "dev.json"  #: exists while the cluster is running
-#: Files with the token, which all users of the machine could read in the arguments of a browser or of curl
+#: Files that contain the token. As an argument of a browser or curl, the token would be visible to all local users.
 LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
 _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary to start a separate one"
 
@@ -65,7 +65,7 @@ _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary 
     "--port-base",
     type=click.IntRange(0, 65_000),
     metavar="PORT",
-    help="First port to use; 0: any free ports. Default: 10240 and others, replaced if in use.",
+    help="First port to use, or 0 for any free ports. Default: 10240 and others; ports in use are replaced.",
 )
 @click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
 @click.option(
@@ -78,7 +78,7 @@ _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary 
 @click.option(
     "--master-config",
     type=click.Path(exists=True, dir_okay=False),
-    help="Settings of all masters, for example [traces]; see conf/master.toml.",
+    help="Settings file for all masters, for example to set [traces]; see conf/master.toml.",
 )
 @click.option("--parent", type=int, hidden=True, help="Also stop when this process, the parent, has ended.")
 def dev(
@@ -100,14 +100,14 @@ def dev(
     The first master listens on 127.0.0.1:10240, the default address of clients. Ports in use are replaced by free
     ones.
 
-    The cluster keeps its jobs, and continues them at its next start. Its masters keep their number and their ports
-    until you use --fresh.
+    Jobs are saved, and continue the next time you start the cluster. The number of masters and their ports stay the
+    same until you use --fresh.
 
-    If a pyproject.toml with [tool.tiflow] is in this directory or above, its app is deployed, and deployed again when
-    its code changes. After a broken edit, the last good version stays current.
+    If this directory or a parent contains a pyproject.toml with [tool.tiflow], its app is deployed, and redeployed
+    whenever its code changes. After a broken edit, the last good version stays current.
 
-    You can kill processes to see what happens: they are not restarted. DIR/dev.json has the addresses and pids,
-    DIR/NAME.log the log of each process.
+    You can kill processes to see what happens; they are not restarted. DIR/dev.json lists their addresses and pids,
+    and DIR/NAME.log is the log of each process.
 
     \b
     Examples:
@@ -118,8 +118,8 @@ def dev(
     only_on_linux()
     if masters is not None and masters % 2 == 0:
         raise InvalidArgument(
-            f"--masters = {masters}: must be 1, 3, 5 or 7 (an even number tolerates no more failures than one master "
-            "less)"
+            f"--masters = {masters}: must be 1, 3, 5 or 7 (an even number tolerates no more failures than the odd "
+            "number below it)"
         )
     if temporary and data_dir is not None:
         raise InvalidArgument(f"--data-dir = {data_dir}: cannot be combined with --temporary; remove one of them")
@@ -153,9 +153,10 @@ def dev(
             _welcome(cluster, temporary)
         if sandbox:
             cluster.report_sandbox()
-        if opens and not open_browser(page := (directory / LOGIN_PAGE).as_uri()):
+        page = (directory / LOGIN_PAGE).as_uri()
+        if opens and not open_browser(page):
             echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
-        if executors and parent is None:  # the cluster of a script has nothing to do with its directory
+        if executors and parent is None:  # a cluster that a script has started ignores any app in the directory
             from tiflow.cli.servers.dev_app import watch_app
 
             stack.callback(watch_app(cluster.master_addrs))
@@ -213,7 +214,8 @@ class Cluster:
         return login_url(self.dashboard, self.token)
 
     def start(self) -> None:
-        from tiflow.exec.linux.procs import die_with_parent  # not earlier: other systems import this module, too
+        # imported late, because other systems import this module too
+        from tiflow.exec.linux.procs import die_with_parent
 
         for child in self.children:
             with self._log_path(child).open("ab") as log:
@@ -266,8 +268,9 @@ class Cluster:
                 echo(self._describe_end(child), err=True)
 
     def report_sandbox(self) -> None:
-        """Print the warnings of an executor about its sandbox. They are the same for all."""
-        if executor := next((child for child in self.children if child.kind == "executor"), None):
+        """Print one executor's warnings about its sandbox. All executors have the same warnings."""
+        executor = next((child for child in self.children if child.kind == "executor"), None)
+        if executor:
             for line in self._log_path(executor).read_bytes()[executor.log_start :].splitlines():
                 if b"sandbox_incomplete" in line or b"tasks_cannot_" in line:
                     echo(line.decode(errors="replace"), err=True)
@@ -293,13 +296,13 @@ class Cluster:
         return self.master_addrs.partition(",")[0] == DEFAULT_ADDRESS
 
     def write_tokens(self) -> None:
-        if self.is_default:  # so that clients outlive the first master
+        if self.is_default:  # so that clients still find the cluster if the first master is killed
             write_file(dev_addresses_path(), self.master_addrs.encode())
         write_login_page(self.directory / LOGIN_PAGE, self.login_url)
         write_file(self.directory / CURL_HEADER, f"Authorization: Bearer {self.token}\n".encode())
 
     def remove_tokens(self) -> None:
-        """Also remove those that the masters have saved for clients; one that was killed cannot do that."""
+        """Remove the token files, including those saved by the masters, since a killed master cannot clean up."""
         for name in (LOGIN_PAGE, CURL_HEADER):
             (self.directory / name).unlink(missing_ok=True)
         if self.is_default:
@@ -385,20 +388,20 @@ def _delete_cluster(directory: Path) -> None:
 
 
 def _let_tasks_pass(directory: Path, children: Sequence[Child], stack: ExitStack) -> None:
-    """Let tasks with other uids reach their boxes, until the end. All other parts of the cluster stay private."""
+    """Let tasks with other uids reach their own directories while the cluster runs. All else stays private."""
     logs = [directory / f"{child.name}.log" for child in children]
     for log in logs:
         log.touch()
         log.chmod(0o600)
     mode = directory.stat().st_mode
-    with suppress(PermissionError):  # it belongs to another user; the executors report it if tasks cannot pass
+    with suppress(PermissionError):  # another user owns it; the executors report an error if tasks cannot enter
         directory.chmod(mode | 0o011)
         stack.callback(directory.chmod, mode)
 
 
 def _lock(directory: Path, stack: ExitStack) -> None:
     """Make sure that only one `tiflow dev` uses the directory."""
-    import fcntl  # not earlier: Windows imports this module to refuse the command
+    import fcntl  # imported late, because Windows imports this module to refuse the command
 
     lock = stack.enter_context((directory / "lock").open("wb"))
     try:
@@ -440,7 +443,7 @@ def _plan(directory: Path, masters: int | None, executors: int, port_base: int |
                 f"the cluster in {directory} needs {address}, which is in use; stop what listens there, or "
                 f"{_START_EMPTY}"
             )
-    unused = saved[len(children) :]  # executors whose data stays, for a later start or for --fresh
+    unused = saved[len(children) :]  # executors that are not started; their data is kept for a later start or --fresh
     _write_json(directory / PLAN, [(child.kind, child.name, child.addr, child.http) for child in children + unused])
     return children
 
@@ -456,7 +459,7 @@ def _saved_children(directory: Path) -> list[Child]:
 
 
 def _new_children(masters: int, executors: int, port_base: int | None) -> list[Child]:
-    """Return the processes with the ports that they prefer. Port 0 stands for any free port."""
+    """Return the processes with the ports that they prefer. Port 0 means any free port."""
     count = 2 * masters + executors
     if port_base is None:
         ports = [port + PORT_STEP * number for number in range(masters) for port in (PORT, HTTP_PORT)]
@@ -497,11 +500,15 @@ def _replace_used_ports(children: Sequence[Child]) -> None:
 
 
 def _reserve_ports(children: Sequence[Child], stack: ExitStack) -> list[socket.socket]:
-    """Bind the ports along with the children. Once these sockets give up SO_REUSEADDR, no other user can take the
-    port of a child that was killed, and be trusted in its place."""
+    """Bind the same ports as the children do.
+
+    The caller clears SO_REUSEADDR once the children are listening. From then on, no other user can take over the port
+    of a killed child and be trusted in its place.
+    """
     reserved = []
     for address in filter(None, (address for child in children for address in (child.addr, child.http))):
-        reserved.append(one := stack.enter_context(socket.socket()))
+        one = stack.enter_context(socket.socket())
+        reserved.append(one)
         one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         with suppress(OSError):  # the child reports it
             one.bind((HOST, address_port(address)))
@@ -523,15 +530,17 @@ def _welcome(cluster: Cluster, temporary: bool = False) -> None:
     commands, also = [f"{program} job run -- echo hello", f"{program} status"], ""
     header = shlex.quote(str(cluster.directory / CURL_HEADER))
     commands.append(f"curl -H @{header} --noproxy {HOST} http://{http}/api/v1/jobs")  # a proxy would see the token
-    if (has_context := _has_context()) or not cluster.is_default:
-        reason = (
-            "they use a context otherwise" if has_context else f"no master has the default address, {DEFAULT_ADDRESS}"
-        )
+    has_context = _has_context()
+    if has_context or not cluster.is_default:
+        reason = f"no master has the default address, {DEFAULT_ADDRESS}"
+        if has_context:
+            reason = "they use a context otherwise"
         also = f"\nClients need these addresses, because {reason}.\n"
         commands.insert(0, export)
     if "TIFLOW_CONTEXT" in os.environ:
         commands.insert(0, "unset TIFLOW_CONTEXT")
-    if (environment := os.environ.get("VIRTUAL_ENV")) and program == "tiflow":
+    environment = os.environ.get("VIRTUAL_ENV")
+    if environment and program == "tiflow":
         commands.insert(0, f". {environment}/bin/activate")
     lines = "\n".join(f"    {command}" for command in commands)
     ending = "Its jobs are kept for the next start; add --fresh to start without them."

@@ -15,8 +15,8 @@ from tiflow.client.shipping import working_dir
 from tiflow.errors import InvalidArgument, TiflowError, Unavailable
 
 POLL_S = 0.5
-#: The files that people edit. Other files, such as uploads and exports, may be written by the running app, so they
-#: start no deploy. They are sent with the next one.
+#: The files that people edit. Other files, such as uploads and exports, may be written by the running app, so they do
+#: not trigger a deploy. They are still included in the next deploy.
 _is_source = re.compile(
     r"(\.(py|toml|lock|html|jinja2?|j2|sql|ya?ml|ini|cfg|sh)|requirements[^/]*\.txt|\.(git|tiflow)ignore)\Z"
 ).search
@@ -41,7 +41,7 @@ def _keep_deployed(master_addrs: str, root: Path, stop: Event) -> None:
         deployed, previous = None, _sources(root)
         while not stop.wait(POLL_S):
             sources = _sources(root)
-            # An editor or `git checkout` may still be writing, so wait until the files are the same twice.
+            # An editor or `git checkout` may still be writing, so wait until two scans find the same files.
             if sources == previous and sources != deployed and _deploy(client, root, stop):
                 deployed = sources
             previous = sources
@@ -57,7 +57,7 @@ def _deploy(client: Client, root: Path, stop: Event) -> bool:
             print_error(error)
         return not isinstance(error, Unavailable)
     print_deployment(deployment, err=True)
-    if deployment.previous in ("", deployment.version):  # not after each edit
+    if deployment.previous in ("", deployment.version):  # show this hint once, not after each edit
         echo(f"to call its functions, start your web server or script with TIFLOW_APP={deployment.name}", err=True)
     return True
 

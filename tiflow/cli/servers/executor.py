@@ -12,7 +12,7 @@ from tiflow.cli.common.command import Group, only_on_linux
 @click.option("--config", metavar="FILE", help="Settings file; see conf/executor.toml for all settings.")
 @click.option("--join", metavar="HOST:PORT,...", multiple=True, help="Addresses of one or more masters.")
 @click.option("--addr", metavar="HOST:PORT", help="Address to listen on (gRPC). Default: 127.0.0.1:10241.")
-@click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
+@click.option("--advertise-addr", metavar="HOST:PORT", help="Address that others connect to. Default: --addr.")
 @click.option("--http-addr", metavar="HOST:PORT", help="Address of /metrics, /healthz and /readyz. Default: none.")
 @click.option("--name", help="Unique name. Default: from its token, certificate or address.")
 @click.option("--data-dir", metavar="DIR", help="Directory for results and logs. Default: ./data/executor.")
@@ -24,12 +24,16 @@ from tiflow.cli.common.command import Group, only_on_linux
 )
 @click.option("--job-types", metavar="T=M:C,...", multiple=True, help="Job types, for example primes=primes:Primes.")
 @click.option("--sandbox", metavar="LEVEL", help="Isolation of tasks: off, basic, user or strict. Default: basic.")
-@click.option("--sandbox-hide", metavar="PATH", multiple=True, help="Further path that tasks must not use.")
+@click.option(
+    "--sandbox-hide", metavar="PATH", multiple=True, help="Additional path to hide from tasks. May be repeated."
+)
 @click.option("--sandbox-user", metavar="USER", help="User that runs the tasks. Default: the user of the executor.")
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
 @click.option(
-    "--token-file", metavar="FILE", help="File with a token from `tiflow token create --role executor`; enables TLS."
+    "--token-file",
+    metavar="FILE",
+    help="File that contains a token from `tiflow token create --role executor`; enables TLS.",
 )
 @click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); not needed with a token.")
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
@@ -37,12 +41,12 @@ from tiflow.cli.common.command import Group, only_on_linux
 @click.option(
     "--open-join/--no-open-join",
     default=None,
-    help="For demonstrations: join without a token, and trust the first certificate of a master. Default: no.",
+    help="For demos: join without a token, and trust the first certificate that a master presents.",
 )
 @click.option("--insecure", is_flag=True, default=None, help="Serve other machines without TLS.")
 @click.pass_context
 def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> int:
-    """Run an executor until SIGTERM or Ctrl-C. With a command, inspect or drain executors.
+    """Run an executor until SIGTERM or Ctrl-C. With a subcommand, inspect or drain executors.
 
     \b
     Example, on the machine of a master:
@@ -57,9 +61,9 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
     from tiflow.config.executor import load_executor
 
     settings = load_executor(config, **overrides)
-    # not earlier: the guardian must be forked before gRPC is loaded
+    # imported late, because the guardian must be forked before gRPC is loaded
     with importing():
-        from tiflow.daemon import log  # noqa: F401  first
+        from tiflow.daemon import log  # noqa: F401  must be imported first
         from tiflow.exec.main import run
 
     return run(settings, config or "")

@@ -9,7 +9,7 @@ from tiflow.cli.common.command import command, only_on_linux
 @command(local=True)
 @click.option("--config", metavar="FILE", help="Settings file; see conf/master.toml for all settings.")
 @click.option("--addr", metavar="HOST:PORT", help="Address to listen on (gRPC). Default: 127.0.0.1:10240.")
-@click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
+@click.option("--advertise-addr", metavar="HOST:PORT", help="Address that others connect to. Default: --addr.")
 @click.option(
     "--peers",
     metavar="[NAME=]HOST:PORT,...",
@@ -34,12 +34,16 @@ from tiflow.cli.common.command import command, only_on_linux
     "--metadata-url",
     metavar="URL",
     envvar="TIFLOW_METADATA_URL",
-    help="Metadata database. Default: $TIFLOW_METADATA_URL (keeps a password out of `ps`) or none.",
+    help="Metadata database URL. Default: $TIFLOW_METADATA_URL, which keeps the password out of `ps`.",
 )
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
 @click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); enables TLS.")
-@click.option("--ca-key-path", metavar="FILE", help="Private key of the CA, to sign for this master and executors.")
+@click.option(
+    "--ca-key-path",
+    metavar="FILE",
+    help="Private key of the CA, used to sign certificates for this master and executors.",
+)
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
 @click.option(
@@ -51,9 +55,9 @@ from tiflow.cli.common.command import command, only_on_linux
 @click.option(
     "--open-join/--no-open-join",
     default=None,
-    help="For demonstrations: let peers and executors join without a token in the first hour. Default: no.",
+    help="For demos: let peers and executors join without a token during the first hour.",
 )
-@click.option("--insecure", is_flag=True, default=None, help="Use no TLS, and let every caller do anything.")
+@click.option("--insecure", is_flag=True, default=None, help="Disable TLS, and allow every caller to do anything.")
 @click.option(
     "--restore-from-metadata",
     is_flag=True,
@@ -65,7 +69,7 @@ def master(config: str | None, *, restore_from_metadata: bool, **overrides: obje
     \b
     Example, a single master:
       tiflow master
-    One of three masters; the same on ip1 and ip2 with their own --advertise-addr:
+    One of three masters (repeat on ip1 and ip2 with their own --advertise-addr):
       tiflow master --config conf/master.toml --addr 0.0.0.0:10240 --advertise-addr ip0:10240 \\
           --peers ip0:10240,ip1:10240,ip2:10240 --ca-path ca.pem --ca-key-path ca-key.pem
     """
@@ -73,7 +77,7 @@ def master(config: str | None, *, restore_from_metadata: bool, **overrides: obje
     from tiflow.config.master import load_master
 
     settings = load_master(config, **overrides)
-    from tiflow.daemon import log  # noqa: F401  first
+    from tiflow.daemon import log  # noqa: F401  must be imported first
     from tiflow.daemon.eventloop import prepare_grpc
 
     prepare_grpc()

@@ -1,6 +1,6 @@
-"""Log lines with a time, a level, the name of an event, and fields, written to stderr or to a file.
+"""Structured logging to stderr or a file. Each line has a time, a level, an event name, and fields.
 
-Long-running processes import this package before any other that logs.
+Long-running processes import this package before any other package that logs.
 """
 
 import importlib

@@ -1,4 +1,4 @@
-"""The log of a master or an executor, which never blocks or ends the process."""
+"""Logging for masters and executors that never blocks or crashes the process."""
 
 import io
 import os
@@ -15,7 +15,7 @@ from tiflow.daemon.log.queued import QueuedStream
 from tiflow.daemon.log.sinks import RotatingFile, write_blocking
 from tiflow.errors import escape
 
-DRAIN_S_MAX = 2.0  #: how long a process that ends waits for its last lines
+DRAIN_S_MAX = 2.0  #: how long an exiting process waits for its last lines to be written
 
 _stream: QueuedStream | None = None
 _cleanup = ExitStack()
@@ -35,7 +35,7 @@ def in_background(level: str, file: str, file_bytes_max: int, file_backups: int)
         with redirect_stderr(cast(TextIO, _Escaped(_stream))):
             yield
     except Exception as error:
-        if file:  # the caller prints it only to stderr
+        if file:  # the caller prints the error only to stderr
             _Escaped(_stream).write(f"error: {error}\n")
         raise
     finally:
@@ -46,14 +46,14 @@ def in_background(level: str, file: str, file_bytes_max: int, file_backups: int)
 def capture_grpc() -> None:
     """Pass descriptor 2 through the queue if GRPC_VERBOSITY makes the C core of gRPC write to it.
 
-    Otherwise C code writes only when the process crashes, and such a message would be lost in the queue. Children
-    that outlive this process must be started before.
+    Without GRPC_VERBOSITY, C code writes there only when the process crashes, and that message would be lost in the
+    queue. Child processes that outlive this process must be started before this call.
     """
     if _stream is None or sys.__stderr__ is None or os.environ.get("GRPC_VERBOSITY", "").upper() == "NONE":
         return
     original = os.dup(2)
     read_end, write_end = os.pipe()
-    os.set_blocking(write_end, False)  # a writer may have the GIL, which the reader needs
+    os.set_blocking(write_end, False)  # a writer may hold the GIL, which the reader needs
     os.dup2(write_end, 2)
     os.close(write_end)
     reader = threading.Thread(target=_copy, args=(read_end, _Escaped(_stream)), name="tiflow-stderr", daemon=True)

@@ -1,4 +1,4 @@
-"""structlog processors that limit how much others can write to the log of a master or an executor."""
+"""structlog processors that limit how much callers can write to the log of a master or an executor."""
 
 import time
 from collections.abc import Callable, Hashable
@@ -17,8 +17,9 @@ FIELD_CHARS_MAX = 8_000  #: length of any other field, and of a traceback
 class Throttle:
     """Passes one event per minute for each value of the field `throttle`, and truncates its fields.
 
-    Events that callers can cause at will need this field: `log.warning("login_failed", throttle="login", user=name)`.
-    Its value must not come from the caller. The next line that passes has the number of `suppressed` events.
+    Events that callers can trigger at will need this field: `log.warning("login_failed", throttle="login",
+    user=name)`. Its value must not come from the caller. The next line that passes reports the number of `suppressed`
+    events.
     """
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:

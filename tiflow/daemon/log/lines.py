@@ -4,6 +4,7 @@ import logging
 from typing import TextIO
 
 import structlog
+from structlog.typing import Processor
 
 from tiflow.daemon.log.limits import Throttle, truncate
 from tiflow.errors import escape, redact
@@ -13,20 +14,18 @@ _add_time = structlog.processors.TimeStamper(fmt="iso", utc=True)
 
 
 def configure(level: str, stream: TextIO, *, colors: bool = False, limited: bool = False) -> None:
-    """Write this process's log to `stream`. `limited`: throttle and truncate events; otherwise nothing is lost.
+    """Write this process's log to `stream`. With `limited`, events are throttled and truncated.
 
     Warnings and errors that libraries such as pysyncobj and grpc log through the standard library are included.
     """
+    processors: list[Processor] = [structlog.contextvars.merge_contextvars]
+    if limited:
+        processors.append(Throttle())
+    processors += [structlog.processors.add_log_level, _add_time, structlog.processors.format_exc_info]
+    if limited:
+        processors.append(truncate)
     structlog.configure(
-        processors=[
-            structlog.contextvars.merge_contextvars,
-            *([Throttle()] if limited else []),
-            structlog.processors.add_log_level,
-            _add_time,
-            structlog.processors.format_exc_info,
-            *([truncate] if limited else []),
-            _Lines(colors=colors),
-        ],
+        processors=[*processors, _Lines(colors=colors)],
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
         logger_factory=structlog.WriteLoggerFactory(stream),
         cache_logger_on_first_use=True,

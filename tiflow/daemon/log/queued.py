@@ -1,4 +1,4 @@
-"""A text stream that neither blocks nor fails: a thread writes it, and drops what cannot be written."""
+"""A text stream that never blocks or fails. A thread writes the text out, and drops whatever cannot be written."""
 
 import io
 import threading
@@ -14,8 +14,8 @@ class QueuedStream(io.TextIOBase):
     """A bounded queue in front of `sink`. `notice` returns the line that reports a number of dropped lines."""
 
     def __init__(self, sink: Callable[[bytes], int], notice: Callable[[int], str]) -> None:
-        self.dropped = 0  #: number of lines since the start
-        self._reported = 0  #: how many of these the log mentions
+        self.dropped = 0  #: number of lines dropped since the start
+        self._reported = 0  #: how many of the dropped lines the log has reported
         self._sink = sink
         self._notice = notice
         self._changed = threading.Condition()  # reentrant, because finalizers and signal handlers may log
@@ -51,7 +51,7 @@ class QueuedStream(io.TextIOBase):
             with self._changed:
                 if not self._queue:
                     self._changed.wait(RETRY_S if self.dropped > self._reported else None)
-                # all lines at once: after each system call, this thread has to wait for the GIL
+                # write all lines at once, because this thread has to wait for the GIL after each system call
                 batch = bytes(self._queue)
             self._report_dropped()
             lost = self._send(batch).count(b"\n")

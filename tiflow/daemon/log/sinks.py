@@ -18,10 +18,11 @@ def write_blocking(fd: int, data: bytes) -> int:
 
 
 class RotatingFile:
-    """A file that is renamed to PATH.1 before it exceeds `bytes_max`; PATH.1 to PATH.2, up to `backups`.
+    """A file that is renamed to PATH.1 before it exceeds `bytes_max`. PATH.1 becomes PATH.2, and so on up to
+    `backups`.
 
-    The handler of the standard library does not tell how much it has written to a full disk, and writes nothing if
-    the file cannot be renamed.
+    The standard library's handler is not used, because it does not report how much it wrote to a full disk, and
+    writes nothing if the file cannot be renamed.
     """
 
     def __init__(self, path: str, bytes_max: int, backups: int) -> None:
@@ -52,7 +53,8 @@ class RotatingFile:
         os.replace(self._path, f"{self._path}.1")
 
     def _reopen_if_moved(self) -> None:
-        """Follow a rotation, also one by logrotate. Release the space of a file that was deleted."""
+        """Reopen the file if it was rotated, for example by logrotate, or deleted. This frees a deleted file's
+        space."""
         with suppress(FileNotFoundError):
             if os.path.samestat(os.stat(self._path), os.fstat(self._fd)):
                 return

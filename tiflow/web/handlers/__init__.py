@@ -1,4 +1,4 @@
-"""The handlers of the REST routes that do more than pass on a request, with one module for each subject.
+"""Handlers for the REST routes that do more than forward a request, with one module per subject.
 
 `tiflow.web.routes` says which handler serves each route.
 """

@@ -1,4 +1,4 @@
-"""The routes for tokens, secrets and the audit log that do more than pass on a request."""
+"""Handlers for tokens, secrets and the audit log."""
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -15,16 +15,16 @@ from tiflow.web.route import Call, Empty, Parameters, Stream
 
 
 class TokenSettings(Parameters, frozen=True):
-    name: Annotated[api.Text, Meta(description="of its user, for the history of jobs and the audit log")]
+    name: Annotated[api.Text, Meta(description="the token's user, as shown in job histories and the audit log")]
     role: Literal["viewer", "submitter", "operator", "admin", "metrics"]
-    projects: Annotated[tuple[api.Text, ...], Meta(description="to which the role is limited; default: all")] = ()
+    projects: Annotated[tuple[api.Text, ...], Meta(description="limit the role to these projects; default: all")] = ()
     ttl_ms: Annotated[int, Meta(ge=0, le=api.TTL_MS_MAX, description="default: 90 days; 0: it never expires")] = (
         DEFAULT_TTL_S * 1_000
     )
 
 
 class NewToken(TokenInfo, frozen=True):
-    """`token` cannot be read again, because the masters keep only a digest of it."""
+    """A new token. `token` cannot be read again, because the masters keep only a digest of it."""
 
     token: str = ""
 
@@ -34,8 +34,8 @@ class SecretValue(Parameters, frozen=True):
 
 
 class AuditQuery(Parameters, frozen=True):
-    master: Annotated[api.Text, Meta(description="`address` in `GET masters`; default: the one that you ask")] = ""
-    since_ms: Annotated[api.Count, Meta(description="a time; the answer may begin before it")] = 0
+    master: Annotated[api.Text, Meta(description="an `address` from `GET masters`; default: this master")] = ""
+    since_ms: Annotated[api.Count, Meta(description="start time; some earlier lines may be included")] = 0
 
 
 async def create_token(call: Call) -> NewToken:

@@ -1,4 +1,4 @@
-"""The routes for attempts that do more than pass on a request."""
+"""Handlers for tasks and their attempts."""
 
 from msgspec import Struct
 

@@ -1,4 +1,4 @@
-"""One action for many jobs."""
+"""Applies one action to many jobs."""
 
 import asyncio
 from contextlib import suppress
@@ -14,12 +14,13 @@ from tiflow.web.handlers.jobs import find_jobs
 from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Call, Parameters
 
 JOBS_MAX, PAGES_MAX, AT_ONCE = 1_000, 100, 20
-BULK_S_MAX = ANSWER_S_MAX - 5  #: then it answers with what it has done
+BULK_S_MAX = ANSWER_S_MAX - 5  #: after this time, the handler responds with what it has done so far
 _ORDERS: dict[str, Any] = {"pause": api.PauseJob, "resume": api.ResumeJob}
 
 
 class Bulk(Parameters, frozen=True):
-    """An action for the jobs with these `ids`, or for those that match the `filter` if they are `expect` jobs."""
+    """An action for the jobs with these `ids`, or for the jobs that match `filter`. With a filter, `expect` must
+    equal the number of matching jobs."""
 
     action: Literal["cancel", "pause", "resume", "retry", "upgrade", "delete"]
     ids: Annotated[tuple[str, ...], Meta(max_length=JOBS_MAX)] = ()
@@ -30,7 +31,7 @@ class Bulk(Parameters, frozen=True):
 
 
 class BulkResult(Struct, frozen=True):
-    """All jobs that were hit, and by id the errors of those for which the action has failed."""
+    """The `ids` of all selected jobs, and the `errors`, by job id, for the jobs where the action failed."""
 
     ids: list[str]
     errors: dict[str, JobError]
@@ -44,7 +45,9 @@ async def change_jobs(call: Call) -> BulkResult:
     if bulk.action in ("retry", "upgrade") and bulk.reason:
         raise InvalidArgument("reason: is not recorded for a retry or an upgrade; remove it")
     if bulk.filter == JobFilter():
-        raise InvalidArgument("filter: is empty, and would match all jobs; name their states if you mean that")
+        raise InvalidArgument(
+            "filter: is empty, and would match all jobs; list their states if that is what you want"
+        )
     if bulk.filter is not None and bulk.expect is None and not call.query.dry_run:
         raise InvalidArgument("expect: is missing; count the jobs with ?dry_run=true, and pass their number")
     if bulk.filter is None:
@@ -98,7 +101,7 @@ def _remedy(bulk: Bulk, uid: int) -> str:
 
 
 async def _matching_jobs(call: Call, wanted: JobFilter) -> list[tuple[str, int]]:
-    """Return ids with uids, because a job that has expired may share its id with a newer job that does not match."""
+    """Return ids together with uids, because an expired job may share its id with a newer job that does not match."""
     jobs: list[tuple[str, int]] = []
     before_uid = 0
     for _ in range(PAGES_MAX):
@@ -108,6 +111,7 @@ async def _matching_jobs(call: Call, wanted: JobFilter) -> list[tuple[str, int]]
         jobs += [(job.id, job.uid) for job in page.jobs]
         if len(jobs) > JOBS_MAX:
             raise InvalidArgument(f"filter: matches more than {JOBS_MAX} jobs; narrow it, for example by time")
-        if not (before_uid := page.next):
+        before_uid = page.next
+        if not before_uid:
             return jobs
     raise InvalidArgument(f"filter: would search more than {PAGES_MAX * PAGE_SIZE_MAX} jobs; add a state, or use ids")

@@ -1,4 +1,4 @@
-"""The routes for executors, masters and projects that do more than pass on a request."""
+"""Handlers for executors, masters and projects."""
 
 from typing import Annotated, Literal
 
@@ -39,7 +39,7 @@ class Leader(Struct, frozen=True):
 
 
 class Raft(Struct, frozen=True):
-    """`trouble` says why the cluster cannot schedule; it is empty if it can."""
+    """The health of the masters. `trouble` explains why the cluster cannot schedule, and is empty if it can."""
 
     healthy: bool
     trouble: str
@@ -47,8 +47,8 @@ class Raft(Struct, frozen=True):
 
 
 class Caller(Struct, frozen=True):
-    """`kind` is user, task, executor, master, or unverified if the cluster is insecure. The role is limited to
-    `projects`, unless that is empty. `proof` is token, certificate, task, or empty."""
+    """The identity of the caller. `kind` is user, task, executor or master, or unverified in an insecure cluster. The
+    role is limited to `projects`, unless that list is empty. `proof` is token, certificate, task, or empty."""
 
     name: str
     kind: str

@@ -1,4 +1,4 @@
-"""The log of an executor, backups, and what the routes share that read from executors."""
+"""Handlers for executor logs and backups, and helpers for the routes that read from executors."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -14,7 +14,7 @@ from tiflow.web.handlers.cluster import get_executor
 from tiflow.web.route import Call, Stream
 
 TEXT, ZIP = "text/plain", "application/zip"
-FIRST_PART_S = 3.0  #: longer than a failing connection attempt, so that its error becomes the status
+FIRST_PART_S = 3.0  #: outlasts a failing connection attempt, so that its error sets the status
 KEEPALIVE_S = 15.0
 
 
@@ -34,7 +34,7 @@ async def kept_alive(parts: AsyncGenerator[bytes, None], filler: bytes) -> Async
         return await anext(parts, None)
 
     wait_s = FIRST_PART_S
-    pending = tasks.spawn(next_part(), expected=(Exception,))  # `result` raises them
+    pending = tasks.spawn(next_part(), expected=(Exception,))  # `result` re-raises these exceptions
     try:
         while True:
             await asyncio.wait([pending], timeout=wait_s)

@@ -21,7 +21,7 @@ _TOPICS = "revision, jobs, executors, job:ID or grid:ID/GROUP"
 
 class Subscription(Parameters, frozen=True):
     topic: Annotated[tuple[str, ...], Meta(description=f"{_TOPICS}; at least one")] = ()
-    after: Annotated[str, Meta(description="a revision or `latest`; the header Last-Event-ID replaces it")] = "latest"
+    after: Annotated[str, Meta(description="a revision or `latest`; Last-Event-ID overrides it")] = "latest"
 
 
 class GridQuery(Parameters, frozen=True):
@@ -36,7 +36,7 @@ async def subscribe(call: Call) -> Stream:
         if not re.fullmatch(r"revision|jobs|executors|job:[^/,]+|grid:[^/]+/[^/,]+", topic):
             raise InvalidArgument(f"topic = {topic[:100]!r}: must be {_TOPICS}; repeat `topic` for several")
         names.resolve(topic.partition(":")[2], call.by.current_project)  # a stream cannot report this error later
-    resumed = call.headers.get("last-event-id")  # a browser repeats its first URL
+    resumed = call.headers.get("last-event-id")  # a reconnecting browser repeats its original URL
     name, after = ("Last-Event-ID", resumed) if resumed else ("after", call.query.after)
     if not re.fullmatch(r"latest|[0-9]{1,16}", after):
         raise InvalidArgument(f"{name} = {after[:100]!r}: must be the id of a message, a Tiflow-Revision or latest")

@@ -22,8 +22,8 @@ READ_S_MAX = 4.0  #: time to read the result after the wait
 
 
 class Start(Parameters, frozen=True):
-    """The arguments are converted by the type hints of the function. `options` are those of any call, such as `id`,
-    `delay` or `retries`."""
+    """A call of a function. The arguments are converted according to the function's type hints. `options` are the
+    usual call options, such as `id`, `delay` or `retries`."""
 
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
@@ -31,14 +31,14 @@ class Start(Parameters, frozen=True):
 
 
 class Arguments(Struct, frozen=True):
-    """The arguments as the caller has written them, so that no number is rounded."""
+    """The arguments exactly as the caller wrote them, so that no number is rounded."""
 
     args: Raw = Raw(b"[]")
     kwargs: Raw = Raw(b"{}")
 
 
 class JobWithResult(Job, frozen=True):
-    """A job with its result. `result` counts only if `state` is succeeded and `result_error` is empty."""
+    """A job with its result. `result` is valid only if `state` is succeeded and `result_error` is empty."""
 
     result: Any = None  #: the value itself, instead of its text
     result_error: str = ""

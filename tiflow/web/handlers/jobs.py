@@ -1,4 +1,4 @@
-"""The routes for jobs and schedules that do more than pass on a request."""
+"""Handlers for jobs and schedules."""
 
 import asyncio
 from collections.abc import Callable
@@ -35,7 +35,7 @@ from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, con
 WAIT_MS_MAX = 30_000
 START_S_MAX = 10.0  #: with the longest wait for a result, a start is still answered within ANSWER_S_MAX
 ELECTION_POLL_S = 0.1
-NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
+NO_ROWS = 1 << 53  #: the first row to request when a watch needs no rows
 PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after this many bytes
 
 IncludeConfig = Annotated[bool, Meta(description="add the spec, with secrets masked")]
@@ -50,11 +50,11 @@ JobList = defstruct(
 
 
 class DryRun(Parameters, frozen=True):
-    dry_run: Annotated[bool, Meta(description="change nothing, and answer what would happen")] = False
+    dry_run: Annotated[bool, Meta(description="change nothing, and report what would happen")] = False
 
 
 class Wait(Parameters, frozen=True):
-    wait: Annotated[str, Meta(description="wait up to this long, at most `30s`, for the end of the job")] = "0s"
+    wait: Annotated[str, Meta(description="wait up to this long (at most `30s`) for the job to end")] = "0s"
 
 
 class JobQuery(Wait, frozen=True):
@@ -69,7 +69,8 @@ class TaskFilter(Paging, frozen=True):
 
 
 class ScheduleSettings(Parameters, frozen=True):
-    """The runs are `job`, or calls of the deployed `function` (APP/FUNCTION) with `args` and `kwargs`."""
+    """A schedule. Each run is either `job`, or a call of the deployed `function` (APP/FUNCTION) with `args` and
+    `kwargs`."""
 
     cron: str
     job: JobFile | None = None
@@ -92,8 +93,8 @@ class Checkpoints(Struct, frozen=True):
 
 
 class Jobs(Struct, frozen=True):
-    """Jobs, the newest first. `counts` is of all jobs, by state. `total` is null with filters other than
-    `state`, and for callers that are limited to projects."""
+    """A page of jobs, newest first. `counts` gives the number of all jobs in each state. `total` is null with filters
+    other than `state`, and for callers that are limited to projects."""
 
     jobs: list[Job]
     next_page_token: str
@@ -124,7 +125,8 @@ async def list_jobs(call: Call) -> Jobs:
         jobs = await call.master.compute(lambda: [job_view(job) for job in page.jobs], call.by)
     else:
         jobs = [job_view(job) for job in page.jobs]
-    jobs = [replace(job, waiting=None) for job in jobs] if call.without_leader else jobs
+    if call.without_leader:
+        jobs = [replace(job, waiting=None) for job in jobs]
     return Jobs(jobs, call.page_token(page.next) if page.next else "", total, page.counts, page.warning)
 
 
@@ -149,7 +151,7 @@ async def find_jobs(call: Call, wanted: JobFilter, before_uid: int, limit: int) 
 
 
 class DeleteQuery(Parameters, frozen=True):
-    """With `uid`, only that job is deleted. Then a repeated request cannot delete an older job with the same id."""
+    """With `uid`, only that job is deleted, so a repeated request cannot delete an older job with the same id."""
 
     uid: api.Count = 0
 
@@ -164,7 +166,7 @@ async def submit_job(call: Call) -> Job:
 
 
 async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bool = False) -> JobInfo:
-    """Start the job that has these keys of a job file. Errors call the keys `name`."""
+    """Start the job that `tree` describes with the keys of a job file. Error messages refer to `tree` as `name`."""
     spec = await _spec(call, tree, name)
     if any(group.items_from for group in spec.groups):
         raise InvalidArgument(
@@ -177,8 +179,9 @@ async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bo
     def request(id: str, token: str, now_ms: int) -> api.SubmitJob:
         return api.SubmitJob(replace(spec, id=id), token, now_ms)
 
-    # a repeated key must lead to the same id, whatever the body is
-    return await start(call, spec.id, request, "" if call.key else name_of_job(spec))
+    if call.key:  # a repeated key must lead to the same id, whatever the body is
+        return await start(call, spec.id, request, "")
+    return await start(call, spec.id, request, name_of_job(spec))
 
 
 async def start(
@@ -189,9 +192,11 @@ async def start(
     *,
     election_s: float = 0.0,
 ) -> JobInfo:
-    """Start a job. `request` takes its id, a token and the time. Without `id`, the id begins with `name`,
-    and the rest comes from the idempotency key or is generated. Without a leader, the request is repeated for
-    `election_s`."""
+    """Start a job. `request` builds the request from the job id, a token and the time.
+
+    If `id` is empty, the job id begins with `name`, and the rest is derived from the idempotency key or generated.
+    While there is no leader, the request is retried for up to `election_s`.
+    """
     token, now_ms = call.token(), SystemClock().now_ms()
     while not (id or call.key):
         with suppress(AlreadyExists):  # see `new_id`
@@ -202,7 +207,7 @@ async def start(
 
 
 async def _submit(call: Call, id: str, request: api.Request[JobInfo], election_s: float) -> JobInfo:
-    """Send a submission. An error after which the job may exist has its id."""
+    """Submit a job. If the job may exist despite an error, the error carries the job id."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + election_s
     try:
@@ -232,7 +237,7 @@ def submitted(job: JobInfo) -> Job:
 def _existing(job: JobInfo) -> JobInfo:
     if not job.state:
         raise FailedPrecondition(
-            f"job {job.id} was submitted with this Idempotency-Key before, and is deleted or cannot be read now"
+            f"job {job.id} was already submitted with this Idempotency-Key, but is now deleted or cannot be read"
         )
     return job
 
@@ -289,7 +294,7 @@ async def wait_for_end(call: Call, id: str, uid: int, wait_ms: int) -> None:
 
 
 async def list_tasks(call: Call) -> Tasks:
-    """A page has tasks of one group. Groups follow each other by name."""
+    """Return a page of tasks from a single group. The groups are listed in order of their names."""
     id, query = call.path["id"], call.query
     group, start = call.position(tuple[str, api.Count], (query.group, query.start))
     totals = {one.name: one.total for one in (await call.ask(api.GetJob(id))).groups}

@@ -32,7 +32,7 @@ class LogQuery(Parameters, frozen=True):
     attempt: Annotated[int, Meta(ge=0, lt=1 << 32, description="0: the latest one")] = 0
     stream: Literal["", "stdout", "stderr"] = ""
     tail_bytes: Annotated[int, Meta(ge=0, lt=1 << 53, description="only the end of each stream")] = 0
-    since_ms: Annotated[int, Meta(ge=0, lt=1 << 53, description="only the output of the last milliseconds")] = 0
+    since_ms: Annotated[int, Meta(ge=0, lt=1 << 53, description="only output from the last N milliseconds")] = 0
     follow: Annotated[bool, Meta(description="wait for the task, and continue until its attempt has ended")] = False
 
 
@@ -107,7 +107,8 @@ async def _text(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, No
 
 async def _events(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, None]:
     if last := call.headers.get("last-event-id"):
-        if not (found := _EVENT_ID.fullmatch(last)):
+        found = _EVENT_ID.fullmatch(last)
+        if not found:
             raise InvalidArgument(f"Last-Event-ID = {last[:80]}: is not the id of an event of a log; omit it")
         request.attempt = int(found[1])
         request.offsets.update({name: int(at) for name, at in zip(_STREAMS, found.groups()[1:], strict=True) if at})
@@ -125,4 +126,4 @@ async def _events(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, 
                 yield b"id: %s\ndata: %s\n\n" % (id.encode(), data)
     except _NoOutput as error:
         end["reason"] = str(error)
-    yield b"event: end\ndata: %b\n\n" % json.encode(end)  # tells the end from a lost connection
+    yield b"event: end\ndata: %b\n\n" % json.encode(end)  # distinguishes the end from a lost connection

@@ -1,4 +1,4 @@
-"""The routes that each page of the dashboard uses."""
+"""Handlers that every page of the dashboard uses: the overview and the search."""
 
 import re
 from contextlib import suppress
@@ -36,11 +36,11 @@ class Hit(Struct, frozen=True):
     kind: Literal["job", "task", "executor", "schedule"]
     name: str
     state: str
-    call: str = ""  #: of a job: its function with its arguments, or its command; of a task: its item
+    call: str = ""  #: for a job, its function and arguments, or its command; for a task, its item
 
 
 class Hits(Struct, frozen=True):
-    """A few of each kind. Jobs before the newest 5,000 may be found only by their whole id."""
+    """A few matches of each kind. Jobs older than the newest 5,000 may be found only by their full id."""
 
     hits: list[Hit]
 

@@ -1,4 +1,4 @@
-"""The results of a job as JSON lines. Pickles are never loaded, and lost results do not make tasks run again."""
+"""The results of a job as JSON lines. Pickles are never loaded, and lost results do not cause tasks to rerun."""
 
 import hashlib
 import re
@@ -59,7 +59,7 @@ async def get_results(call: Call) -> Stream:
 async def _parts(call: Call) -> AsyncGenerator[bytes, None]:
     uid, from_row = 0, call.query.from_row
     while True:
-        # a watch for each page: one that stays open would pile up rows in a follower while the caller is slow
+        # Start a new watch for each page. With a slow caller, an open watch would pile up rows in a follower.
         async with aclosing(call.master.stream(api.WatchJob(call.path["id"], uid, from_row), call.by)) as updates:
             async for update in updates:
                 if update.rows or not call.query.follow:
@@ -77,7 +77,7 @@ async def _parts(call: Call) -> AsyncGenerator[bytes, None]:
 async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
     part = b""
     for row in update.rows:
-        if update.job.durable and row.group != MASTER_GROUP:  # its only result is that of its function
+        if update.job.durable and row.group != MASTER_GROUP:  # a workflow's only result is its return value
             continue
         values = decode_results(row.results) if row.results else ()
         for index in range(row.start, row.stop):
@@ -96,7 +96,7 @@ async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
 
 
 async def single_result(call: Call, job: JobInfo) -> tuple[Raw | None, str]:
-    """Return the result of a job as JSON, or why it has none although it has succeeded. Raises TiflowError."""
+    """Return a job's result as JSON, or the reason why a successful job has no result. Raises TiflowError."""
     if job.state != "succeeded":
         return None, ""
     elsewhere = f"read GET /api/v1/jobs/{job.id}/results, or use the Python client"
@@ -122,7 +122,7 @@ async def _last_row(call: Call, job: JobInfo) -> Ended | None:
         async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, from_row), call.by)) as updates:
             async for update in updates:
                 if update.job.revision != job.revision and not update.job.ended:
-                    raise Unavailable(f"job {job.id} runs again; repeat the request")
+                    raise Unavailable(f"job {job.id} is running again; repeat the request")
                 for row in update.rows:
                     if row.outcome == "succeeded" and (row.group == MASTER_GROUP or not job.durable):
                         found = row
@@ -142,17 +142,21 @@ def _why_unreadable(type: str, result: Result, row: Ended, job_id: str) -> str:
 
 
 def as_json(data: bytes) -> tuple[str, Raw]:
-    """Return the type and the value for a line. Tasks can return any bytes."""
+    """Return the type and the value for a result line. `data` may be any bytes, because tasks control it."""
     if has_more_values(data):
         return "large", _NULL
     with suppress(ValueError, TypeError, OverflowError, RecursionError):
         value = msgpack.decode(data) if data else None
         if isinstance(value, msgpack.Ext):
             copy = Pickled.of(value).json
-            return ("pickle", Raw(json.format(copy.decode(), indent=-1))) if copy else ("pickle-only", _NULL)
+            if not copy:
+                return "pickle-only", _NULL
+            return "pickle", Raw(json.format(copy.decode(), indent=-1))
         if isinstance(value, bytes):
             return "bytes", _NULL
-        return "json", Raw(json.encode(with_named_floats(value) if _may_have_nan(data) else value))
+        if _may_have_nan(data):
+            value = with_named_floats(value)
+        return "json", Raw(json.encode(value))
     return "invalid", _NULL
 
 
@@ -177,7 +181,7 @@ async def _kept(call: Call, job: JobInfo, row: Ended, index: int, kept: KeptResu
 
 
 async def _copy(call: Call, job: JobInfo, row: Ended, kept: KeptResult) -> bytes:
-    """Return a durable result; b"" if no machine that runs has it."""
+    """Return a durable result, or b"" if no running machine has a copy."""
     data = b""
     while len(data) < kept.size_bytes:
         part = await call.ask(api.ReadResult(job.id, job.uid, row.row, len(data)))

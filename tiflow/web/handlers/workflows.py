@@ -32,8 +32,9 @@ class StepQuery(Paging, frozen=True):
 
 
 class Steps(Struct, frozen=True):
-    """`signals` counts by name those that the job has not taken yet, and `counts` counts the steps by state,
-    whatever `state` is. With `fold`, `links` has for each entry the numbers of the entries whose futures it takes."""
+    """A page of steps. `signals` counts, by name, the signals that the job has not received yet. `counts` counts all
+    steps by state, regardless of the `state` filter. With `fold`, `links` maps each entry to the numbers of the
+    entries whose futures it receives as arguments."""
 
     steps: tuple[StepInfo, ...]
     next_page_token: str
@@ -50,7 +51,8 @@ async def send_signal(call: Call) -> Empty:
 
 
 def _encode(key: str, value: Any) -> bytes:
-    if (data := encode_plain(value)) is None:
+    data = encode_plain(value)
+    if data is None:
         raise InvalidArgument(f"{key}: a number is too large, or the nesting too deep; send it as a string")
     if len(data) > INLINE_BYTES_MAX:
         raise InvalidArgument(f"{key}: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send a URL")
