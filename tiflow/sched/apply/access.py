@@ -44,7 +44,8 @@ HOUR_HAS_PASSED = "the first hour of the cluster has passed"
 
 def add_token(draft: Draft, command: AddToken) -> AccessToken:
     state, token = draft.state, command.token
-    if (known := draft.access.token(token.id)) is not None:
+    known = draft.access.token(token.id)
+    if known is not None:
         if known.digest != token.digest:
             raise AlreadyExists(f"token {token.id} already exists; create another one")
         return known
@@ -141,7 +142,11 @@ def put_secret(draft: Draft, command: PutSecret) -> Secret | None:
             "delete some"
         )
     old = draft.access.secrets.get(secret.name)
-    more_bytes = len(secret.sealed) + (ROW_BYTES if old is None else -len(old.sealed))
+    more_bytes = len(secret.sealed)
+    if old is None:
+        more_bytes += ROW_BYTES
+    else:
+        more_bytes -= len(old.sealed)
     check_quota(draft.state, project, Need(more_bytes), Level.SUBMITTED)
     draft.access = replace(draft.access, secrets=secrets)
     if draft.access.open_join is not None:  # each executor can get every secret
@@ -176,7 +181,8 @@ def secrets_of(state: Tables, project: str, sources: Iterable[str]) -> list[Secr
     """Return the stored secrets that a job of this project names. Raises PermissionDenied and NotFound."""
     names = [name for name in sources if not name.startswith(SECRET_FILE)]
     for name in names:
-        if (owner := name.partition("/")[0]) != project:
+        owner = name.partition("/")[0]
+        if owner != project:
             raise PermissionDenied(
                 f'secret {name}: is only for jobs of the project {owner}, not of {project}; set project = "{owner}"'
             )
@@ -187,15 +193,19 @@ def secrets_of(state: Tables, project: str, sources: Iterable[str]) -> list[Secr
 
 def secret_sources(job: Job, group: Group) -> dict[str, str]:
     """Return the secrets of a group by variable. Workers have those of their job master."""
-    return (job.spec.groups[0] if job.spec.framework else group_spec(job, group)).secrets
+    if job.spec.framework:
+        return job.spec.groups[0].secrets
+    return group_spec(job, group).secrets
 
 
 def missing_secret(state: Tables, job: Job, group: Group, keys: Container[str] | None) -> str:
     """Return why the tasks of a group must wait for a secret; "": they need not. `keys` are the ids of the leader's
     keys; None: it has all. After a restore, a secret or its key may come later than the jobs."""
-    if not (name := awaited_secret(state, job, group, keys)):
+    name = awaited_secret(state, job, group, keys)
+    if not name:
         return ""
-    if (secret := state.access.secrets.get(name)) is None:
+    secret = state.access.secrets.get(name)
+    if secret is None:
         return _not_found(name)
     return (
         f"secret {name}: no running master has its key; start the one that has, copy "

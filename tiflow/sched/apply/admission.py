@@ -114,8 +114,13 @@ def admit(state: Tables, command: _Command) -> _Command:
     if check is None or getattr(command, "spec_bytes", False):
         return command
     admitted: _Command = check(state, command)
-    if type(command) is not FireSchedule and (spec := spec_to_check(state, command)) is not None:
-        _check_sent(all_groups(spec) if isinstance(spec, JobSpec) else (spec,))
+    if type(command) is FireSchedule:
+        return admitted
+    spec = spec_to_check(state, command)
+    if isinstance(spec, JobSpec):
+        _check_sent(all_groups(spec))
+    elif spec is not None:
+        _check_sent((spec,))
     return admitted
 
 
@@ -148,7 +153,9 @@ def ends_work(command: AnyCommand) -> bool:
     """Whether the command ends or removes something, so that it is accepted when the disk is nearly full."""
     if type(command) is WriteCheckpoints:
         return not command.puts
-    return type(command.command if type(command) is AskOnce else command) in _ENDING
+    if type(command) is AskOnce:
+        return type(command.command) in _ENDING
+    return type(command) in _ENDING
 
 
 _ENDING = {
@@ -210,7 +217,9 @@ def _update_job(state: Tables, command: UpdateJob) -> UpdateJob:
 
 
 def _restore_job(_state: Tables, command: RestoreJob) -> RestoreJob:
-    return command if command.spec is None else replace(command, spec_bytes=check_job(command.spec))
+    if command.spec is None:
+        return command
+    return replace(command, spec_bytes=check_job(command.spec))
 
 
 def _add_group(state: Tables, command: AddGroup) -> AddGroup:
@@ -262,7 +271,8 @@ def _start_workers(state: Tables, command: StartWorkers) -> StartWorkers:
 
 def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
     begin, group, child = command.begin, command.group, command.child
-    if (placement := state.placements.get(command.placement)) is None:
+    placement = state.placements.get(command.placement)
+    if placement is None:
         return RecordSteps(command.placement)  # `apply` ignores it
     project, kinds = state.jobs[placement.job_id].spec.project, {spec.kind for spec in begin}
     parts = [part for part in (command.outcome, group, child) if part is not None]

@@ -25,7 +25,8 @@ def deploy_app(draft: Draft, command: DeployApp) -> App:
         _check_room_for_app(state, project)
     elif any(release.token == command.token for release in known.releases):
         return known
-    if command.replaces != (known.current.revision if known else 0):
+    current_revision = known.current.revision if known else 0
+    if command.replaces != current_revision:
         raise FailedPrecondition(
             f"app {names.bare(command.name)} was changed by another deploy in the meantime, so nothing was changed; "
             "run the command again"

@@ -69,7 +69,8 @@ def _raise_fence(state: Tables, command: WriteCheckpoints) -> dict[str, int | No
     if _is_removed(state, command.uid, holder):
         raise FailedPrecondition(f"worker {holder.partition(GROUP_SEPARATOR)[0]} has been removed from its job")
     fences: dict[str, int | None] = {}
-    if holder not in known and len(known) >= (most := state.bounds.job_fences_max):
+    most = state.bounds.job_fences_max
+    if holder not in known and len(known) >= most:
         fences = {other: None for other in known if _is_removed(state, command.uid, other)}
         if not fences:
             raise ResourceExhausted(f"the checkpoints of a job can have at most {most} holders; reuse their names")

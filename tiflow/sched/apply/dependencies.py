@@ -56,9 +56,11 @@ def _not_ended(afters: Iterable[After], groups: Mapping[str, Group]) -> list[Aft
 
 def _why_skipped(job: Job, group: Group, groups: Mapping[str, Group]) -> str:
     """Return why a group must not run after the groups before it have ended; "": it runs."""
-    if names := [name for name in _before(job, group, "success") if not _succeeded(groups[name])]:
+    names = [name for name in _before(job, group, "success") if not _succeeded(groups[name])]
+    if names:
         return f"not all tasks of {', '.join(names)} succeeded"
-    if (names := _before(job, group, "failure")) and not _any_failed(job, names, groups):
+    names = _before(job, group, "failure")
+    if names and not _any_failed(job, names, groups):
         return f"no task of {', '.join(names)} failed"
     return ""
 

@@ -51,7 +51,9 @@ def record_success(draft: Draft, executor: Executor) -> None:
 
 def _failures(draft: Draft, executor: Executor) -> Failures:
     found = draft.failures.get(executor.name) or draft.state.failures.get(executor.name)
-    return Failures(executor.name) if found is None or draft.state.are_forgotten(found) else found
+    if found is None or draft.state.are_forgotten(found):
+        return Failures(executor.name)
+    return found
 
 
 def _fail(draft: Draft, executor: Executor, reason: str, count: int) -> None:

@@ -115,7 +115,10 @@ def set_hold(draft: Draft, command: SetHold) -> None:
         # never shorter: executors already have the leases of the old hold
         draft.hold = Hold(draft.state.revision, max(old.left_ms, command.left_ms), command.masters or old.masters)
     elif command.counts_down == old.revision:
-        draft.hold = replace(old, left_ms=min(old.left_ms, command.left_ms)) if command.left_ms else None
+        if command.left_ms:
+            draft.hold = replace(old, left_ms=min(old.left_ms, command.left_ms))
+        else:
+            draft.hold = None
 
 
 def find_executor(state: Tables, name: str) -> Executor:

@@ -68,11 +68,13 @@ def _start(
     state, project = draft.state, owner.spec.project
     if project not in state.projects and project != DEFAULT_PROJECT:
         return FollowUp(cause.state, refusal=f"project {project} was deleted")
-    if refusal := shortage(state, project, Need(JOB_BYTES + owner.spec_bytes), Level.DONE):
+    refusal = shortage(state, project, Need(JOB_BYTES + owner.spec_bytes), Level.DONE)
+    if refusal:
         return FollowUp(cause.state, refusal=refusal)
     name = cause.job_id or cause.schedule
     name = names.key_of(names.project_in(name), names.bare(name)[:NAME_CHARS_MAX])
-    prefix = f"{name}.on-{'success' if cause.state == JobState.SUCCEEDED else 'failure'}-"
+    trigger = "success" if cause.state == JobState.SUCCEEDED else "failure"
+    prefix = f"{name}.on-{trigger}-"
     uid = max(draft.revision, state.revision) + 1  # a command may start several jobs, and each needs its own revision
     while (id := f"{prefix}{uid}") in state.jobs or id in draft.jobs or id in state.archived_jobs.uids:
         uid += 1

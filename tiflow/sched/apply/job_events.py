@@ -66,7 +66,9 @@ def _with_totals(draft: Draft, job: Job, event: JobEvent) -> JobEvent | None:
         old = draft.state.jobs[job.id]
         before = _failed_tasks(old, draft.state.groups_of(old))
         failed = _failed_tasks(job, draft.groups_of(job))
-        return replace(event, failed=failed) if failed.bit_length() > before.bit_length() else None
+        if failed.bit_length() > before.bit_length():
+            return replace(event, failed=failed)
+        return None
     return event
 
 

@@ -58,12 +58,16 @@ def submit_job(draft: Draft, command: SubmitJob) -> Submitted:
 def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedule) -> Submitted:
     """Start a job for a client, unless its request is a repeated one."""
     state, token = draft.state, command.token
-    if (existing := state.jobs.get(spec.id)) is not None and existing.token == token:
+    existing = state.jobs.get(spec.id)
+    if existing is not None and existing.token == token:
         return existing
-    if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
+    earlier = repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule)
+    if earlier:
         return earlier
-    if spec.unique and (joined := _join(draft, spec, token)):
-        return joined
+    if spec.unique:
+        joined = _join(draft, spec, token)
+        if joined:
+            return joined
     if isinstance(command, TriggerSchedule):  # the id of the run has the time of the request, so a repeat changes it
         key = derive_key(state.origin, spec.project, "trigger", command.name, token)
     else:
@@ -291,7 +295,8 @@ def delete_job(draft: Draft, command: DeleteJob) -> None:
 
 def check_deletions(state: Tables, count: int) -> None:
     """Raise ResourceExhausted if there is no room for the notes of more deletions."""
-    if len(state.deleted) + count > (most := state.bounds.deleted_max):
+    most = state.bounds.deleted_max
+    if len(state.deleted) + count > most:
         raise ResourceExhausted(
             f"{most} deletions of jobs are not in the metadata database yet; check that it can be reached "
             "(`tiflow status -o wide`)"
@@ -426,7 +431,8 @@ def _log_canceled_tasks(draft: Draft, group: Group, why: str) -> None:
     key = (group.uid, group.name)
     draft.log_attempts(group.uid, fresh_runs(draft.state, group), ("canceled", group.name, 0, "", why, False))
     for index in sorted(draft.state.retries.get(key, ())):
-        if (retry := draft.retry(key, index)) is not None:
+        retry = draft.retry(key, index)
+        if retry is not None:
             details = ("canceled", group.name, retry.attempt - 1, "", why, False)
             draft.log_attempts(group.uid, [(retry.index, retry.stop)], details)
 

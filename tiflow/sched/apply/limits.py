@@ -274,5 +274,8 @@ def _describe(spec: LimitSpec) -> str:
         parts.append(f"concurrency {spec.concurrency}")
     if spec.rate is not None:
         parts.append(f"rate {spec.rate}")
-    parts.append(f"the key {spec.key}" if spec.key else "no key")
+    if spec.key:
+        parts.append(f"the key {spec.key}")
+    else:
+        parts.append("no key")
     return " and ".join(parts)

@@ -251,8 +251,8 @@ def _set_bounds(draft: Draft, command: SetBounds) -> None:
 def _mark_state(draft: Draft, _command: MarkState) -> None:
     mark = Mark(draft.state.revision, draft.state.digest)
     draft.marks = (*draft.marks, mark)[-MARKS_MAX:]
-    if draft.histories and not (newest := draft.histories[-1]).id:
-        newest = replace(newest, id=f"{draft.state.wall_ms:x}", first_placement=draft.next_placement)
+    if draft.histories and not draft.histories[-1].id:
+        newest = replace(draft.histories[-1], id=f"{draft.state.wall_ms:x}", first_placement=draft.next_placement)
         draft.histories = (*draft.histories[:-1], newest)
 
 

@@ -58,7 +58,8 @@ def stop_workers(draft: Draft, command: StopWorkers) -> bool:
 
 def _remove_ended(draft: Draft, job: Job, name: str) -> Job:
     """Remove a group of workers if it has ended. Return the job, which is not drafted."""
-    if (dropped := drop_groups(draft, job, (name,))) is job:
+    dropped = drop_groups(draft, job, (name,))
+    if dropped is job:
         return job
     return replace(dropped, removed_attempt=max(job.removed_attempt, draft.state.groups[job.uid, name].attempts))
 
@@ -71,7 +72,8 @@ def ask_once(draft: Draft, command: AskOnce) -> Job | bool | None:
     if command.number < settled:
         return None
     answer = start_workers(draft, inner) if isinstance(inner, StartWorkers) else stop_workers(draft, inner)
-    if (changed := draft.jobs.get(job.id)) is not None:  # a repeat does harm only if groups were added or dropped
+    changed = draft.jobs.get(job.id)
+    if changed is not None:  # a repeat does harm only if groups were added or dropped
         settled = max(settled, command.settled)
         draft.jobs[job.id] = replace(changed, asked_attempt=inner.attempt, settled=settled)
     return answer
@@ -94,7 +96,8 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
             f"job {job.id} is {job_state(job, state.groups_of(job))}; update it when it has stopped"
         )
     check_quota(state, job.spec.project, Need(command.spec_bytes - job.spec_bytes), Level.SUBMITTED)
-    if (retry := draft.retry((job.uid, MASTER_GROUP), 0)) is not None:
+    retry = draft.retry((job.uid, MASTER_GROUP), 0)
+    if retry is not None:
         due_at_ms = min(retry.due_at_ms, state.now_ms)
         draft.retries[job.uid, MASTER_GROUP, 0] = replace(retry, due_at_ms=due_at_ms, failures=0)
     for group in state.groups_of(job)[1:]:

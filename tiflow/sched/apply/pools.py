@@ -142,8 +142,12 @@ def cancel_tasks(draft: Draft, command: CancelTasks) -> tuple[tuple[int, int], .
 def revoked_ranges(state: Tables, key: GroupKey, start: int, stop: int) -> tuple[tuple[int, int], ...]:
     """Return the ranges of the tasks in [start, stop) of a group that have ended as canceled."""
     group = state.groups.get(key)
-    named = _by_chunk(start, min(stop, group.count if group else 0))
-    found = {chunk: bits & ended.revoked for chunk, bits in named if (ended := state.ended.get((*key, chunk)))}
+    count = group.count if group else 0
+    found = {}
+    for chunk, bits in _by_chunk(start, min(stop, count)):
+        ended = state.ended.get((*key, chunk))
+        if ended:
+            found[chunk] = bits & ended.revoked
     return _joined(found)
 
 
@@ -151,8 +155,10 @@ def revoke(draft: Draft, key: GroupKey, start: int, stop: int, *, force: bool) -
     """Cancel the waiting tasks in [start, stop) of a group, and with `force` also the running ones. Return the ranges
     of the waiting ones."""
     group = draft.group(key)
-    start, stop = max(0, start), min(stop, group.count if group else 0)
-    if group is None or group.closed or start >= stop:
+    if group is None:
+        return ()
+    start, stop = max(0, start), min(stop, group.count)
+    if group.closed or start >= stop:
         return ()
     if force:
         _revoke_running(draft, key, start, stop)

@@ -90,7 +90,9 @@ def _start_waiting(draft: Draft, job: Job, groups: Sequence[Group], command: Ret
             continue
         for retry in tuple(draft.state.retries.get((job.uid, group.name), {}).values()):
             whole = bitsets.full(retry.stop - retry.index)
-            chosen = whole & (_bits(ranges, retry.index) if command.tasks else whole)
+            chosen = whole
+            if command.tasks:
+                chosen &= _bits(ranges, retry.index)
             due_at_ms = min(retry.due_at_ms, draft.state.now_ms)
             for bits, changed in (
                 (whole & ~chosen, retry),
@@ -123,14 +125,16 @@ def _check_ended(job: Job, groups: Sequence[Group], command: RetryTasks, failed_
         raise FailedPrecondition(
             f"job {job.id} cannot be retried, because the client that controls its tasks is gone; submit it again"
         )
-    if (status := job_state(job, groups)) not in JOB_TERMINAL:
+    status = job_state(job, groups)
+    if status not in JOB_TERMINAL:
         raise FailedPrecondition(f"job {job.id} is {status}; retry it when it has ended")
     _check_selection(job, groups, command)
     if job.spec.framework and any(group.name == MASTER_GROUP and group.succeeded for group in groups):
         raise FailedPrecondition(f"job {job.id}: its job master has finished; submit it again")
     if job.spec.framework and command.group:
         raise FailedPrecondition(f"job {job.id} has ended, so it can only continue as a whole; name no member")
-    if (failed := sum(group.failed for group in groups)) > failed_max:
+    failed = sum(group.failed for group in groups)
+    if failed > failed_max:
         raise ResourceExhausted(
             f"job {job.id}: {failed} tasks have failed, and at most {failed_max} can be retried; submit the job again"
         )
@@ -147,7 +151,9 @@ def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *,
         first = chunk * CHUNK_TASKS
         ended = draft.chunk((*key, chunk))
         rest = _bits(((0, group.count),), first) & ~ended.succeeded
-        again = rest & _bits(ranges, first) & ~(ended.revoked if without_stopped else 0)
+        again = rest & _bits(ranges, first)
+        if without_stopped:
+            again &= ~ended.revoked
         left = Ended(ended.succeeded, ended.failed & ~again, rest & ~again & ~ended.failed)
         if left != ended:
             draft.ended[(*key, chunk)] = left

@@ -292,7 +292,8 @@ def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Mil
 def runs_of(state: Tables, schedule: Schedule) -> list[Job | ArchivedJob]:
     """Return the runs that a schedule lists, oldest first."""
     archived = {run.uid: run for run in schedule.archived_runs}
-    return [run for uid in schedule.runs if (run := state.job_of(uid) or archived.get(uid)) is not None]
+    runs = (state.job_of(uid) or archived.get(uid) for uid in schedule.runs)
+    return [run for run in runs if run is not None]
 
 
 def state_of_run(state: Tables, run: Job | ArchivedJob) -> str:
@@ -305,7 +306,9 @@ def set_archived_run(draft: Draft, uid: int, run: ArchivedJob | None) -> None:
     """Record that a job was archived or (None) deleted, if it is a run of a schedule."""
     if name := draft.state.schedule_of.get(uid):
         schedule = draft.schedules.get(name) or draft.state.schedules[name]
-        runs = tuple(one for one in schedule.archived_runs if one.uid != uid) + ((run,) if run else ())
+        runs = tuple(one for one in schedule.archived_runs if one.uid != uid)
+        if run:
+            runs += (run,)
         if runs != schedule.archived_runs:
             draft.schedules[name] = replace(schedule, archived_runs=runs)
 

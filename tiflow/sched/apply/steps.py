@@ -54,8 +54,11 @@ def record_steps(draft: Draft, command: RecordSteps) -> None:
     if placement is None or not placement.has(command.index):
         return
     job = draft.state.jobs[placement.job_id]
-    if not job.closed and (failure := _excess(draft.state, job)):
-        close_job(draft, job := replace(job, failure=failure))
+    if not job.closed:
+        failure = _excess(draft.state, job)
+        if failure:
+            job = replace(job, failure=failure)
+            close_job(draft, job)
     if placement.group != MASTER_GROUP:
         number = draft.state.groups[job.uid, placement.group].steps[command.index]
         if command.outcome is not None:
@@ -221,12 +224,14 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
     _check_not_held(state, job, spec)
     level = Level.DONE if command.has_failed else Level.ADDED  # a replay would repeat the attempt that has failed
     insert_group(draft, _without_old_groups(draft, job), spec, command.spec_bytes, level)
-    attempt = 1 + (master_attempt if command.has_failed else job.removed_attempt)
+    last_attempt = master_attempt if command.has_failed else job.removed_attempt
+    attempt = last_attempt + 1
     numbers = tuple(one.number for one in command.begin)
     draft.groups[key] = replace(draft.groups[key], cursor=spec.count, attempts=attempt - 1, steps=numbers)
     steps = [_add(draft, job.uid, one, attempt, group=spec.name, index=at) for at, one in enumerate(command.begin)]
     if command.has_failed:
-        if not all((needed := draft.step(job.uid, one)) and needed.outcome for one in steps[0].spec.needs):
+        inputs = (draft.step(job.uid, one) for one in steps[0].spec.needs)
+        if not all(needed and needed.outcome for needed in inputs):
             raise FailedPrecondition(f"step {numbers[0]} of job {job.id} has run before a step that it needs")
         due_at_ms = state.now_ms + backoff_ms(spec.retry, job.uid, numbers[0], attempt, 1)
         draft.write_step(job.uid, replace(_after_local_attempt(steps[0], command), met=len(steps[0].spec.needs)))
@@ -259,10 +264,13 @@ def _release(draft: Draft, uid: int, steps: Iterable[Step]) -> list[tuple[int, O
         group = draft.group((uid, step.group))
         if met < len(needs) or group is None or group.closed:
             continue
-        if needs and (outcome := outcome_if_skipped(filter(None, (draft.step(uid, one) for one in needs)))):
-            _skip_task(draft, group, step.index, was_canceled=outcome.is_canceled)
-            skipped.append((step.spec.number, outcome, 0))
-            continue
+        if needs:
+            inputs = filter(None, (draft.step(uid, one) for one in needs))
+            outcome = outcome_if_skipped(inputs)
+            if outcome:
+                _skip_task(draft, group, step.index, was_canceled=outcome.is_canceled)
+                skipped.append((step.spec.number, outcome, 0))
+                continue
         if last is not None and (last_group, last.stop) == (step.group, step.index):
             last = replace(last, stop=step.index + 1)
         else:

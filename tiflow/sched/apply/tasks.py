@@ -701,8 +701,10 @@ def _fail(draft: Draft, placement: Placement, bits: int, error: str, event: Task
     key = (placement.uid, placement.group)
     group = draft.groups[key]
     bounds = draft.state.bounds
-    many = group.failed >= bounds.errors_whole_max
-    error = error[: bounds.error_chars_later if many else bounds.error_chars_max]
+    if group.failed >= bounds.errors_whole_max:
+        error = error[: bounds.error_chars_later]
+    else:
+        error = error[: bounds.error_chars_max]
     draft.groups[key] = replace(group, failed=group.failed + bits.bit_count())
     draft.add_event(placement.uid, JobEvent("failures", error))
     for chunk, mask in _chunks(placement, bits):

@@ -84,7 +84,8 @@ class ScanBudget:
         key = scan.key
         if not (scan.exhausted or key in self._positions):
             return
-        if (following := next(scan.uids, None)) is None:
+        following = next(scan.uids, None)
+        if following is None:
             self._positions.pop(key, None)
             self._seen.pop(key, None)
             return

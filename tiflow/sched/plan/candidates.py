@@ -68,8 +68,11 @@ def kind_of(spec: GroupSpec) -> str:
 def workers_by_kind(state: State, job: Job) -> dict[str, Spread]:
     """Return where the workers of a job run. O(its placements) for a framework job, otherwise O(1)."""
     found: dict[str, Spread] = {}
-    for row in state.placements_of(job.uid) if job.uid in state.framework else ():
-        if (kind := kind_of(group_spec(job, state.groups[job.uid, row.group]))) not in found:
+    if job.uid not in state.framework:
+        return found
+    for row in state.placements_of(job.uid):
+        kind = kind_of(group_spec(job, state.groups[job.uid, row.group]))
+        if kind not in found:
             found[kind] = Spread(state, {})
         found[kind].add(state.executors[row.executor], row.left.bit_count())
     return found
@@ -109,8 +112,10 @@ class Demand:
         self.tracks_tasks = bool(kind or spec.placement.max_per_executor or spec.placement.spread_over)
         if kind:
             self.spread = workers.setdefault(kind, Spread(state, {}))
+        elif self.tracks_tasks:
+            self.spread = Spread(state, state.tasks_per_executor(group.uid, group.name))
         else:
-            self.spread = Spread(state, state.tasks_per_executor(group.uid, group.name) if self.tracks_tasks else {})
+            self.spread = Spread(state, {})
         self.is_alone = False  #: see `Retry.is_alone`
         self.avoided: tuple[str | Cap, ...] = ()  #: uids of executors that get no tasks, and caps
         #: uids of executors with a suspect; None: the tasks of this demand are not suspects
@@ -184,12 +189,14 @@ def hold_slots(state: State, rooms: Iterable[Room], depth: Depth) -> None:
     groups = state.groups
     for uid, ids in state.of_job.items():
         long_running = [name for name in state.group_names[uid] if groups[uid, name].running and not depth(uid, name)]
-        for placement in (state.placements[id] for id in ids) if long_running else ():
-            if (
-                placement.group in long_running
-                and not placement.worker
-                and (room := by_uid.get(placement.executor)) is not None
-            ):
+        if not long_running:
+            continue
+        for id in ids:
+            placement = state.placements[id]
+            if placement.group not in long_running or placement.worker:
+                continue
+            room = by_uid.get(placement.executor)
+            if room is not None:
                 room.hold((placement.left & ~placement.blocked).bit_count())
 
 
@@ -249,7 +256,8 @@ class Candidates:
     def allocate_among(self, uids: Iterable[str], demand: Demand, count: int) -> list[tuple[Executor, int]]:
         """Like `allocate`, on those of these executors that fit. Tasks are not spread over zones."""
         constraint, shares = demand.constraint, dict[int, int]()
-        if (known := self._matched_uids.get(constraint.selectors)) is None:
+        known = self._matched_uids.get(constraint.selectors)
+        if known is None:
             known = {self._rooms[i].executor.uid: i for i in self._matching(constraint)}
             self._matched_uids[constraint.selectors] = known
         positions = (known[uid] for uid in uids if uid in known)
@@ -401,8 +409,9 @@ class _RoomHeap:
     def allocate(self, demand: Demand, count: int, shares: dict[int, int]) -> int:
         """Allocate up to `count` tasks and add them to `shares`, by index of the room. Return their number."""
         done = 0
-        for level in sorted({0, *demand.spread.per_executor.values()}) if demand.even else ():
-            done += self._allocate(demand, count - done, shares, level + 1)
+        if demand.even:
+            for level in sorted({0, *demand.spread.per_executor.values()}):
+                done += self._allocate(demand, count - done, shares, level + 1)
         return done + self._allocate(demand, count - done, shares, UNLIMITED)
 
     def _allocate(self, demand: Demand, count: int, shares: dict[int, int], most: int) -> int:
@@ -414,7 +423,8 @@ class _RoomHeap:
         aside: list[_Entry] = []  #: rooms that may get no more tasks of this group
         while left and heap:
             if picks <= 0:  # start a new round, in which each room gets at most an even share
-                share_max, picks = left if pack else -(-left // len(heap)), len(heap)
+                picks = len(heap)
+                share_max = left if pack else -(-left // picks)
             top = heap[0]
             if self._correct(top):
                 picks = min(picks, len(heap))
@@ -423,10 +433,12 @@ class _RoomHeap:
             share = min(_slots_or_backlog(top, pack), share_max, left)
             if needs:
                 share = min(share, room.addable(needs))
-            if demand.tracks_tasks and (share := min(share, demand.allowed_on(room.executor, most))) <= 0:
-                aside.append(heappop(heap))
-                picks = min(picks, len(heap))
-                continue
+            if demand.tracks_tasks:
+                share = min(share, demand.allowed_on(room.executor, most))
+                if share <= 0:
+                    aside.append(heappop(heap))
+                    picks = min(picks, len(heap))
+                    continue
             room.take(share, needs)
             if demand.long_running:
                 room.hold(share)

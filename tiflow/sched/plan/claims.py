@@ -145,7 +145,10 @@ class Claim:
         if self._needs_certainty:
             needs = outlook.with_devices(needs)
         fitting = outlook.fitting(needs, outlook.is_stopping if is_soon else None)
-        if fitting and (count := min(fitting, self._allowed(uid), self._left)) > 0:
+        if not fitting:
+            return
+        count = min(fitting, self._allowed(uid), self._left)
+        if count > 0:
             self._add(uid, count)
             if is_soon:
                 self._must_wait.add(uid)

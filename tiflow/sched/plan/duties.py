@@ -42,21 +42,19 @@ def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Ite
         gone: Uids of jobs whose client has sent nothing for its TTL.
     """
     reached = islice(state.deadlines.between((), (now_ms + 1,)), EXPIRED_AT_ONCE)
-    expire_jobs: list[AnyCommand] = [ExpireJob(uid) for uid in sorted({uid for _, uid in reached})]
-    clients_gone: list[AnyCommand] = [
-        CloseGroups(uid, f"its client is gone: no request for {job.spec.client_ttl_ms} ms")
-        for uid in sorted(gone)
-        if (job := state.job_of(uid)) is not None and needs_client(job)
-    ]
-    orphans = (state.jobs[state.job_ids[uid]] for uid in nsmallest(ORPHANS_AT_ONCE, state.orphans))
-    cancels = [CancelJob(job.id, job.uid, reason="its parent has ended", if_orphan=True) for job in orphans]
-    return [*expire_jobs, *clients_gone, *cancels] + [
-        ExpireExecutor(uid, incarnation, "its lease expired")
-        for uid, incarnation in sorted(lost)
-        if (executor := state.executors.get(uid)) is not None
-        and executor.alive
-        and executor.incarnation == incarnation
-    ]
+    commands: list[AnyCommand] = [ExpireJob(uid) for uid in sorted({uid for _, uid in reached})]
+    for uid in sorted(gone):
+        job = state.job_of(uid)
+        if job is not None and needs_client(job):
+            commands.append(CloseGroups(uid, f"its client is gone: no request for {job.spec.client_ttl_ms} ms"))
+    for uid in nsmallest(ORPHANS_AT_ONCE, state.orphans):
+        orphan = state.jobs[state.job_ids[uid]]
+        commands.append(CancelJob(orphan.id, orphan.uid, reason="its parent has ended", if_orphan=True))
+    for executor_uid, incarnation in sorted(lost):
+        executor = state.executors.get(executor_uid)
+        if executor is not None and executor.alive and executor.incarnation == incarnation:
+            commands.append(ExpireExecutor(executor_uid, incarnation, "its lease expired"))
+    return commands
 
 
 def due_timers(state: State, wall_ms: Millis) -> EndTimers | None:

@@ -256,20 +256,24 @@ def _explain(
         cause, waits_for = "executors", _missing(filters, len(alive))
         lasting = [one for one in filters if one.name == "gang-size"]
         text = _refusals(lasting or filters, len(alive))
-    unmet = None if obstacle else _unmet_need(filters, len(alive))
+    held, limit, reason = "", "", text
+    if obstacle:
+        held, limit = text, obstacle.limit
+    elif unmet := _unmet_need(filters, len(alive)):
+        reason = _sentence(unmet, len(alive))
     return Explanation(
         group.name,
         group.waiting,
         group.count,
-        held=text if obstacle else "",
+        held=held,
         executors=len(alive),
         filters=tuple(filters),
         candidates=len(candidates),
         summary=f"{_subject(group)} {text}",
         cause=cause,
-        reason=_sentence(unmet, len(alive)) if unmet else text,
+        reason=reason,
         waits_for=waits_for or text,
-        limit=obstacle.limit if obstacle else "",
+        limit=limit,
     )
 
 
@@ -446,7 +450,10 @@ def _explain_step(state: State, group: Group) -> Explanation:
             held += f" (one of {others + 1} open steps)"
         if step.spec.kind == SIGNAL:
             signal = step.spec.name
-    subject = _subject(group) if group.steps else "waits"
+    if group.steps:
+        subject, reason = _subject(group), held
+    else:
+        subject, reason = "waits", what
     return Explanation(
         group.name,
         group.waiting,
@@ -457,7 +464,7 @@ def _explain_step(state: State, group: Group) -> Explanation:
         candidates=0,
         summary=f"{subject} {held}",
         cause="step",
-        reason=held if group.steps else what,
+        reason=reason,
         waits_for=what,
         signal=signal,
         has_timer=any(steps.steps[one].spec.wait_ms for one in steps.open),

@@ -108,10 +108,12 @@ class Parking:
 
     def fits_nowhere(self, uid: int) -> bool:
         """Whether it is certain that no task of the job can be placed, not even in a backlog."""
-        return (reason := self.reasons.get(uid)) is not None and not reason.slot_needs
+        reason = self.reasons.get(uid)
+        return reason is not None and not reason.slot_needs
 
     def _unpark(self, state: State, key: QueueKey, uid: int) -> None:
-        if (lists := self.lists.get(key)) is None:
+        lists = self.lists.get(key)
+        if lists is None:
             self.reasons.pop(uid, None)
             return
         self._remove(lists, uid)
@@ -122,7 +124,8 @@ class Parking:
 
     def _remove(self, lists: Lists, uid: int) -> None:
         reason = self.reasons.pop(uid, None)
-        for slot_need in (None,) if reason is None else reason.slot_needs:
+        slot_needs = (None,) if reason is None else reason.slot_needs
+        for slot_need in slot_needs:
             uids = lists[slot_need]
             at = bisect_left(uids, uid)
             if uids[at : at + 1] == [uid]:

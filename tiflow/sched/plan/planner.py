@@ -494,7 +494,10 @@ class _Planner:
         """Distribute `count` tasks over projects, and return the number of placed tasks. If a project cannot use its
         share, the others get the rest."""
         placed = 0
-        while by_project and (left := min(self._left, count - placed)) > 0 and not self._size.full:
+        while by_project:
+            left = min(self._left, count - placed)
+            if left <= 0 or self._size.full:
+                break
             names = self._rotate_projects(sorted(by_project)) if len(by_project) > 1 else list(by_project)
             weights = [self._state.project(name).weight for name in names]
             shares = fair_shares([used.get(name, 0) for name in names], weights, left)
@@ -551,8 +554,10 @@ class _Planner:
         state = self._state
         used: dict[str, float] = {name: usage.slots for name, usage in state.usage.items()}
         # among many jobs, the backlogs of those without further tasks do not matter: they end within moments
-        many = len(state.of_job) > SOME_JOBS_IN_ALL
-        for uid in sorted(state.of_job.keys() & state.waiting.keys()) if many else state.of_job:
+        uids: Iterable[int] = state.of_job
+        if len(state.of_job) > SOME_JOBS_IN_ALL:
+            uids = sorted(state.of_job.keys() & state.waiting.keys())
+        for uid in uids:
             job = state.jobs[state.job_ids[uid]]
             for group in state.groups_of(job):
                 if active := group.running - group.blocked:
@@ -572,7 +577,9 @@ class _Planner:
                     continue
                 job_tasks = self._tasks_of(uid)
                 lacks = max(1, self._slots // jobs) - job_tasks.running
-                for demand, waiting in job_tasks.slot_demands(with_short=is_higher) if lacks > 0 else ():
+                if lacks <= 0:
+                    continue
+                for demand, waiting in job_tasks.slot_demands(with_short=is_higher):
                     known = demands.get(demand.constraint, (demand, 0))[1]
                     demands[demand.constraint] = (demand, known + min(lacks, waiting))
         warm: set[str] = set()
@@ -656,10 +663,11 @@ class _GroupTasks:
             self.allocated += sum(share for _, share in near)
             self._size.pieces += len(near)
             available = 0
-        for executor, share in candidates.allocate(self.demand, available) if available > 0 else ():
-            _, known = self.shares.get(executor.uid, (executor, 0))
-            self.shares[executor.uid] = (executor, known + share)
-            self.allocated += share
+        if available > 0:
+            for executor, share in candidates.allocate(self.demand, available):
+                _, known = self.shares.get(executor.uid, (executor, 0))
+                self.shares[executor.uid] = (executor, known + share)
+                self.allocated += share
         self._size.pieces += len(self.shares) + self.runs.read - pieces
         return self.allocated - before
 
@@ -769,8 +777,10 @@ class _JobTasks:
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
-            if avoided and (uids := avoided.get((job.uid, group.name), ()) + avoided.get(job.spec.project, ())):
-                demand.tracks_tasks, demand.avoided = True, uids
+            if avoided:
+                uids = avoided.get((job.uid, group.name), ()) + avoided.get(job.spec.project, ())
+                if uids:
+                    demand.tracks_tasks, demand.avoided = True, uids
             if spec.gang:
                 members = iter(gang_runs(state, group, now_ms))
                 self._groups.append(_Gang(spec, group, demand, members, size, partial(quota_of, job.spec.project)))
@@ -892,7 +902,10 @@ class _ProjectJobs:
         plan is full."""
         left = quota
         share = max(1, left // self._count)
-        while left > 0 and not size.full and (uid := next(self._fresh, None)) is not None:
+        while left > 0 and not size.full:
+            uid = next(self._fresh, None)
+            if uid is None:
+                break
             left -= self._take(self._tasks_of(uid), candidates, min(share, left), self._active, backlog=backlog)
         while self._active and left > 0 and not size.full:
             share = max(1, left // len(self._active))

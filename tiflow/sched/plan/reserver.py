@@ -147,7 +147,8 @@ class _Review:
         """Yield the reservations of the shapes of one priority."""
         left: list[tuple[Queue, int]] = []  #: each with the number of its tasks that have no room yet
         for shape in shapes:
-            if len(left) == SHAPES_MAX or self._is_exhausted(REVIEW_STEPS_MAX // 2 if left else REVIEW_STEPS_MAX):
+            steps_max = REVIEW_STEPS_MAX // 2 if left else REVIEW_STEPS_MAX
+            if len(left) == SHAPES_MAX or self._is_exhausted(steps_max):
                 break
             if self._survey.cache.suitable.get((shape.selectors, shape.needs)) == [] or not self._may_gain(shape):
                 continue
@@ -220,7 +221,10 @@ class _Review:
             key = (tasks.uid, tasks.group)
             since_ms = self._memory.limited_since_ms[key, tasks.start] = before.get((key, tasks.start), self._now_ms)
             count = min(tasks.stop - tasks.start, grants.room_in_all(buckets))
-            if count and self._survey.suitable(shape := self._survey.shape_of(key)):
+            if not count:
+                continue
+            shape = self._survey.shape_of(key)
+            if self._survey.suitable(shape):
                 grants.take(buckets, count)
                 self._limited.setdefault(shape, {})[key] = (since_ms, count)
 

@@ -77,7 +77,8 @@ class Demands:
 
     def add(self, uid: int) -> None:
         """Count a job. O(its placements + its groups with waiting tasks)."""
-        if (job := self._state.job_of(uid)) is not None:
+        job = self._state.job_of(uid)
+        if job is not None:
             self._add_running(job)
             self._add_waiting(job)
 
@@ -85,7 +86,10 @@ class Demands:
         """Count the deferred jobs that are due. O(lanes with such jobs)."""
         for job, jobs in self._state.deferred.due_counts(self._wall_ms):
             spec = job.spec.groups[0]
-            if not spec.limits and (tally := self._choose(spec)) is not None:  # executors do not lift a limit
+            if spec.limits:  # more executors do not raise a limit
+                continue
+            tally = self._choose(spec)
+            if tally is not None:
                 self._count(tally, job, spec, jobs * spec.count)
 
     def _count(self, tally: _Tally, job: Job, spec: GroupSpec, tasks: int) -> float:
@@ -140,7 +144,10 @@ class Demands:
             group = state.groups[job.uid, name]
             spec, due = state.spec_of(group), state.due.get((job.uid, name))
             is_ready = group.fresh or (due and due[0][0] <= self._now_ms + RETRY_LEAD_MS)
-            if not is_ready or (tally := self._choose(spec)) is None:
+            if not is_ready:
+                continue
+            tally = self._choose(spec)
+            if tally is None:
                 continue
             count = self._count(tally, job, spec, self._allowed(group))
             if most := spec.placement.max_per_executor:

@@ -36,7 +36,8 @@ def _member(state: Tables, group: Group, placement: Placement | None) -> WorkerT
     work = state.spec_of(group).work
     assert isinstance(work, Framework)
     is_stopped = group.revoked or (placement is not None and placement.revoked)
-    member = partial(WorkerTask, group.name, work.kind, digest=work.config if work.kind and not is_stopped else b"")
+    digest = work.config if work.kind and not is_stopped else b""
+    member = partial(WorkerTask, group.name, work.kind, digest=digest)
     if placement is not None:
         status = TaskState.RUNNING if placement.started else TaskState.PLACED
         return member(status, placement.attempt, placement.failures, len(placement.lost_on), placement.executor)

@@ -87,7 +87,12 @@ def task_states(state: Tables, group: Group, start: int, stop: int) -> Iterator[
         for tasks in chain(_running(state, group), _retries(state, group))
         for index in range(max(start, tasks.start), min(stop, tasks.stop))
     }
-    rest = TaskState.SKIPPED if group.was_skipped else TaskState.CANCELED if group.closed else TaskState.WAITING
+    if group.was_skipped:
+        rest = TaskState.SKIPPED
+    elif group.closed:
+        rest = TaskState.CANCELED
+    else:
+        rest = TaskState.WAITING
     for index in range(start, stop):
         task = partial(Tasks, group.name, index, index + 1)
         ended = state.ended.get((group.uid, group.name, index // CHUNK_TASKS), Ended())
@@ -154,8 +159,9 @@ def _rows(state: Tables, group: Group) -> Iterator[Tasks]:
         return
     yield from _ended(state, group, TaskState.CANCELED)
     status, attempt = (TaskState.SKIPPED, 0) if group.was_skipped else (TaskState.WAITING, 1)
-    for start, stop in fresh_runs(state, group) if group.fresh or group.skipped else ():
-        yield Tasks(group.name, start, stop, status, attempt)
+    if group.fresh or group.skipped:
+        for start, stop in fresh_runs(state, group):
+            yield Tasks(group.name, start, stop, status, attempt)
 
 
 def _running(state: Tables, group: Group) -> Iterator[Tasks]:

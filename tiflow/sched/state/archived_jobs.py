@@ -21,7 +21,8 @@ class ArchivedJobs(Struct):
             self.lacks_ids = True
 
     def remove(self, job_id: str, uid: int, state: str) -> None:
-        if (count := self.counts.pop(state, 0)) > 1:
+        count = self.counts.pop(state, 0)
+        if count > 1:
             self.counts[state] = count - 1
         if self.uids.get(job_id) == uid:
             del self.uids[job_id]

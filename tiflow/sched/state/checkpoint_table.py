@@ -39,7 +39,8 @@ class CheckpointTable(Struct):
     def write(self, change: CheckpointChange) -> None:
         job = self.jobs[change.uid] = self.of(change.uid)
         for key, saved in change.values.items():
-            if (old := job.values.pop(key, None)) is not None:
+            old = job.values.pop(key, None)
+            if old is not None:
                 self._count(job, old, -1)
             if saved is not None:
                 job.values[key] = saved
@@ -55,7 +56,9 @@ class CheckpointTable(Struct):
     def removal(self, uid: int, keys: Iterable[str] | None = None) -> CheckpointChange:
         """Return the change that deletes the fences of a job, and these keys or all."""
         job = self.of(uid)
-        return CheckpointChange(uid, dict.fromkeys(job.values if keys is None else keys), dict.fromkeys(job.fences))
+        if keys is None:
+            keys = job.values
+        return CheckpointChange(uid, dict.fromkeys(keys), dict.fromkeys(job.fences))
 
     def _count(self, job: JobCheckpoints, saved: Saved, sign: int) -> None:
         self.count += sign

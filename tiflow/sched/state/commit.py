@@ -712,9 +712,11 @@ class State(Tables):
 
     def _index_joiner(self, group: Group, *, waits: bool) -> None:
         key, new = (group.uid, group.name), None
-        if waits and (spec := self.spec_of(group)).calls_per_worker > 1:
-            job = self.jobs[self.job_ids[group.uid]]
-            new = job.spec.priority, sharing_key(job, spec)
+        if waits:
+            spec = self.spec_of(group)
+            if spec.calls_per_worker > 1:
+                job = self.jobs[self.job_ids[group.uid]]
+                new = job.spec.priority, sharing_key(job, spec)
         if new == self.joiner_keys.get(key):
             return
         if key in self.joiner_keys:

@@ -776,7 +776,9 @@ def job_state(job: Job, groups: Iterable[Group]) -> JobState:
 
 
 def _running_or_created(job: Job, groups: Iterable[Group]) -> JobState:
-    return JobState.RUNNING if job.dropped or any(group.cursor for group in groups) else JobState.WAITING
+    if job.dropped or any(group.cursor for group in groups):
+        return JobState.RUNNING
+    return JobState.WAITING
 
 
 def new_groups(job: Job) -> Iterator[Group]:

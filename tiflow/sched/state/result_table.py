@@ -83,7 +83,9 @@ class ResultTable(Mapping[RowKey, ResultRow]):
                 blocks.update(found)
         in_order = sorted(blocks)
         for block in in_order[bisect_left(in_order, from_row // BLOCK_ROWS) :]:
-            if packed := self.packed.get(key := (uid, block)):
+            key = (uid, block)
+            packed = self.packed.get(key)
+            if packed:
                 copy.packed[key] = packed
                 copy._count += packed.count
             else:
@@ -124,7 +126,9 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         """Delete the rows of these groups of a job. Return their size."""
         names, size_bytes = set(groups), 0
         for block in sorted({block for name in names for block in self.blocks_of.pop((uid, name), ())}):
-            if (packed := self.packed.get(key := (uid, block))) and names.issuperset(packed.groups):
+            key = (uid, block)
+            packed = self.packed.get(key)
+            if packed and names.issuperset(packed.groups):
                 self._count -= self.packed.pop(key).count
                 size_bytes += packed.size_bytes
             else:
@@ -139,7 +143,9 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         """Delete all failed rows of a job, which has these groups. Return their size. No block is decoded."""
         size_bytes = 0
         for block in sorted({block for name in groups for block in self.blocks_of.get((uid, name), ())}):
-            if (packed := self.packed.get(key := (uid, block))) is None:
+            key = (uid, block)
+            packed = self.packed.get(key)
+            if packed is None:
                 failed = {(uid, at): None for at, row in numbered(block, self.plain[key]) if row.outcome == "failed"}
                 size_bytes -= self.write(failed).get(uid, 0)
             elif packed.failed:
@@ -147,7 +153,8 @@ class ResultTable(Mapping[RowKey, ResultRow]):
                 size_bytes += packed.failed_bytes
                 for group in packed.failed_groups:
                     self._unlist(uid, group, block)
-                if kept := tuple([group for group in packed.groups if group not in packed.failed_groups]):
+                kept = tuple([group for group in packed.groups if group not in packed.failed_groups])
+                if kept:
                     count, left_bytes = packed.count - packed.failed, packed.size_bytes - packed.failed_bytes
                     self.packed[key] = PackedRows(uid, block, count, kept, packed.data, size_bytes=left_bytes)
                 else:
@@ -184,7 +191,9 @@ class ResultTable(Mapping[RowKey, ResultRow]):
 @lru_cache(maxsize=16)
 def unpack(packed: PackedRows) -> Rows:
     rows = _decode(packed.data)
-    return rows if packed.failed else tuple([row if row and row.outcome != "failed" else None for row in rows])
+    if packed.failed:
+        return rows
+    return tuple([row if row and row.outcome != "failed" else None for row in rows])
 
 
 def numbered(block: int, rows: Rows) -> Iterator[tuple[int, ResultRow]]:

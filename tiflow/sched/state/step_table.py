@@ -55,10 +55,13 @@ class JobSteps(Struct):
         was stopped may have no END. Then a signal counts unless the function began a step after its arrival.
         """
         held = [step for step in self.steps.values() if step.arrival] if self.signals else []
-        if held and (end := self.end) is not None:
+        if not held:
+            return []
+        end = self.end
+        if end is not None:
             unclaimed = set(end.spec.unclaimed)
             return [step for step in held if step.spec.number in unclaimed]
-        if held and was_stopped:
+        if was_stopped:
             last = self.steps[max(self.steps)]
             return [step for step in held if step is last or step.ended_at_ms > last.began_at_ms]
         return []
@@ -117,7 +120,9 @@ class StepTable(Struct):
     def copy_of(self, uid: int) -> "StepTable":
         """Return a table with the records of one job, without indexes except `blobs`."""
         job = self.jobs.get(uid)
-        return StepTable({uid: JobSteps(job.steps.copy(), job.signals.copy(), blobs=job.blobs.copy())} if job else {})
+        if not job:
+            return StepTable({})
+        return StepTable({uid: JobSteps(job.steps.copy(), job.signals.copy(), blobs=job.blobs.copy())})
 
     def _index(self, uid: int, job: JobSteps, step: Step) -> None:
         number = step.spec.number
@@ -149,7 +154,11 @@ def size_of(step: Step) -> int:
     outcome = step.outcome
     spec, data = step.spec, len(step.spec.arguments or "")
     if outcome is not None:
-        data += len(outcome.error) + len(outcome.data if isinstance(outcome.data, bytes) else outcome.text)
+        data += len(outcome.error)
+        if isinstance(outcome.data, bytes):
+            data += len(outcome.data)
+        else:
+            data += len(outcome.text)
     return RECORD_BYTES + 4 * (len(spec.needs) + len(spec.unclaimed)) + sum(map(len, spec.uncompared)) + data
 
 

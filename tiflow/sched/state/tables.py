@@ -339,7 +339,9 @@ def _newer(table: "dict[Any, _Changed]", revision: int, limit: int) -> "list[_Ch
         records = list(table.values())
     start = bisect_right(records, revision, key=_mod_revision)
     first = records[start : start + limit]
-    return records[start : bisect_right(records, first[-1].mod_revision, key=_mod_revision)] if first else []
+    if not first:
+        return []
+    return records[start : bisect_right(records, first[-1].mod_revision, key=_mod_revision)]
 
 
 def _first_written(jobs: Iterator[Job], limit: int) -> list[Job]:
