@@ -469,7 +469,7 @@ class Job:
 
     def _start(self, spec: GroupSpec) -> None:
         if self._closed:
-            raise FailedPrecondition("the job takes no more workers")
+            raise FailedPrecondition("the job accepts no more workers")
         if spec.name not in self._tasks:
             assert isinstance(spec.work, Framework)
             (config,) = msgpack.decode(spec.items[0], type=list[Raw])

@@ -211,7 +211,7 @@ scheduling_loop.BOUNDS = replace(scheduling_loop.BOUNDS, stalled_max=1)
     )
     waiting = submit(client, export.options(), ("waits", 600_000), {})
     wait_for_reason(client, waiting.id, "--data-max")
-    wait_for_reason(client, client.command(["true"], selectors=["none"]).id, "wait for room")
+    wait_for_reason(client, client.command(["true"], selectors=["none"]).id, "waiting for room")
     holder.signal("go")
 
     assert [job.result(timeout=LONG_S / 3) for job in (holder, waiting)] == [600_000] * 2

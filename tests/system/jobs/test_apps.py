@@ -172,7 +172,7 @@ def test_rollback_and_delete(cluster: Cluster, tmp_path: Path):
     assert f"version {old} (replaces {new})" in cluster.cli("app", "rollback", "back", check=True).stdout
     assert client.function("back/word").start().result() == "a"
     waiting = client.function("back/word").options(delay="1h").start()
-    with pytest.raises(FailedPrecondition, match="jobs that have not ended"):
+    with pytest.raises(FailedPrecondition, match="unfinished jobs"):
         client.apps.delete("back")
     client.apps.delete("back", force=True)
 

@@ -107,7 +107,7 @@ def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cl
         client.command(echo, secrets={"DB": "payroll/db"})
     with pytest.raises(tiflow.NotFound, match="tiflow secret put default/db"):
         client.command(echo, secrets={"DB": "default/db"})
-    with client.executor(secrets={"DB": "payroll/db"}) as pool, pytest.raises(Exception, match="only for jobs of"):
+    with client.executor(secrets={"DB": "payroll/db"}) as pool, pytest.raises(Exception, match="belongs to project"):
         pool.submit(os.getenv, "DB").result()
 
     def read(path: str) -> str:

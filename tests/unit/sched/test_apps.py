@@ -85,7 +85,7 @@ def test_old_versions_and_their_blobs_go_when_no_job_uses_them():
     for letter in "bcd":
         cluster.apply(deployment(cluster, letter, "send"))
     assert versions(cluster) == "dca"
-    with pytest.raises(FailedPrecondition, match="jobs that have not ended"):
+    with pytest.raises(FailedPrecondition, match="unfinished jobs"):
         cluster.apply(DeleteApp("shop", cluster.state.apps["shop"].current.revision))
     restored = Machine()
     restored.restore(b"".join(cluster.machine.snapshot()))

@@ -384,7 +384,7 @@ def test_the_explanation_of_waiting_tasks_lists_the_effect_of_each_filter(cluste
         "g: 5 of 5 tasks wait: no executor is alive",
         "g: 5 of 5 tasks wait: 3 of 12 are draining; needs zone in eu|us: 11 of 12 executors have it;"
         " needs gpu=1: 0 of 12 executors have it",
-        "g: 5 of 5 tasks wait: 1 of 13 executors have room; they are about to be placed",
+        "g: 5 of 5 tasks wait: 1 of 13 executors have room; the tasks are about to be placed",
     ]
     assert [(one.name, one.wants, one.removes, one.leaves) for one in last.filters] == [
         ("connected", "a session with the leader", 0, 13),

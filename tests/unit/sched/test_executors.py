@@ -128,9 +128,9 @@ def test_an_invalid_registration_is_rejected(fields, message):
 @pytest.mark.parametrize(
     ("executors", "error"),
     [
-        (9, "lost 5 times with its executor (5 different ones); the last one was e4"),
-        (2, "lost 10 times with its executor (2 different ones); the last one was e0"),
-        (1, "lost 10 times with its executor (always the same); the last one was e0"),
+        (9, "lost 5 times with its executor (5 different executors); the last one was e4"),
+        (2, "lost 10 times with its executor (2 different executors); the last one was e0"),
+        (1, "lost 10 times with its executor (always the same executor); the last one was e0"),
     ],
 )
 def test_a_task_that_crashes_its_executors_fails_and_they_are_not_excluded(cluster, executors, error):

@@ -281,7 +281,7 @@ def test_only_an_active_framework_job_accepts_workers(cluster):
     with pytest.raises(NotFound, match="uid 999"):
         cluster.apply(StartWorkers(999, 1, workers()))
     cluster.apply(CancelJob("j"))
-    with pytest.raises(FailedPrecondition, match="takes no more workers: it is canceling"):
+    with pytest.raises(FailedPrecondition, match="accepts no more workers: it is canceling"):
         start(cluster, job)
     cluster.event(master, "canceled")
     with pytest.raises(FailedPrecondition, match="is not running"):
@@ -324,7 +324,7 @@ def test_starting_existing_workers_has_no_effect(cluster):
 
     assert (cluster.state.groups[job.uid, "w"], cluster.state.jobs["j"]) == before
     assert cluster.state.placements[running.id].attempt == 1
-    with pytest.raises(AlreadyExists, match="workers w of job j already exist with another spec"):
+    with pytest.raises(AlreadyExists, match="workers w of job j already exist with a different spec"):
         start(cluster, job, attempt=2, count=3)
 
 
@@ -416,7 +416,7 @@ def test_a_member_that_ran_for_long_before_it_was_lost_did_not_crash_its_executo
 
     assert cluster.status(job) is JobState.FAILED
     assert cluster.state.jobs["j"].failure == (
-        "its job master failed: lost 10 times with its executor (always the same); the last one was e"
+        "its job master failed: lost 10 times with its executor (always the same executor); the last one was e"
     )
 
 

@@ -61,7 +61,7 @@ def test_an_open_job_ends_when_it_is_sealed_and_its_tasks_have_ended(cluster):
 
     assert cluster.status(job) is JobState.SUCCEEDED
     assert cluster.state.jobs[job.id].ended_at_ms
-    with pytest.raises(FailedPrecondition, match="takes no more groups: it is succeeded"):
+    with pytest.raises(FailedPrecondition, match="accepts no more groups: it is succeeded"):
         add(cluster, job, 2, name="late")
 
 
@@ -215,7 +215,7 @@ def test_the_size_of_a_pool_is_limited(cluster, monkeypatch):
 def test_only_open_jobs_accept_groups(cluster):
     job = cluster.submit()
 
-    with pytest.raises(FailedPrecondition, match="takes no more groups"):
+    with pytest.raises(FailedPrecondition, match="accepts no more groups"):
         add(cluster, job, 1, name="h")
     assert cluster.apply(CloseGroups(job.uid)) is False
     assert cluster.status(job) is JobState.WAITING

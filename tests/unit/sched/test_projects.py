@@ -59,7 +59,9 @@ def test_a_job_that_exceeds_a_quota_is_rejected_with_the_quota_and_the_usage(clu
     cluster.apply(SetProject("p", tasks_max=10, jobs_max=2))
     submit(cluster, "a", "p", count=8)
 
-    with pytest.raises(ResourceExhausted, match=r"project p: 8 tasks wait, this adds 3, and its quota is 10 tasks"):
+    with pytest.raises(
+        ResourceExhausted, match=r"project p: 8 tasks are waiting, this would add 3, and its quota is 10 tasks"
+    ):
         submit(cluster, "b", "p", count=3)
     submit(cluster, "b", "p", count=2)
     with pytest.raises(ResourceExhausted, match=r"project p: 2 jobs have not ended, and its quota is 2 jobs"):
@@ -85,7 +87,7 @@ def test_running_and_ended_tasks_do_not_count_as_waiting(cluster):
     cluster.event(placement, "released")
 
     assert cluster.state.usage_of("p").waiting == 6, "accepted jobs remain"
-    with pytest.raises(ResourceExhausted, match="6 tasks wait"):
+    with pytest.raises(ResourceExhausted, match="6 tasks are waiting"):
         submit(cluster, "c", "p")
 
 
@@ -129,7 +131,7 @@ def test_projects_can_be_changed_and_deleted_and_survive_a_restart(cluster):
     assert restarted.state.projects == cluster.state.projects
     assert restarted.state.usage == cluster.state.usage
 
-    with pytest.raises(FailedPrecondition, match="project p has 1 jobs that have not ended; cancel them first"):
+    with pytest.raises(FailedPrecondition, match="project p has 1 unfinished jobs; cancel them first"):
         cluster.apply(DeleteProject("p"))
     cluster.apply(CancelJob("a"))
     cluster.apply(DeleteProject("p"))

@@ -221,7 +221,7 @@ def test_a_project_with_many_stalled_tasks_leaves_the_slots_to_others(cluster):
     submit(cluster, "other", "b")
 
     assert [row.job_id for row in cluster.schedule()] == ["other"]
-    assert reasons(cluster, job.uid)[0][1].startswith("4 tasks of project a wait for room")
+    assert reasons(cluster, job.uid)[0][1].startswith("4 tasks of project a are waiting for room")
     cluster.event(placed[0], "succeeded")
     assert [row.job_id for row in cluster.schedule()] == ["j"]
 

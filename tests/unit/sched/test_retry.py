@@ -118,10 +118,10 @@ def test_the_error_of_an_invalid_retry_names_the_reason(cluster):
             cluster.apply(RetryTasks(*args, **options))
         return str(caught.value)
 
-    assert "job j is waiting; retry it when it has ended" in error_of("j", "t")
+    assert "job j is waiting; retry it after it has ended" in error_of("j", "t")
     run(cluster, executor, a="failed")
     assert "group c of job j not found; its groups are a, b" in error_of("j", "t", group="c")
-    assert "name the group of the tasks: a, b" in error_of("j", "t", tasks=((0, 1),))
+    assert "specify which group the tasks belong to: a, b" in error_of("j", "t", tasks=((0, 1),))
     assert "task = 2: must be between 0 and 1 in group a" in error_of("j", "t", group="a", tasks=((2, 3),))
     assert "no task to retry" in error_of("j", "t", group="b")
     cluster.apply(SubmitJob(JobSpec("pool", (), open=True), "p", cluster.now_ms))

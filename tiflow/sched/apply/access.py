@@ -1,4 +1,4 @@
-"""Handlers for tokens, joining and secrets. Each replaces `State.access`, so that readers notice a change."""
+"""Handlers for tokens, joining and secrets. Each handler replaces `State.access`, so readers notice the change."""
 
 from collections.abc import Container, Iterable
 
@@ -53,7 +53,7 @@ def add_token(draft: Draft, command: AddToken) -> AccessToken:
         check_not_deleted(state, project)
     kept = tuple(one for one in draft.access.tokens if not _is_old(one, state.wall_ms - state.bounds.tokens_kept_ms))
     if len(draft.access.tokens) < state.bounds.tokens_max // 2:
-        # while there is room, the owner of an expired token is told that it has expired, and not that it is unknown
+        # keep expired tokens while there is room, so that their owners get "expired" rather than "unknown token"
         fresh = {one.id for one in kept}
         kept = tuple(one for one in draft.access.tokens if one.id in fresh or _is_remembered(one, state.wall_ms))
     if len(kept) >= state.bounds.tokens_max:
@@ -138,8 +138,8 @@ def put_secret(draft: Draft, command: PutSecret) -> Secret | None:
     sizes = [len(one.sealed) for one in secrets.values() if one.name.startswith(f"{project}/")]
     if len(sizes) > bounds.secrets_max or sum(sizes) > bounds.secrets_bytes_max:
         raise ResourceExhausted(
-            f"project {project} can have at most {bounds.secrets_max} secrets with {bounds.secrets_bytes_max} bytes; "
-            "delete some"
+            f"project {project} can have at most {bounds.secrets_max} secrets with {bounds.secrets_bytes_max} bytes "
+            "in total; delete some"
         )
     old = draft.access.secrets.get(secret.name)
     more_bytes = len(secret.sealed)
@@ -149,7 +149,7 @@ def put_secret(draft: Draft, command: PutSecret) -> Secret | None:
         more_bytes -= len(old.sealed)
     check_quota(draft.state, project, Need(more_bytes), Level.SUBMITTED)
     draft.access = replace(draft.access, secrets=secrets)
-    if draft.access.open_join is not None:  # each executor can get every secret
+    if draft.access.open_join is not None:  # an executor that joins without a token could otherwise read every secret
         close_joining(draft, CloseJoining("a secret was stored"))
     return secret
 
@@ -178,13 +178,13 @@ def reseal_secrets(draft: Draft, command: ResealSecrets) -> bool:
 
 
 def secrets_of(state: Tables, project: str, sources: Iterable[str]) -> list[Secret]:
-    """Return the stored secrets that a job of this project names. Raises PermissionDenied and NotFound."""
+    """Return the stored secrets that a job of this project refers to. Raises PermissionDenied or NotFound."""
     names = [name for name in sources if not name.startswith(SECRET_FILE)]
     for name in names:
         owner = name.partition("/")[0]
         if owner != project:
             raise PermissionDenied(
-                f'secret {name}: is only for jobs of the project {owner}, not of {project}; set project = "{owner}"'
+                f'secret {name}: belongs to project {owner}, not to project {project}; set project = "{owner}"'
             )
         if name not in state.access.secrets:
             raise NotFound(_not_found(name))
@@ -192,15 +192,18 @@ def secrets_of(state: Tables, project: str, sources: Iterable[str]) -> list[Secr
 
 
 def secret_sources(job: Job, group: Group) -> dict[str, str]:
-    """Return the secrets of a group by variable. Workers have those of their job master."""
+    """Return the secrets of a group, by variable name. Workers use the secrets of their job master."""
     if job.spec.framework:
         return job.spec.groups[0].secrets
     return group_spec(job, group).secrets
 
 
 def missing_secret(state: Tables, job: Job, group: Group, keys: Container[str] | None) -> str:
-    """Return why the tasks of a group must wait for a secret; "": they need not. `keys` are the ids of the leader's
-    keys; None: it has all. After a restore, a secret or its key may come later than the jobs."""
+    """Return why the tasks of a group must wait for a secret, or "" if they need not wait.
+
+    After a restore, a secret or its key may arrive later than the jobs that need it. `keys` holds the ids of the
+    leader's keys. If it is None, the leader is assumed to have every key.
+    """
     name = awaited_secret(state, job, group, keys)
     if not name:
         return ""
@@ -208,8 +211,8 @@ def missing_secret(state: Tables, job: Job, group: Group, keys: Container[str] |
     if secret is None:
         return _not_found(name)
     return (
-        f"secret {name}: no running master has its key; start the one that has, copy "
-        f"secret-keys/{secret.key_id} into the data directory of one, or run "
+        f"secret {name}: no running master has its key; start the master that has it, copy "
+        f"secret-keys/{secret.key_id} into a master's data directory, or run "
         f"`tiflow secret put {name}` again"
     )
 
@@ -229,7 +232,7 @@ def is_usable(state: Tables, name: str, keys: Container[str] | None) -> bool:
 
 
 def _not_found(name: str) -> str:
-    return f"secret {name} not found; an administrator stores it with `tiflow secret put {name}`"
+    return f"secret {name} not found; an administrator can store it with `tiflow secret put {name}`"
 
 
 def _put(draft: Draft, token: AccessToken) -> AccessToken:
@@ -245,5 +248,5 @@ def _is_remembered(token: AccessToken, now_ms: int) -> bool:
 
 
 def _is_old(token: AccessToken, before_ms: int) -> bool:
-    """Whether a token can be forgotten. One in a master's file would then be valid again."""
+    """Whether a token can be forgotten. A token in a master's file never can, because it would become valid again."""
     return not token.is_in_file and 0 < (token.revoked_at_ms or token.expires_at_ms) < before_ms

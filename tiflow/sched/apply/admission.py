@@ -94,7 +94,7 @@ from tiflow.spec.validate import (
     check_starts_at_once,
 )
 
-#: The bounds of this release. Its leader writes them into the state if the state has other ones.
+#: The bounds of this release. The leader writes them into the state if the stored bounds differ.
 BOUNDS = Bounds()
 
 _Command = TypeVar("_Command", bound=AnyCommand)
@@ -132,7 +132,7 @@ def _check_sent(groups: tuple[GroupSpec, ...]) -> None:
 
 
 def spec_to_check(state: Tables, command: AnyCommand) -> JobSpec | GroupSpec | None:
-    """Return the spec that `admit` would check, which is the only part of it that can take long."""
+    """Return the spec that `admit` would check. Checking the spec is the only part of `admit` that can be slow."""
     if type(command) not in _CHECKS or getattr(command, "spec_bytes", False):
         return None
     match command:
@@ -192,7 +192,7 @@ def _submit_job(state: Tables, command: SubmitJob) -> SubmitJob:
 
 
 def _check_secrets(state: Tables, spec: JobSpec) -> None:
-    """Report a wrong name at once. What counts is the same check when a task is assigned."""
+    """Report a wrong secret name early. The authoritative check happens again when a task is assigned."""
     for group in all_groups(spec):
         if group.secrets:
             secrets_of(state, spec.project, group.secrets.values())
@@ -252,7 +252,7 @@ def _check_added(group: GroupSpec) -> int:
     check_group(group)
     check_sent(group)
     if group.after:
-        reason = "is not supported for a group of an open job; add the group when the other groups have ended"
+        reason = "is not supported for a group of an open job; add the group after the other groups have ended"
         raise InvalidField("after", reason)
     return check_size(group)
 
@@ -325,8 +325,8 @@ def _put_schedule(state: Tables, command: PutSchedule) -> PutSchedule:
         check_sent(group)
     known = state.schedules.get(command.name)
     if command.replaces and known is not None and known.spec.project != command.spec.project:
-        # the new project could cancel and delete the runs of the old one
-        reason = f"must be {known.spec.project}, as before; to move the schedule, delete it and create it again"
+        # otherwise the new project could cancel and delete the runs of the old project
+        reason = f"must remain {known.spec.project}; to move the schedule, delete it and create it again"
         raise InvalidField("project", reason, command.spec.project)
     _check_secrets(state, command.spec)
     size = check_size(command.spec)
@@ -381,7 +381,8 @@ def _check_app_function(state: Tables, command: DeployApp, name: str) -> JobSpec
 
 
 def _with_any_keys(spec: JobSpec) -> JobSpec:
-    """Return the job of a deployed function with keys for its limits, which only the arguments of a call provide."""
+    """Return the job of a deployed function with placeholder keys for its limits. The real keys depend on the
+    arguments of each call."""
     groups = []
     for group in spec.groups:
         uses = (replace(use, keys=use.keys or ("key",)) if use.limit.key else use for use in group.limits)
@@ -402,7 +403,7 @@ def _distinct(command: FireSchedule | TriggerSchedule) -> tuple[str, ...]:
 
 
 def _fire_schedule(state: Tables, command: FireSchedule) -> FireSchedule:
-    """Store an error in the command, and so in the schedule: there is no caller that would receive it."""
+    """Store any error in the command, and thus in the schedule, because there is no caller to raise it to."""
     schedule = state.schedules.get(command.name)
     if schedule is None or not command.job_id or command.failure:
         return command

@@ -49,7 +49,7 @@ def delete_app(draft: Draft, command: DeleteApp) -> None:
     jobs = sum(draft.state.app_jobs.get(app.name, {}).values())
     if jobs and not command.force:
         raise FailedPrecondition(
-            f"app {names.bare(app.name)} has jobs that have not ended ({jobs}); wait for them, cancel them, or "
+            f"app {names.bare(app.name)} has unfinished jobs ({jobs}); wait for them, cancel them, or "
             "delete it with --force (force=True)"
         )
     draft.apps[app.name] = None
@@ -82,7 +82,7 @@ def _check_room_for_app(state: Tables, project: str) -> None:
 
 
 def _kept_releases(state: Tables, app: App | None, new_id: str) -> list[Release]:
-    """Return the releases that stay behind a new one: the newest for rollbacks, and those that jobs still use."""
+    """Return the older releases to keep: the newest few, for rollbacks, and any that jobs still use."""
     if app is None:
         return []
     older = [release for release in app.releases if release.version.id != new_id]

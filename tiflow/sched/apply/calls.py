@@ -1,7 +1,7 @@
 """Keeps calls by name on the current version of their app (`tiflow.spec.deployed.calls`).
 
-A deploy touches no job. It makes the jobs of the older versions outdated, and the tasks of an outdated job are not
-placed. The leader then moves these jobs to the new version in slices, with `RebindJobs`.
+A deploy does not modify any job. It only makes the jobs of older versions outdated, and the tasks of an outdated job
+are not placed. The leader then moves these jobs to the new version in batches, with `RebindJobs`.
 """
 
 from itertools import islice
@@ -18,7 +18,7 @@ from tiflow.spec.deployed.apps import AppVersion, deployed_work
 from tiflow.spec.deployed.calls import app_key
 from tiflow.spec.model import GroupSpec, JobSpec, Python
 
-REBIND_JOBS_MAX = 200  #: per command, which then takes about 10 ms
+REBIND_JOBS_MAX = 200  #: jobs per command; a full command takes about 10 ms
 _ATTACHMENT_BYTES = 90  #: encoded size of an attachment
 
 
@@ -38,15 +38,15 @@ def _current_id(state: Tables, key: str) -> str:
 
 
 def bound(state: Tables, spec: JobSpec, *, has_started: bool = False) -> JobSpec:
-    """Return a call by name with the current version of its app. Other jobs are returned unchanged."""
+    """Bind a call by name to the current version of its app. Other jobs are returned unchanged."""
     if deployed_work(spec) is None:
         return spec
     return calls.bind(spec, current_version(state, app_key(spec)), has_started=has_started)
 
 
 def with_spec(job: Job, spec: JobSpec) -> Job:
-    """Return a job with the spec of another version. Applying a command never measures a spec, because releases and
-    replicas may encode it differently, so this estimates by how much the size changes."""
+    """Return the job with the spec of another version. The change in size is only estimated: `apply` never measures a
+    spec, because releases and replicas may encode it differently."""
     if spec is job.spec:
         return job
     growth = _shared_bytes(spec.groups[0]) - _shared_bytes(job.spec.groups[0])
@@ -71,8 +71,9 @@ def named_child(state: Tables, child: JobSpec, parent: JobSpec) -> JobSpec:
 def without_parent(job: Job) -> JobSpec:
     """Return the spec with which a job can run alone: as a clone, or after a rebuild from the metadata database.
 
-    A child loses its name in the app, so that it keeps its code. It cannot follow the current version by itself,
-    because its variables and secrets come from its parent, and `JobSpec.call` does not describe its arguments.
+    A child loses its name in the app, so that it keeps its code. It cannot follow the current version without its
+    parent, because it inherits the parent's variables and secrets, and `JobSpec.call` does not describe its
+    arguments.
     """
     work = deployed_work(job.spec)
     if job.parent is None or work is None:

@@ -1,8 +1,8 @@
 """Checkpoints that the masters store. The log orders all writes, so `apply` checks their fences.
 
-A large value is a file on a majority of the masters before its command is proposed. The names of files increase, and
-`State.files_from` is the lowest one that a command may still introduce. So a master can delete a file below it that
-no checkpoint has, without a clock and without asking another master.
+A large value is written to a file on a majority of the masters before its command is proposed. File names increase
+over time, and `State.files_from` is the lowest name that a command may still introduce. A master can therefore delete
+any file with a lower name that no checkpoint refers to, without using a clock or asking another master.
 """
 
 from collections.abc import Iterable
@@ -18,8 +18,9 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec.steps import Need
 
 GROUP_SEPARATOR: Final = "#"  #: separates the name of a worker from the position of its group in the job
-#: The holder as which the leader writes the checkpoints of the job that this one continues; real names have no
-#: spaces. It uses attempt 0, and attempt 1 in the last command, after which its commands are ignored.
+#: The holder name under which the leader copies checkpoints from the job that a new job continues. Real holder names
+#: contain no spaces. The leader writes as attempt 0, and as attempt 1 in its last command, which fences out any late
+#: repeats.
 COPIED: Final = "checkpoints copied"
 
 
@@ -47,12 +48,12 @@ def release_files(draft: Draft, command: ReleaseFiles) -> None:
 
 
 def has_inherited(state: Tables, job: Job) -> bool:
-    """Whether the job has the checkpoints of the job that it continues, or continues none."""
+    """Whether the job has received the checkpoints of the job that it continues. True if it continues no job."""
     return not job.from_uid or COPIED in state.checkpoints.of(job.uid).fences
 
 
 def is_garbage(state: Tables, file: str) -> bool:
-    """Whether no checkpoint has this file, now or later."""
+    """Whether no checkpoint refers to this file, and none ever will."""
     return file < state.files_from and file not in state.checkpoints.files
 
 
@@ -98,7 +99,7 @@ def _check_limits(state: Tables, uid: int, values: dict[str, Saved | None], fenc
             f"the checkpoints of a job can have at most {bounds.job_checkpoint_bytes_max} bytes; delete some"
         )
     if state.restored_from and not state.persisted:
-        return  # the lost cluster may have had higher quotas, and nobody can raise them before the takeover ends
+        return  # the lost cluster may have had higher quotas, and quotas cannot be raised until the takeover ends
     inline_bytes = sum(len(one.value) for one in new) - sum(len(one.value) for one in old)
     rows = keys + sum(holder not in job.fences for holder in fences)
     need = Need(ROW_BYTES * rows + inline_bytes, data_bytes=size - inline_bytes)

@@ -1,10 +1,11 @@
 """Dependencies between the groups of a job (`after`).
 
-A group is held until all groups in its `after` have ended. It is then released if all with `on = "success"` have
-succeeded, and if one of those with `on = "failure"` has failed. Otherwise it is skipped, which also ends it. So when
-a group has ended, all groups before it have ended, too.
-Groups that are added to an open job have no dependencies. A released group is not held again when an earlier group
-runs again because one of its results was lost.
+A group is held until all groups in its `after` have ended. It is then released if every dependency with `on =
+"success"` has succeeded, and at least one of its dependencies with `on = "failure"`, if it has any, has failed.
+Otherwise it is skipped, which also ends it. So once a group has ended, all of its dependencies have ended, too.
+
+Groups that are added to an open job have no dependencies. A released group is not held again when one of its
+dependencies reruns to recompute a lost result.
 """
 
 from collections.abc import Iterable, Mapping
@@ -33,7 +34,7 @@ def decide(job: Job, groups: Iterable[Group]) -> list[Group]:
         if not ready:
             return decided
         for group in ready:
-            # a group that has started continues: retrying its job may have held it again
+            # never skip a group that has already started; a retry of its job may have held it again
             skipped = not group.cursor and bool(_why_skipped(job, group, by_name))
             by_name[group.name] = replace(group, held=False, was_skipped=skipped)
             decided.append(by_name[group.name])
@@ -55,7 +56,7 @@ def _not_ended(afters: Iterable[After], groups: Mapping[str, Group]) -> list[Aft
 
 
 def _why_skipped(job: Job, group: Group, groups: Mapping[str, Group]) -> str:
-    """Return why a group must not run after the groups before it have ended; "": it runs."""
+    """Return why a group must be skipped now that its dependencies have ended, or "" if it may run."""
     names = [name for name in _before(job, group, "success") if not _succeeded(groups[name])]
     if names:
         return f"not all tasks of {', '.join(names)} succeeded"
@@ -72,7 +73,7 @@ def _before(job: Job, group: Group, on: str) -> list[str]:
 def _any_failed(job: Job, names: Iterable[str], groups: Mapping[str, Group]) -> bool:
     """Whether one of these groups has failed, or was skipped because an earlier one has failed."""
     found = list(names)
-    for name in found:  # grows
+    for name in found:  # the list grows during the loop
         if groups[name].was_skipped:
             found += [one for one in _before(job, groups[name], "success") if one not in found]
         elif not _succeeded(groups[name]):
@@ -89,8 +90,8 @@ def _text(after: After) -> str:
 
 
 def recomputed_input(job: Job, group: Group, groups: Mapping[tuple[int, str], Group]) -> str:
-    """Return the name of an earlier group that computes lost inputs of this one again; "" if there is none. No task
-    of the group is placed meanwhile, because it would only take a slot."""
+    """Return the name of a dependency that is recomputing lost inputs of this group, or "" if there is none.
+    Meanwhile, no task of this group is placed, because it would only waste a slot."""
     files = group_spec(job, group).files
     names = (source.group for source in files.outputs_of) if files else ()
     return next((name for name in names if not groups[job.uid, name].ended), "")

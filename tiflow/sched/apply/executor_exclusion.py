@@ -1,9 +1,11 @@
 """Executors that keep failing are excluded from placement for a while, longer each time.
 
-A failure may be caused by the executor or by one of its tasks. If the task also crashes other executors, it is the
-cause. So a crash does not count if the executor ran a suspect task (see `lost_tasks`), unless the task was lost only
-there although there are other executors. Tasks that cannot start count only if other tasks of their groups have
-succeeded. A submitter can cause that on purpose, so one project among several cannot prolong the exclusion.
+A failure may be caused by the executor or by one of its tasks. A task that also crashes other executors is the cause.
+So a crash does not count against an executor that was running a suspect task (see `lost_tasks`), unless that task has
+only ever been lost on this executor, even though other executors exist.
+
+Tasks that cannot start count only if other tasks of their groups have succeeded. A submitter can provoke such
+failures on purpose, so in a cluster with several projects, a single project cannot prolong the exclusion.
 """
 
 from msgspec.structs import replace

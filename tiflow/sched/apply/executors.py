@@ -65,7 +65,7 @@ def register_executor(draft: Draft, command: RegisterExecutor) -> Executor:
 
 
 def copy_error(alive: Executor, command: RegisterExecutor) -> AlreadyExists:
-    """Return the refusal of an executor that has the uid of another one."""
+    """Return the error for an executor that registers with the uid of another live executor."""
     return AlreadyExists(
         f"the executor at {command.address} has the data directory of executor {alive.name}, or a copy of it, which "
         f"is alive at {alive.address}; stop one of them, or start this one with an empty data directory"
@@ -112,7 +112,7 @@ def set_hold(draft: Draft, command: SetHold) -> None:
     """Begin, extend or count down a hold, during which executors keep their tasks without a leader."""
     old = draft.hold or Hold(0, 0)
     if not command.counts_down:
-        # never shorter: executors already have the leases of the old hold
+        # never shorten a hold: executors have already received leases for its full length
         draft.hold = Hold(draft.state.revision, max(old.left_ms, command.left_ms), command.masters or old.masters)
     elif command.counts_down == old.revision:
         if command.left_ms:

@@ -1,7 +1,7 @@
-"""Starts the job in `on_failure` or `on_success`, in the same command that ends its cause.
+"""Starts the `on_failure` or `on_success` job, in the same command that ends the job that triggers it.
 
-So there is no moment at which a notification is due but not stored. From then on it is an ordinary job, which needs
-neither the job that has ended nor this leader. Decision 44 has the reasons.
+There is therefore no moment at which a notification is due but not stored. Once started, a follow-up is an ordinary
+job, which depends on neither the ended job nor the current leader. Decision 44 has the reasons.
 """
 
 from itertools import chain, islice
@@ -18,14 +18,15 @@ from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec, ScheduledTime
 from tiflow.spec.steps import Need
 
-NAME_CHARS_MAX = 100  #: of the name of the cause in an id; the rest of the id fits behind it
+NAME_CHARS_MAX = 100  #: characters of the triggering job's name in an id; this leaves room for the suffix
 
 
 def follow_job(draft: Draft, job: Job) -> Job:
     """Start the follow-up of a job that has ended, and return the job with a reference to it."""
     status = job_state(job, draft.groups_of(job))
     spec = {JobState.FAILED: job.spec.on_failure, JobState.SUCCEEDED: job.spec.on_success}.get(status)
-    if spec is None or (job.follow_up and job.follow_up.cause == status):  # it has computed a lost result again
+    # the job has ended a second time, after recomputing a lost result
+    if spec is None or (job.follow_up and job.follow_up.cause == status):
         return job
     schedules = (one.name for one in draft.schedules.values() if one and job.uid in one.runs)
     cause = Cause(
@@ -47,8 +48,8 @@ def follow_job(draft: Draft, job: Job) -> Job:
 
 
 def follow_schedule(draft: Draft, schedule: Schedule, time: ScheduledTime | None) -> Schedule:
-    """Start `on_failure` for a run that could not start, and return the schedule with a reference to it. Only one is
-    active at a time, because no quota limits them."""
+    """Start `on_failure` for a run that could not start, and return the schedule with a reference to the new job.
+    Only one such job is active at a time, because no quota limits them."""
     state = draft.state
     earlier = state.job_of(schedule.follow_up.uid) if schedule.follow_up else None
     if schedule.spec.on_failure is None or (earlier is not None and not earlier.ended_at_ms):
@@ -63,8 +64,8 @@ def follow_schedule(draft: Draft, schedule: Schedule, time: ScheduledTime | None
 def _start(
     draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key: str, time: ScheduledTime | None
 ) -> FollowUp:
-    """The quotas of jobs and tasks do not apply: a full quota may be what it reports, and it takes the place of the
-    job that has ended."""
+    """Start a follow-up. The quotas on jobs and tasks do not apply, because the follow-up may be reporting a full
+    quota, and it replaces the job that has ended."""
     state, project = draft.state, owner.spec.project
     if project not in state.projects and project != DEFAULT_PROJECT:
         return FollowUp(cause.state, refusal=f"project {project} was deleted")
@@ -88,7 +89,7 @@ def _start(
 
 
 def first_failure(draft: Draft, job: Job) -> ResultRow | None:
-    """Return the row of the first task of a job that has failed, also if it fails by this command."""
+    """Return the result row of the first failed task of a job, including tasks that fail in this command."""
     state = draft.state
     failed = (
         state.results.of_group(job.uid, one.name, failed_only=True) for one in draft.groups_of(job) if one.failed
@@ -102,6 +103,7 @@ def _error(draft: Draft, job: Job) -> str:
     """Return why a job has failed, with the error of the first task that has failed."""
     first = first_failure(draft, job)
     of_task = f"task {first.group}/{first.start}: {first.error}" if first else ""
-    if (job.spec.framework or job.spec.durable) and job.failure:  # it has the error of the job master
+    # `failure` already includes the error of the job master
+    if (job.spec.framework or job.spec.durable) and job.failure:
         of_task = ""
     return ": ".join(filter(None, (job.failure, of_task)))[: draft.state.bounds.error_chars_max]

@@ -21,7 +21,7 @@ def note_build(draft: Draft, command: NoteBuild) -> None:
 def acknowledge(draft: Draft, command: Acknowledge) -> None:
     state, subject = draft.state, command.subject
     known = state.acknowledgements.get(subject)
-    revision = min(command.revision, state.revision)  # nobody has seen future failures
+    revision = min(command.revision, state.revision)  # future failures cannot be acknowledged
     if known is None or known.revision < revision:
         by = command.by[: state.bounds.event_by_chars_max]
         draft.acknowledgements[subject] = Acknowledgement(subject, revision, by, state.wall_ms)
@@ -56,9 +56,9 @@ def _caller(command: AnyCommand) -> str:
 
 
 def _with_totals(draft: Draft, job: Job, event: JobEvent) -> JobEvent | None:
-    """Return the event with the numbers that are only known at the end of the command; None: it is left out.
+    """Return the event with the totals that are only known at the end of the command, or None to drop the event.
 
-    Failures are kept only when their total reaches a power of two, so a million failures are twenty events.
+    A `failures` event is kept only when the total reaches a power of two, so a million failures cause twenty events.
     """
     if event.kind == "retried":
         return replace(event, tasks=progress(draft.groups_of(job)).waiting)

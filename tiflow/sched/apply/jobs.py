@@ -48,7 +48,7 @@ Submitted: TypeAlias = Job | Submission  #: a Submission if it has joined a job,
 
 
 def submit_job(draft: Draft, command: SubmitJob) -> Submitted:
-    """Submit a job. Return it, or the one that was submitted before with the same token."""
+    """Submit a job. Return the new job, or the job that was submitted earlier with the same token."""
     job = submit_once(draft, command.spec, command)
     if command.from_uid and job.id in draft.jobs:
         job = draft.jobs[job.id] = replace(draft.jobs[job.id], from_uid=command.from_uid)
@@ -56,7 +56,7 @@ def submit_job(draft: Draft, command: SubmitJob) -> Submitted:
 
 
 def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedule) -> Submitted:
-    """Start a job for a client, unless its request is a repeated one."""
+    """Start a job for a client, unless the request is a repeat."""
     state, token = draft.state, command.token
     existing = state.jobs.get(spec.id)
     if existing is not None and existing.token == token:
@@ -68,7 +68,8 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
         joined = _join(draft, spec, token)
         if joined:
             return joined
-    if isinstance(command, TriggerSchedule):  # the id of the run has the time of the request, so a repeat changes it
+    # the id of the run contains the time of the request, so it differs in a repeat
+    if isinstance(command, TriggerSchedule):
         key = derive_key(state.origin, spec.project, "trigger", command.name, token)
     else:
         key = derive_key(state.origin, spec.project, "job", spec.id, token)
@@ -79,10 +80,10 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
 
 
 def _join(draft: Draft, spec: JobSpec, token: str) -> Submission | None:
-    """Let a submission join the job that has its key. Return None if the submission needs a job of its own.
+    """Join a submission to the job that holds its `unique` key. Return None if the submission needs a new job.
 
-    No job gets the id of a submission that has joined. So that id is remembered: a caller who repeats it after a
-    timeout must not start the work again, even if the joined job has ended meanwhile.
+    No job is created under the id of a joined submission, so the id is recorded separately. A caller that repeats the
+    submission after a timeout must not start the work again, even if the joined job has ended in the meantime.
     """
     state = draft.state
     earlier, holder = state.joins.get(spec.id), holder_of_key(state, spec)
@@ -99,7 +100,7 @@ def _join(draft: Draft, spec: JobSpec, token: str) -> Submission | None:
 
 
 def id_is_taken(job_id: str) -> AlreadyExists:
-    return AlreadyExists(f"job {job_id} already exists; use another id, or delete the job when it has ended")
+    return AlreadyExists(f"job {job_id} already exists; use another id, or delete the job after it has ended")
 
 
 def start_job(
@@ -111,8 +112,8 @@ def start_job(
     key: str,
     level: Level = Level.SUBMITTED,
 ) -> Job:
-    """Start a job. Return it, or the one that was submitted before with the same token. Drafts nothing if it
-    raises."""
+    """Start a job. Return the new job, or the job that was submitted earlier with the same token. The draft is
+    unchanged if this raises."""
     state, bounds = draft.state, draft.state.bounds
     existing = state.jobs.get(spec.id)
     if existing is not None and existing.token == token:
@@ -138,7 +139,7 @@ def start_job(
         spec_bytes=spec_bytes,
         key=key,
     )
-    if level is Level.SUBMITTED:  # a child has the version of its parent
+    if level is Level.SUBMITTED:  # a child uses the version of its parent
         job = with_spec(job, bound(state, spec))
     job = with_delay(job, state)
     add_job(draft, job)
@@ -194,7 +195,7 @@ def add_job(draft: Draft, job: Job, kind: JobEventKind = "submitted") -> None:
     for group in new_groups(job):
         draft.groups[job.uid, group.name] = group
         if not group.count:
-            draft.touched[job.uid] = None  # an empty group has ended, and perhaps the job
+            draft.touched[job.uid] = None  # an empty group ends immediately, which may end the job
 
 
 def release_jobs(draft: Draft, command: ReleaseJobs) -> None:
@@ -212,12 +213,13 @@ def release_jobs(draft: Draft, command: ReleaseJobs) -> None:
         draft.jobs[job.id] = job
         for group in state.groups_of(job):
             draft.groups[uid, group.name] = group  # `use_limits` then defines the limits that only this job has
-        expire_job(draft, ExpireJob(uid))  # when many jobs expire together, the leader is behind with them
+        expire_job(draft, ExpireJob(uid))  # the leader may lag behind when many jobs expire at once
 
 
 def cancel_job(draft: Draft, command: CancelJob) -> None:
     """Cancel waiting tasks now. Running tasks end when their executor reports it, or is lost."""
-    if not command.if_orphan or command.uid in draft.state.orphans:  # else its parent was retried meanwhile
+    # otherwise the parent was retried in the meantime
+    if not command.if_orphan or command.uid in draft.state.orphans:
         cancel(draft, find_job(draft.state, command.job_id, command.uid), command.reason, force=command.force)
 
 
@@ -227,7 +229,7 @@ def cancel(draft: Draft, job: Job, reason: str = "", *, force: bool = False) -> 
     Without `force`, a workflow that has started stays open to clean up, and `settle` stops its steps.
     """
     state, jobs = draft.state, [job]
-    for one in jobs:  # it grows
+    for one in jobs:  # the list grows during the loop
         if one.closed or job_state(one, state.groups_of(one)) in JOB_TERMINAL or (one.cancel_order and not force):
             continue
         draft.add_event(one.uid, JobEvent("canceling", reason))
@@ -288,7 +290,7 @@ def delete_job(draft: Draft, command: DeleteJob) -> None:
     job = find_job(draft.state, command.job_id, command.uid)
     status = job_state(job, draft.state.groups_of(job))
     if status not in JOB_TERMINAL:
-        raise FailedPrecondition(f"job {job.id} is {status}; cancel it, then delete it when it has ended")
+        raise FailedPrecondition(f"job {job.id} is {status}; cancel it, then delete it after it has ended")
     check_deletions(draft.state, 1)
     draft.deleted_jobs.append(job)
 
@@ -334,7 +336,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     if kept is None:
         return  # the result is in the row itself
     if kept.is_blob and not command.is_retry:
-        return  # a task with a durable result never runs again by itself
+        return  # a task with a durable result is never rerun automatically
     alive = executor is not None and executor.alive and executor.incarnation == row.incarnation
     if not command.missing and (alive or kept.url or kept.is_blob):
         return  # the result can still be fetched
@@ -350,7 +352,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
 
 
 def may_rerun(job: Job, command: RerunLost) -> bool:
-    """Whether a lost result can change the job. The outcome of an ended job is final, whoever reads its results."""
+    """Whether a lost result may change the job. Merely reading results never changes the outcome of an ended job."""
     return not job.closed and (command.is_retry or not job.ended_at_ms)
 
 
@@ -361,7 +363,7 @@ def runs_again(state: Tables, command: RerunLost) -> bool:
 
 
 def _lost_bits(row: ResultRow) -> int:
-    """Return a bit set of the results of a row that were lost with its executor and whose tasks do not run again
+    """Return a bit set of the results in a row that were lost with their executor, and are not being recomputed
     yet."""
     if row.outcome != "succeeded" or not row.results:
         return 0
@@ -373,7 +375,7 @@ def _lost_bits(row: ResultRow) -> int:
 
 
 def _locations(row: ResultRow) -> list[KeptResult | None]:
-    """Return where each result of a row is; None: in the row itself.
+    """Return the location of each result of a row, or None for a result that is stored in the row itself.
 
     Does not use `decode_results`: the leader has checked the results, with limits that may differ between releases.
     """
@@ -381,7 +383,7 @@ def _locations(row: ResultRow) -> list[KeptResult | None]:
 
 
 def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
-    """Rerun the tasks of a result row whose bits are set. They had succeeded."""
+    """Rerun the succeeded tasks of a result row that `bits` selects."""
     row = draft.results.get((job.uid, number)) or draft.state.results[job.uid, number]
     key = (job.uid, row.group)
     group = draft.group(key)
@@ -419,7 +421,7 @@ def close_job(draft: Draft, job: Job) -> None:
         _log_canceled_tasks(draft, group, job.failure)
         draft.groups[key] = replace(group, closed=True)
         draft.closed.append(key)
-    # retries that this command has drafted; others are deleted when it is committed
+    # delete the retries that this command has drafted; `commit` deletes the stored ones
     draft.retries = {key: retry for key, retry in draft.retries.items() if key[0] != job.uid}
     draft.touched[job.uid] = None
 

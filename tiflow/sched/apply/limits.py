@@ -1,8 +1,8 @@
 """The definitions of limits, and the record of their starts. `tasks.place_tasks` enforces them.
 
-Three sources give a limit its values. `SetLimit` wins over everything, until it is reset. Otherwise the apps that
-declare the limit decide, and they must agree. If no app declares it, the newest job or group that uses it decides.
-Only `SetLimit` pauses or resumes a limit.
+A limit takes its values from one of three sources. `SetLimit` overrides everything else until it is reset. Otherwise
+the values come from the apps that declare the limit, which must agree. If no app declares it, they come from the
+newest job or group that uses it. Only `SetLimit` can pause or resume a limit.
 """
 
 from bisect import bisect_left
@@ -25,13 +25,13 @@ from tiflow.spec.model import GroupSpec, Millis
 from tiflow.spec.steps import Need
 
 USED_STEP_MS = 60_000  #: precision of `Limit.used_at_ms`, so that few submissions write the limit
-KEY_NAMES_KEPT = 16  #: a limit with this many is treated as if one were secret; a part of the format
+KEY_NAMES_KEPT = 16  #: a limit with this many key names is treated as if one of them were secret; part of the format
 SWEPT_MAX = 2_000  #: rows of each table that one command deletes
 
 
 def define_limits(draft: Draft, project: str, app: str, specs: Iterable[LimitSpec]) -> None:
-    """Make these the limits that an app declares. A limit that it no longer declares keeps its values while it is
-    used, so that the calls that wait for it do not all start at once.
+    """Replace the limits that an app declares. A limit that the app no longer declares keeps its values while it is
+    in use, so that the calls that wait for it do not all start at once.
 
     Raises:
         FailedPrecondition: Another app declares one of them differently, or its keys cannot change now.
@@ -105,8 +105,8 @@ def check_limits(state: Tables, job_id: str, project: str, groups: Iterable[Grou
         other = defined.get(id, spec)
         if bool(other.key) != bool(spec.key) or not (spec.is_reference or _values(other) == _values(spec)):
             raise FailedPrecondition(
-                f"limit {spec.name}: the job has it with {_describe(spec)}, and with {_describe(other)}; define it "
-                "once, or use two names"
+                f"limit {spec.name}: the job defines it both with {_describe(spec)} and with {_describe(other)}; "
+                "define it once, or use two names"
             )
     _check_count(state, project, defined)
 
@@ -128,7 +128,8 @@ def use_limits(draft: Draft) -> None:
 
 
 def _use_limit(draft: Draft, id: str, spec: LimitSpec, *, is_new: bool, show_values: bool) -> None:
-    """An old job that runs again does not bring back its values, unless the limit is gone."""
+    """Record the use of a limit. Rerunning an old job does not restore its values, unless the limit no longer
+    exists."""
     state = draft.state
     old = draft.limits.get(id) or state.limits.get(id)
     limit = old or Limit(id, spec)
@@ -143,9 +144,9 @@ def _use_limit(draft: Draft, id: str, spec: LimitSpec, *, is_new: bool, show_val
 
 
 def check_not_held(state: Tables, project: str, group: GroupSpec, held: Collection[Bucket]) -> None:
-    """Raise FailedPrecondition if a task of a new group needs a bucket that the callers who wait for it hold.
+    """Raise FailedPrecondition if a task of a new group needs a bucket that its waiting callers hold.
 
-    A rate cannot cause a deadlock, because its window passes whatever the callers do."""
+    A rate cannot cause a deadlock, because its window moves on regardless of the callers."""
     for use in group.limits:
         id = limit_id(project, use.limit.name)
         limit = state.limits.get(id)
@@ -220,8 +221,8 @@ def idle_buckets(state: Tables, now_ms: Millis) -> Iterator[Bucket]:
 
 
 def unused_limits(state: Tables, now_ms: Millis) -> Iterator[str]:
-    """Yield the ids of the limits that nothing uses, declares or overrides. The limits of scripts stay for a while,
-    so that users can list and pause them between two calls. O(limits)."""
+    """Yield the ids of the limits that nothing uses, declares or overrides. Limits defined by scripts are kept for a
+    while, so that users can list and pause them between two calls. O(limits)."""
     index, bounds = state.limit_index, state.bounds
     for id, limit in state.limits.items():
         if id in index.usage or limit.apps or limit.is_set:
@@ -233,7 +234,7 @@ def unused_limits(state: Tables, now_ms: Millis) -> Iterator[str]:
 
 
 def _is_fixed(state: Tables, limit: Limit) -> bool:
-    """Whether a job cannot add keys to the limit or remove them."""
+    """Whether jobs are not allowed to change the limit from keyed to unkeyed, or back."""
     return bool(limit.apps) or state.limit_index.usage_of(limit.id).is_used
 
 
@@ -264,7 +265,8 @@ def _not_found(name: str) -> NotFound:
 
 
 def _values(spec: LimitSpec) -> tuple[object, ...]:
-    """Return what two definitions must agree on. Functions may have different names for the argument with the key."""
+    """Return the values on which two definitions must agree. The name of the key argument may differ between
+    functions."""
     return spec.concurrency, spec.rate, bool(spec.key)
 
 

@@ -152,7 +152,7 @@ from tiflow.sched.state.model import Mark
 from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.record import clear_newer_fields
 
-MARKS_MAX = 100  #: a part of the format: marks are in the state
+MARKS_MAX = 100  #: part of the format, because marks are stored in the state
 
 Handler: TypeAlias = Callable[[Draft, Any], Any]
 
@@ -166,8 +166,8 @@ class Reply(Struct, frozen=True):
 
 
 class UnreadableEntry(Exception):
-    """An entry or a snapshot was written by a newer release. The process must stop: if it skipped an entry, its state
-    would differ from that of the other masters."""
+    """An entry or a snapshot was written by a newer release. The process must stop, because skipping an entry would
+    make its state diverge from the other masters."""
 
 
 class Machine:
@@ -177,8 +177,9 @@ class Machine:
         state: Read-only. Do not store a reference to it, because `restore` replaces it.
         on_archived: Receives each change to the archive of the masters, with its number.
         on_changed: Receives the uid of each job that a command has changed or removed, perhaps several times.
-        before_commit: Receive the changes of each accepted command before they are written. They must only read.
-        on_restored: Are called when a snapshot has replaced the state.
+        before_commit: Callbacks that receive the changes of each accepted command before they are written. They must
+        not modify anything.
+        on_restored: Callbacks that run after a snapshot has replaced the state.
     """
 
     def __init__(self) -> None:
@@ -212,7 +213,7 @@ class Machine:
         return encode_state(self.state)
 
     def restore(self, data: bytes) -> None:
-        """Replace the state by one that `snapshot` encoded.
+        """Replace the state with a snapshot that `snapshot` encoded.
 
         Raises:
             UnreadableEntry: The snapshot is damaged or was written by a newer release. The state is unchanged.

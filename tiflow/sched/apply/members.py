@@ -1,8 +1,8 @@
 """Framework jobs: a job master, itself a task, requests workers while the job runs, and the job ends with it.
 
-Only requests of the current attempt of the job master are accepted (`_check_attempt`). An older attempt may still
-run on an executor that cannot be reached; its requests are rejected. Workers do not depend on the attempt that
-started them, so they continue under a new one.
+Only requests from the current attempt of the job master are accepted (`_check_attempt`). An older attempt may still
+be running on an unreachable executor, and its requests are rejected. Workers do not depend on the attempt that
+started them, so they keep running under a new attempt.
 """
 
 from msgspec.structs import replace
@@ -25,7 +25,9 @@ def start_workers(draft: Draft, command: StartWorkers) -> Job:
     state, spec = draft.state, command.group
     job = _check_attempt(state, command.uid, command.attempt)
     if not job.takes_groups:
-        raise FailedPrecondition(f"job {job.id} takes no more workers: it is {job_state(job, state.groups_of(job))}")
+        raise FailedPrecondition(
+            f"job {job.id} accepts no more workers: it is {job_state(job, state.groups_of(job))}"
+        )
     known = state.groups.get((job.uid, spec.name))
     if known is None:
         job = insert_group(draft, job, spec, command.spec_bytes)
@@ -34,10 +36,11 @@ def start_workers(draft: Draft, command: StartWorkers) -> Job:
             draft.groups[key] = replace(draft.groups[key], cursor=spec.count, attempts=job.removed_attempt)
             draft.retries[(*key, 0)] = Retry(0, job.removed_attempt + 1, state.now_ms, stop=spec.count)
         return job
-    # masters fill the gaps of a retry policy from their settings, which may have changed since
+    # masters fill in a retry policy with defaults from their settings, which may have changed since
     if known.spec is None or replace(known.spec, retry=spec.retry) != spec:
         raise AlreadyExists(
-            f"workers {spec.name} of job {job.id} already exist with another spec; use another name, or forget these"
+            f"workers {spec.name} of job {job.id} already exist with a different spec; use another name, or "
+            "forget the existing workers"
         )
     return job
 
@@ -47,7 +50,9 @@ def stop_workers(draft: Draft, command: StopWorkers) -> bool:
     job = _check_attempt(draft.state, command.uid, command.attempt)
     key = (job.uid, command.group)
     if command.group == MASTER_GROUP:
-        raise InvalidArgument(f"group: {MASTER_GROUP} is the job master, which ends when it returns; name workers")
+        raise InvalidArgument(
+            f"group: {MASTER_GROUP} is the job master, which ends when it returns; specify a group of workers"
+        )
     revoke(draft, key, command.start, command.stop, force=True)
     if command.forget:
         dropped = _remove_ended(draft, job, command.group)
@@ -57,7 +62,7 @@ def stop_workers(draft: Draft, command: StopWorkers) -> bool:
 
 
 def _remove_ended(draft: Draft, job: Job, name: str) -> Job:
-    """Remove a group of workers if it has ended. Return the job, which is not drafted."""
+    """Remove a group of workers if it has ended. Return the updated job, which the caller must write to the draft."""
     dropped = drop_groups(draft, job, (name,))
     if dropped is job:
         return job
@@ -80,10 +85,10 @@ def ask_once(draft: Draft, command: AskOnce) -> Job | bool | None:
 
 
 def update_job(draft: Draft, command: UpdateJob) -> Job:
-    """Replace the spec of a job master. If it waits after a failure, it starts now. Return the job.
+    """Replace the spec of a job master, and return the job. A job master in back-off starts now.
 
-    If the job stands still, its unfinished workers are removed, and the job master declares them again. Otherwise
-    they would start with their old configs when the job continues.
+    If the job is paused or closed, its unfinished workers are removed, and the job master declares them again.
+    Otherwise they would start with their old configs when the job continues.
     """
     state, job = draft.state, _framework_job(draft.state, command.uid)
     if job.spec.groups == (command.master,):
@@ -93,7 +98,7 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
     stands_still = job.paused or job.closed
     if stands_still and job.uid in state.of_job:
         raise FailedPrecondition(
-            f"job {job.id} is {job_state(job, state.groups_of(job))}; update it when it has stopped"
+            f"job {job.id} is {job_state(job, state.groups_of(job))}; update it after it has stopped"
         )
     check_quota(state, job.spec.project, Need(command.spec_bytes - job.spec_bytes), Level.SUBMITTED)
     retry = draft.retry((job.uid, MASTER_GROUP), 0)
@@ -111,7 +116,7 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
 
 
 def end_with_master(draft: Draft, job: Job) -> Job:
-    """End a framework job or a workflow that is not closed if its job master has ended. Return the job."""
+    """End a framework job or workflow if its job master has ended, and return the job. It must not be closed."""
     master = draft.group((job.uid, MASTER_GROUP))
     assert master is not None, f"job {job.id} has no job master"
     if master.succeeded:
@@ -129,7 +134,7 @@ def end_with_master(draft: Draft, job: Job) -> Job:
 
 
 def _error(draft: Draft, job: Job) -> str:
-    """Return the error of the job master, which failed by this command."""
+    """Return the error of a job master that has failed in this command."""
     rows = (row for (uid, _), row in draft.results.items() if row and uid == job.uid and row.group == MASTER_GROUP)
     return next((row.error for row in rows), "")
 

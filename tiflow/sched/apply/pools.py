@@ -38,7 +38,7 @@ def append_calls(draft: Draft, command: AppendCalls) -> Job:
         return job
     group = draft.group((job.uid, command.group))
     if group is None or group.spec is None or not group.spec.can_grow or command.group in command.drop:
-        raise FailedPrecondition(f"group {command.group} of job {job.id} takes no further calls; add a group")
+        raise FailedPrecondition(f"group {command.group} of job {job.id} accepts no more calls; add a group")
     block = join_blocks(group.spec.items[0], command.items)
     count = items_in(block)
     bounds = draft.state.bounds
@@ -55,7 +55,7 @@ def append_calls(draft: Draft, command: AppendCalls) -> Job:
 
 
 def _open_job(state: Tables, uid: int, number: int) -> Job:
-    """Return a job that can take the addition with this number, or that has taken it already."""
+    """Return a job that can accept the addition with this number, or that has already accepted it."""
     job = state.job_of(uid)
     if job is None:
         raise NotFound(f"job with uid {uid} not found")
@@ -64,7 +64,7 @@ def _open_job(state: Tables, uid: int, number: int) -> Job:
         return job
     if not job.takes_groups:
         status = job_state(job, state.groups_of(job))
-        message = f"job {job.id} takes no more groups: it is {status}"
+        message = f"job {job.id} accepts no more groups: it is {status}"
         if job.failure:
             message += f" ({job.failure})"
         raise FailedPrecondition(message)
@@ -77,7 +77,7 @@ def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int, level
     """Add a group with an unused name to an open job. Return the job.
 
     Raises:
-        ResourceExhausted: A limit of the job or a quota of the project, would be exceeded.
+        ResourceExhausted: A limit of the job or a quota of the project would be exceeded.
     """
     position = len(job.spec.groups) + job.added
     job = _grow(draft, job, groups=1, tasks=spec.count, spec_bytes=spec_bytes, level=level)
@@ -127,7 +127,7 @@ def close_groups(draft: Draft, command: CloseGroups) -> bool:
 
 
 def cancel_tasks(draft: Draft, command: CancelTasks) -> tuple[tuple[int, int], ...]:
-    """Cancel tasks. Return the ranges of the waiting ones."""
+    """Cancel tasks. Return the ranges of the canceled tasks that were waiting."""
     job = draft.state.job_of(command.uid)
     if job is None:
         return ()
@@ -152,8 +152,8 @@ def revoked_ranges(state: Tables, key: GroupKey, start: int, stop: int) -> tuple
 
 
 def revoke(draft: Draft, key: GroupKey, start: int, stop: int, *, force: bool) -> tuple[tuple[int, int], ...]:
-    """Cancel the waiting tasks in [start, stop) of a group, and with `force` also the running ones. Return the ranges
-    of the waiting ones."""
+    """Cancel the waiting tasks in [start, stop) of a group, and with `force` the running tasks, too. Return the
+    ranges of the waiting tasks."""
     group = draft.group(key)
     if group is None:
         return ()
@@ -226,7 +226,8 @@ def _revoke_running(draft: Draft, key: GroupKey, start: int, stop: int) -> None:
 
 
 def drop_groups(draft: Draft, job: Job, names: tuple[str, ...]) -> Job:
-    """Delete those of the named groups that were added and have ended. Return the job, which is not drafted."""
+    """Delete each named group that was added to the job and has ended. Return the updated job, which the caller must
+    write to the draft."""
     for name in names:
         group = draft.group((job.uid, name))
         if group is None or group.spec is None or group.running or group.waiting:

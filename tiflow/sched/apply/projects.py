@@ -55,11 +55,11 @@ def _begin_deletion(draft: Draft, name: str) -> None:
     state, access = draft.state, draft.access
     if live := state.usage_of(name).jobs:
         raise FailedPrecondition(
-            f"project {name} has {live} jobs that have not ended; cancel them first, with "
-            f"`tiflow job cancel --all --project {name}`, and notifications with `--type notification` as well"
+            f"project {name} has {live} unfinished jobs; cancel them first with "
+            f"`tiflow job cancel --all --project {name}` (add `--type notification` for notifications)"
         )
     if name not in access.deleted_projects and len(access.deleted_projects) >= state.bounds.revoked_names_max:
-        raise ResourceExhausted(f"at most {state.bounds.revoked_names_max} names of projects can be deleted")
+        raise ResourceExhausted(f"at most {state.bounds.revoked_names_max} project names can be deleted")
     draft.projects[name] = None
     draft.schedules.update((key, None) for key, one in state.schedules.items() if one.spec.project == name)
     draft.limits.update((id, None) for id, limit in state.limits.items() if limit.project == name)
@@ -84,19 +84,19 @@ def _without_project(token: AccessToken, project: str, wall_ms: Millis) -> Acces
         return token
     if others := tuple(one for one in token.projects if one != project):
         return replace(token, projects=others)
-    # it keeps its project, because a token without projects has all of them
+    # the token keeps its project, because a token without projects has access to all projects
     return replace(token, revoked_at_ms=token.revoked_at_ms or wall_ms, is_deleted=True)
 
 
 def check_not_deleted(state: Tables, project: str) -> None:
-    """Raise NotFound for a deleted project. A request that was under way during the deletion must not leave
-    anything to the next project with this name."""
+    """Raise NotFound for a deleted project. A request that was in flight during the deletion must not leave records
+    behind for the next project with this name."""
     if project in state.access.deleted_projects and project not in state.projects:
         raise NotFound(f"project {project} not found, because it was deleted")
 
 
 def check_rows_fit(draft: Draft, job: Job) -> None:
-    """Raise QuotaExceeded if there is no room for the rows with which a request has marked some tasks of a job."""
+    """Raise QuotaExceeded if the project has no room for the `Ended` and `Retry` rows that this request adds."""
     chunks = sum(key not in draft.state.ended for key in draft.ended)
     retries = sum(-1 if row is None else 1 for row in draft.retries.values())
     check_quota(draft.state, job.spec.project, Need(CHUNK_BYTES * chunks + ROW_BYTES * retries), Level.DONE)

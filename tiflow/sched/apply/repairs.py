@@ -1,8 +1,8 @@
 """Retries and upgrades of workflows, which may move a run and its children to the current version of their app.
 
 Both have three stages. The leader makes a `Plan`, executors check it (`master.api.repairs`), and a command carries it
-out. The command makes the plan again, and is refused unless that plan has the digest of the checked one.
-Decision 76 has the reasons.
+out. The command recomputes the plan, and is rejected unless the digest matches the plan that was checked. Decision 76
+has the reasons.
 """
 
 from typing import NamedTuple
@@ -47,8 +47,8 @@ class Move(NamedTuple):
         return self.spec is not self.job.spec
 
     def digest(self, state: Tables) -> str:
-        """Identify the code and the steps that a check compares. Only a repair lowers the order of a job's steps,
-        and each repair has another token."""
+        """Return a digest of the code and the steps that a check compares. Only a repair can lower the `order` of a
+        job's steps, and each repair has a different token."""
         job = self.job
         history = (job.uid, job.retry_token, job.ended_at_ms, state.steps.of(job.uid).order)
         return derive_key(job.key, *history, self.from_step, _code_id(self.spec))
@@ -65,14 +65,15 @@ def _code_id(spec: JobSpec) -> str:
 
 
 def plan_digest(state: Tables, plan: Plan) -> str:
-    """Return what a command must have as `checked`; "" if no recorded step meets other code."""
+    """Return the value that a command must carry in `checked`, or "" if no recorded step would be replayed with
+    different code."""
     if not any(move.changes_version and state.steps.of(move.job.uid).steps for move in plan):
         return ""
     return derive_key("", *(move.digest(state) for move in plan))
 
 
 def compared_steps(state: Tables, job: Job, from_step: int) -> list[Step]:
-    """Return the steps that the code must fit, by their order. A child that continues keeps its step."""
+    """Return the steps that the code must match, sorted by `order`. A child that continues keeps its step."""
     steps = state.steps.of(job.uid).steps.copy()
     if job.ended_at_ms:
         for step in repeated_steps(state, job.uid, from_step):
@@ -87,8 +88,8 @@ def _check_is_root(state: Tables, job: Job, verb: str) -> None:
     if job.parent is None:
         return
     if parent := state.job_of(job.parent[0]):
-        raise FailedPrecondition(f"job {job.id} is a step of job {parent.id}; {verb} that")
-    raise FailedPrecondition(f"job {job.id} is a step of another; {verb} that")
+        raise FailedPrecondition(f"job {job.id} is a step of job {parent.id}; {verb} that job instead")
+    raise FailedPrecondition(f"job {job.id} is a step of another job; {verb} that job instead")
 
 
 def _current_spec(state: Tables, job: Job) -> JobSpec:
@@ -99,7 +100,8 @@ def _current_spec(state: Tables, job: Job) -> JobSpec:
 
 
 def _child_move(state: Tables, child: Job, parent: Move) -> Move:
-    """A child that had ended when its parent last moved has an older version than the parent."""
+    """Return how a child continues. A child that had already ended when its parent last changed version is still on
+    an older version."""
     if _code_id(child.spec) == _code_id(parent.spec):
         return Move(child, child.spec)
     work = child.spec.groups[0].work
@@ -126,7 +128,7 @@ def _require_check(state: Tables, plan: Plan, checked: str) -> None:
 
 
 def end_check(draft: Draft, job: Job) -> Job:
-    """Cancel a check whose process has recorded its verdict and left, because its function may never return."""
+    """Cancel a check whose process has recorded its verdict and exited, because its function may never return."""
     if job.spec.groups[0].checks and draft.step(job.uid, 1) and not draft.groups_of(job)[0].running:
         close_job(draft, replace(job, cancel_requested=True))
         return draft.jobs[job.id]
@@ -139,7 +141,7 @@ def end_check(draft: Draft, job: Job) -> Job:
 def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
     """Raises FailedPrecondition or ResourceExhausted if the job cannot be retried in this way."""
     if command.group or command.tasks:
-        raise FailedPrecondition(f"job {job.id} can only continue as a whole; name no group and no tasks")
+        raise FailedPrecondition(f"job {job.id} can only continue as a whole; do not specify a group or tasks")
     _check_is_root(state, job, "retry")
     if job.done:
         raise FailedPrecondition(f"job {job.id} has finished; submit it again")
@@ -148,17 +150,17 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
     if undone and (first is None or first.spec.is_cleanup):
         raise FailedPrecondition(
             f"job {job.id} was canceled, and has begun to undo its work at step {undone.spec.number} "
-            f"({undone.spec.line}); start a new job, or name the first step that it has undone with --from STEP"
+            f"({undone.spec.line}); start a new job, or specify the first undone step with --from STEP"
         )
     check_may_resume(state, job)
     check_may_run_again(state, job)
     spec = job.spec
-    is_pinned = command.same_version and job.started_at_ms  # a job gets its version when it starts
+    is_pinned = command.same_version and job.started_at_ms  # a job is pinned to a version when it starts
     keeps_code = is_pinned or not version_of(spec)
     if not keeps_code:
         spec = _current_spec(state, job)
     plan = [Move(job, spec, command.from_step)]
-    for move in plan:  # it grows
+    for move in plan:  # the list grows during the loop
         for child in continued_children(state, move.job, move.from_step):
             if keeps_code:
                 plan.append(Move(child, child.spec))
@@ -171,7 +173,9 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
 
 def _check_can_repeat(state: Tables, job: Job, from_step: int) -> None:
     if len(job.renewals) + len(renewed_keys(state, job.uid, from_step)) > RENEWALS_MAX:
-        raise ResourceExhausted(f"job {job.id} cannot give so many different steps new keys; submit it again")
+        raise ResourceExhausted(
+            f"job {job.id} cannot repeat more than {RENEWALS_MAX} different steps with new keys; submit it again"
+        )
     for number, step in revived_steps(state, job.uid, from_step).items():
         if step.child_uid:
             raise FailedPrecondition(
@@ -183,7 +187,9 @@ def _check_can_repeat(state: Tables, job: Job, from_step: int) -> None:
             continue
         child = state.job_of(step.child_uid)
         if child is not None and not child.ended_at_ms:
-            raise FailedPrecondition(f"job {child.id} has not ended; retry job {job.id} when it has")
+            raise FailedPrecondition(
+                f"job {child.id} has not ended; wait for it to end before you retry job {job.id}"
+            )
         exists = step.child_id in state.jobs or step.child_id in state.archived_jobs.uids
         if exists and not step.child_id.endswith(step.spec.child_id(job.key)):
             raise FailedPrecondition(
@@ -223,11 +229,12 @@ def plan_upgrade(state: Tables, job: Job) -> Plan:
     plan = [Move(job, _current_spec(state, job))]
     if not plan[0].changes_version:
         return plan
-    for move in plan:  # it grows
+    for move in plan:  # the list grows during the loop
         # a process could still record steps of the old code
         if move.job.uid in state.of_job or state.steps.of(move.job.uid).end:
             raise FailedPrecondition(
-                f"job {move.job.id} is running; upgrade job {job.id} when it waits, or pause the running job first"
+                f"job {move.job.id} is running; upgrade job {job.id} while it is waiting, or pause the running job "
+                "first"
             )
         children = (state.job_of(step.child_uid) for step in state.steps.of(move.job.uid).open_steps())
         active = (child for child in children if child and not (child.closed or child.cancel_order))
@@ -245,8 +252,8 @@ def upgrade_job(draft: Draft, command: UpgradeJob) -> None:
 
 
 def _upgrade(draft: Draft, move: Move, token: str) -> None:
-    """Calls that wait in tasks of their own have the old function and options. So they are deleted, and the job is
-    woken to begin them again."""
+    """Upgrade one job. Calls that wait as separate tasks refer to the old function and options, so they are deleted,
+    and the job is woken to start them again."""
     state, job = draft.state, _moved(draft, move)
     master, *groups = state.groups_of(job)
     if job.started_at_ms:  # it holds its limits from its start to its end

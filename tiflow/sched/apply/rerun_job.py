@@ -1,7 +1,7 @@
 """The handler that runs an ended job again, except for the tasks that have succeeded.
 
 An ended framework job continues: its job master and its workers start new attempts, which load the checkpoints of the
-earlier ones. Workers that have succeeded, or that the job master had stopped, do not run again.
+earlier attempts. Workers that have succeeded, or that the job master had stopped, do not run again.
 """
 
 from bisect import bisect_right
@@ -59,7 +59,8 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     is_partial = command.tasks or any(one.failed and command.group not in ("", one.name) for one in groups)
     draft.retried = 0 if is_partial else job.uid
     for group in groups:
-        waits = group.held or group.was_skipped  # its dependencies are checked again, even if other tasks are named
+        # its dependencies are checked again, even if the command selects other tasks
+        waits = group.held or group.was_skipped
         named = command.group in ("", group.name)
         ranges = command.tasks if named else ()
         if waits or (named and (not command.tasks or group_spec(job, group).gang)):
@@ -83,7 +84,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
 
 
 def _start_waiting(draft: Draft, job: Job, groups: Sequence[Group], command: RetryTasks) -> Job:
-    """Let the selected members of a running job that wait after a failure start now, as after their first failure."""
+    """End the back-off of the selected members of a running job, and reset their failure counts."""
     ranges = bitsets.merged(command.tasks)
     for group in groups:
         if command.group not in ("", group.name):
@@ -112,7 +113,7 @@ def _check_selection(job: Job, groups: Sequence[Group], command: RetryTasks) -> 
     if not found:
         raise InvalidArgument(f"group {command.group[:140]} of job {job.id} not found; its groups are {names}")
     if command.tasks and len(found) > 1:
-        raise InvalidArgument(f"group: is missing; name the group of the tasks: {names}")
+        raise InvalidArgument(f"group: is required; specify which group the tasks belong to: {names}")
     for start, stop in command.tasks:
         if not 0 <= start < stop <= found[0].count:
             shown = f"task = {start}" if stop == start + 1 else f"tasks = {start} to {stop - 1}"
@@ -127,12 +128,14 @@ def _check_ended(job: Job, groups: Sequence[Group], command: RetryTasks, failed_
         )
     status = job_state(job, groups)
     if status not in JOB_TERMINAL:
-        raise FailedPrecondition(f"job {job.id} is {status}; retry it when it has ended")
+        raise FailedPrecondition(f"job {job.id} is {status}; retry it after it has ended")
     _check_selection(job, groups, command)
     if job.spec.framework and any(group.name == MASTER_GROUP and group.succeeded for group in groups):
         raise FailedPrecondition(f"job {job.id}: its job master has finished; submit it again")
     if job.spec.framework and command.group:
-        raise FailedPrecondition(f"job {job.id} has ended, so it can only continue as a whole; name no member")
+        raise FailedPrecondition(
+            f"job {job.id} has ended, so it can only continue as a whole; do not specify a member"
+        )
     failed = sum(group.failed for group in groups)
     if failed > failed_max:
         raise ResourceExhausted(
@@ -141,9 +144,11 @@ def _check_ended(job: Job, groups: Sequence[Group], command: RetryTasks, failed_
 
 
 def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *, without_stopped: bool) -> Group:
-    """Make the tasks in `ranges` that have not succeeded wait again; other canceled tasks remain canceled. All get
-    the same attempt number, which is higher than any in the group so far, and so fences the older attempts.
-    `without_stopped`: tasks that were canceled before the job ended remain canceled, too."""
+    """Requeue the tasks in `ranges` that have not succeeded. Canceled tasks outside `ranges` remain canceled.
+
+    All requeued tasks get the same attempt number, which is higher than any in the group so far, and thus fences the
+    older attempts. With `without_stopped`, tasks that were canceled before the job ended also remain canceled.
+    """
     key, now_ms = (group.uid, group.name), draft.state.now_ms
     failed = canceled = 0
     ranges = bitsets.merged(ranges)  # so that each chunk only reads its own ranges
@@ -175,8 +180,8 @@ def _bits(ranges: Sequence[tuple[int, int]], first: int) -> int:
 
 
 def _drop_failed_rows(draft: Draft, job: Job, group: Group) -> Job:
-    """Remove failed tasks that run again from the result rows, so that readers see only the newest outcome of a task.
-    Return the job, which is not drafted."""
+    """Remove the result rows of failed tasks that will run again, so that readers see only the newest outcome of a
+    task. Return the updated job, which the caller must write to the draft."""
     key, state = (job.uid, group.name), draft.state
     for number, row in state.results.of_group(*key, failed_only=True):
         left, tasks = failed_bits(draft.chunk, key, row.start, row.stop), row.stop - row.start

@@ -1,7 +1,7 @@
-"""Handlers for schedules, which start a job periodically, exactly once for each time.
+"""Handlers for schedules, which start a job exactly once for each scheduled time.
 
 The leader computes the times (`tiflow.spec.cron`) and sends them in its commands. The handlers compare them with the
-time that the schedule waits for, so each time is handled once, even if the leader changes or repeats a command.
+time that the schedule is waiting for, so each time is handled once, even if the leader changes or repeats a command.
 """
 
 from msgspec.structs import replace
@@ -34,12 +34,13 @@ from tiflow.spec.steps import Need
 # These numbers are a part of the format.
 PERIODS_MAX = 20  #: in `Schedule.handled_ms`
 HISTORY_MAX = 200  #: periods in `Schedule.history`
-STUCK_TIMES, STUCK_MS = 10, 3_600_000  #: a run is stuck when it has blocked so many times, or the times of this span
+#: a run counts as stuck once it has blocked this many scheduled times, or all times in this span
+STUCK_TIMES, STUCK_MS = 10, 3_600_000
 BACKFILL_RETRY_MS = 10_000
 
 
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
-    """Create a schedule. Return it, or the one that was created before with the same token."""
+    """Create a schedule. Return the new schedule, or the schedule that was created earlier with the same token."""
     state = draft.state
     check_not_deleted(state, command.spec.project)
     known = state.schedules.get(command.name)
@@ -86,7 +87,7 @@ def write_schedule(draft: Draft, command: PutSchedule, app: str = "") -> Schedul
         app=app,
     )
     if known is not None:
-        # the last period ends with the next time of the old cron line, which may be much later than that of the new
+        # the last period ends at the next time of the old cron line, which may be much later than the new line's
         handled_ms = ((0, min(known.last_at_ms, state.wall_ms) + 1),)
         fields = (
             "created_at_ms",
@@ -151,7 +152,7 @@ def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
 
 
 def resume_run(draft: Draft, job: Job) -> None:
-    """Apply `overlap` to the retry of an ended job that is a run, and make its schedule list the run again."""
+    """Apply `overlap` when an ended run is retried, and add the run to its schedule's list again."""
     schedule = _schedule_of_run(draft, job)
     if schedule is not None:
         _check_retry(draft.state, schedule, job)
@@ -166,7 +167,8 @@ def check_may_resume(state: Tables, job: Job) -> None:
 
 
 def _check_retry(state: Tables, schedule: Schedule, job: Job) -> None:
-    has_succeeded = job_state(job, state.groups_of(job)) is JobState.SUCCEEDED  # it gets a better error elsewhere
+    # such a job is rejected elsewhere, with a better error
+    has_succeeded = job_state(job, state.groups_of(job)) is JobState.SUCCEEDED
     other = other_run_for(state, schedule, time_of(job))
     if other and not has_succeeded:
         raise FailedPrecondition(
@@ -176,7 +178,8 @@ def _check_retry(state: Tables, schedule: Schedule, job: Job) -> None:
 
 
 def other_run_for(state: Tables, schedule: Schedule, at_ms: Millis) -> str:
-    """Say whether a run has done the work of a time, or is doing it; "" if none has, or if the time is 0."""
+    """Describe the run that has handled a scheduled time, or is handling it. Return "" if there is none, or if the
+    time is 0."""
     if not at_ms:
         return ""
     for run in active_runs(state, schedule):
@@ -200,8 +203,8 @@ def _check_overlap(state: Tables, schedule: Schedule, *, is_retry: bool = False)
 
 
 def _make_room(draft: Draft, schedule: Schedule, job: Job) -> Job:
-    """Apply `overlap` for a new run, and return the run. It is delayed while a workflow that it replaces cleans up,
-    because the cleanup could undo its work."""
+    """Apply `overlap` for a new run, and return the run. If the run replaces a workflow, it is delayed until that
+    workflow has cleaned up, because the cleanup could undo the new run's work."""
     state = draft.state
     _check_overlap(state, schedule)
     if schedule.overlap == "replace":
@@ -221,7 +224,7 @@ def _cleanup_ms(draft: Draft, schedule: Schedule) -> Millis:
 
 
 def _end_delays(draft: Draft, schedule: Schedule) -> None:
-    """Let the run start that `_make_room` has delayed."""
+    """Start the run that `_make_room` has delayed."""
     for run in filter(None, map(draft.job, schedule.runs)):
         has_own_delay = run.spec.delay_ms or run.spec.start_at_ms
         if run.start_at_ms > draft.state.wall_ms and not (has_own_delay or run.closed):
@@ -267,7 +270,7 @@ def rewind_schedule(draft: Draft, command: RewindSchedule) -> bool:
 
 
 def first_unhandled(schedule: Schedule, at_ms: Millis) -> Millis:
-    """Return the first time of the schedule from `at_ms` on that has not had its run; 0 for 0."""
+    """Return the first scheduled time at or after `at_ms` that has not been handled yet, or 0 if `at_ms` is 0."""
     if not at_ms:
         return 0
     for start_ms, stop_ms in schedule.handled_ms:
@@ -284,7 +287,7 @@ def _period_of(command: FireSchedule) -> tuple[Millis, Millis]:
 def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Millis, Millis], ...]:
     new = [_period_of(command)] if command.job_id else []
     periods = merged([*schedule.handled_ms, *new])
-    if len(periods) > PERIODS_MAX:  # the oldest gap can no longer run
+    if len(periods) > PERIODS_MAX:  # close the oldest gap, whose times can then no longer run
         periods[:2] = [(periods[0][0], periods[1][1])]
     return tuple(periods)
 
@@ -303,7 +306,7 @@ def state_of_run(state: Tables, run: Job | ArchivedJob) -> str:
 
 
 def set_archived_run(draft: Draft, uid: int, run: ArchivedJob | None) -> None:
-    """Record that a job was archived or (None) deleted, if it is a run of a schedule."""
+    """If the job is a run of a schedule, record that it was archived, or deleted if `run` is None."""
     if name := draft.state.schedule_of.get(uid):
         schedule = draft.schedules.get(name) or draft.state.schedules[name]
         runs = tuple(one for one in schedule.archived_runs if one.uid != uid)
@@ -394,8 +397,8 @@ def _scheduled_time(schedule: Schedule, command: FireSchedule | TriggerSchedule)
 
 
 def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
-    """Return the schedule with the new run. It forgets its oldest ended runs, which stay like any other job.
-    Succeeded runs are counted separately, so that they never displace a failed run."""
+    """Return the schedule with the new run added. The oldest ended runs drop off the list, but remain as ordinary
+    jobs. Succeeded runs are counted separately, so that they never displace a failed run."""
     runs = runs_of(draft.state, schedule)
     succeeded = [run.uid for run in runs if state_of_run(draft.state, run) == JobState.SUCCEEDED]
     failed = [run.uid for run in runs if run.ended_at_ms and run.uid not in succeeded]
@@ -427,7 +430,7 @@ def _free_id(state: Tables, run_id: str) -> str:
 
 
 def _schedule_name(job: Job) -> str:
-    """Return "" unless the job is a run."""
+    """Return the name of the job's schedule, or "" if the job is not a run."""
     time = job.spec.scheduled
     if time is None or time.run_id != job.id:
         return ""
@@ -498,7 +501,7 @@ def start_backfill(draft: Draft, command: StartBackfill) -> Schedule:
     if command.concurrency > 1 and schedule.overlap != "allow":
         raise FailedPrecondition(
             f'concurrency = {command.concurrency}: schedule {schedule.name} has overlap = "{schedule.overlap}", so '
-            'it has one run at a time; deploy it with overlap = "allow", or remove concurrency'
+            'only one run can be active; deploy it with overlap = "allow", or remove concurrency'
         )
     until_ms = max((stop_ms for _, stop_ms in command.periods), default=0)
     backfill = Backfill(
@@ -526,7 +529,7 @@ def _without_pending_times(schedule: Schedule, reason: str) -> Schedule:
 
 
 def backfill_runs(state: Tables, schedule: Schedule) -> list[Job]:
-    """Return the active runs for the times that the backfill of a schedule was asked for."""
+    """Return the active runs for the times that the schedule's backfill covers."""
     backfill = schedule.backfill
     if backfill is None:
         return []
@@ -549,8 +552,9 @@ def next_backfill_ms(state: Tables, schedule: Schedule) -> Millis | None:
 
 
 def problem_of(state: Tables, schedule: Schedule, wall_ms: Millis) -> str:
-    """Return `Schedule.problem`, or name the stuck run that blocks the backfill of a paused schedule. Such a
-    schedule has no blocked times to count, so a run is stuck when it has had no event for an hour and its period."""
+    """Return `Schedule.problem`, or describe the stuck run that blocks the backfill of a paused schedule. A paused
+    schedule has no blocked times to count, so its run counts as stuck after an hour without an event, or
+    after its period if that is longer."""
     if schedule.problem or not (schedule.paused and schedule.backfill and schedule.backfill.pending):
         return schedule.problem
     if next_backfill_ms(state, schedule) is not None:
@@ -591,7 +595,7 @@ def _fire_backfill(draft: Draft, schedule: Schedule, command: FireSchedule) -> J
 def _is_busy_with_backfill(state: Tables, schedule: Schedule) -> bool:
     """Whether a regular time must wait for the backfill, so that filling old gaps does not leave a new one.
 
-    The runs for postponed times postpone no further times. Otherwise a backfill with slow runs would never end.
+    Runs for postponed times do not postpone later times. Otherwise a backfill with slow runs would never end.
     """
     backfill = schedule.backfill
     if backfill is None or backfill.is_stopped or schedule.overlap == "allow":

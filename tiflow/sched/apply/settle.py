@@ -24,7 +24,7 @@ def settle(draft: Draft) -> None:
     if draft.results and draft.state.steps.jobs:
         take_results(draft)
     done = 0
-    while done < len(draft.touched):  # a follow-up with an empty group is added to them
+    while done < len(draft.touched):  # a follow-up with an empty group is appended during the loop
         for uid in list(draft.touched)[done:]:
             _settle_job(draft, uid)
             done += 1
@@ -92,8 +92,8 @@ def _failed(draft: Draft, job: Job) -> int:
 
 
 def _update_held_groups(draft: Draft, job: Job) -> None:
-    """Release or skip held groups if a group has just ended: it would be expensive to check all groups after each
-    command. Groups that were added to an open job have no dependencies."""
+    """Release or skip held groups, but only if a group has just ended, because checking all groups after each command
+    would be expensive. Groups that were added to an open job have no dependencies."""
     if not any(spec.after for spec in job.spec.groups):
         return
     if any(group.ended for (uid, _), group in draft.groups.items() if uid == job.uid):

@@ -1,9 +1,11 @@
 """Continues a workflow that has failed or was canceled, together with its children.
 
-Outcomes stay, except for failures and timeouts on which no later step depends: the function has named the others in
-its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again. So
-is the step of a child that was deleted or has expired: it starts from its beginning, with the same keys.
-A retry from a step also deletes that step and all later ones, and the earlier steps that these have canceled.
+Recorded outcomes are kept, except for failures and timeouts on which no later step depends. (The function's END step
+lists the ones on which later steps do depend.) The steps with these outcomes are deleted, along with interrupted
+calls, so that the replay starts them again. The step of a child that was deleted or has expired is deleted, too: that
+child starts from the beginning, with the same keys.
+
+A retry from a given step also deletes that step, all later steps, and the earlier steps that they have canceled.
 """
 
 import math
@@ -24,13 +26,14 @@ from tiflow.spec.steps import CALL, CANCEL, CANCELED, END, FUTURE_CANCELED, JOB_
 
 def continue_with_children(draft: Draft, job: Job, token: str) -> None:
     jobs = [job]
-    for one in jobs:  # it grows
+    for one in jobs:  # the list grows during the loop
         jobs += continued_children(draft.state, one)
         continue_job(draft, one, token)
 
 
 def cleanup_step(state: Tables, uid: int) -> Step | None:
-    """Return the first step that a function has taken after `Canceled`. Its earlier steps may have been undone."""
+    """Return the first step that a function began after `Canceled`. From then on, earlier steps may have been
+    undone."""
     steps = state.steps.of(uid).steps.values()
     return next((step for step in steps if step.spec.is_cleanup and step.spec.kind not in (CANCELED, END)), None)
 
@@ -38,7 +41,7 @@ def cleanup_step(state: Tables, uid: int) -> Step | None:
 def continued_children(state: Tables, job: Job, from_step: int = 0) -> Iterator[Job]:
     """Yield the children that a retry continues. Raises FailedPrecondition if the job has not ended."""
     if not job.ended_at_ms:
-        raise FailedPrecondition(f"job {job.id} has not ended; retry when it has")
+        raise FailedPrecondition(f"job {job.id} has not ended; retry it after it has ended")
     for step in repeated_steps(state, job.uid):
         child = state.job_of(step.child_uid)
         if child is None or 0 < from_step <= step.spec.number:
@@ -63,14 +66,15 @@ def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step
     newest = max(others, default=0) if has_raised or last is None else math.inf
     revived = revived_steps(state, uid, from_step)
     for number, step in steps.steps.items():
-        is_later = 0 < from_step <= number and not step.spec.begins_round  # that step has the arguments
+        # the step that begins a round holds the arguments
+        is_later = 0 < from_step <= number and not step.spec.begins_round
         if is_later or number in revived:
             yield step
             continue
         if step.outcome == FUTURE_CANCELED and step is not last:
             continue
         was_interrupted = step.outcome is None and (step.group or step.child_uid)
-        # otherwise its time would be over before a repeated step ends
+        # restart the timeout, which would otherwise expire before a repeated step ends
         begins_again = number in timeouts and (number > newest or number not in kept)
         if (
             was_interrupted
@@ -82,8 +86,8 @@ def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step
 
 
 def revived_steps(state: Tables, uid: int, from_step: int) -> dict[int, Step]:
-    """Return by number the steps before `from_step` that only a repeated step has canceled, directly or through
-    their inputs. They begin again, because the function may not cancel them this time."""
+    """Return the steps before `from_step` that were canceled only by a repeated step, directly or through their
+    inputs, by step number. They start again, because the function may not cancel them this time."""
     if not from_step:
         return {}
     steps = sorted(state.steps.of(uid).steps.items())
@@ -129,7 +133,8 @@ def renewed_keys(state: Tables, uid: int, from_step: int) -> list[Renewal]:
 
 
 def drop_calls(draft: Draft, job: Job, groups: Iterable[Group], steps: Iterable[Step]) -> Job:
-    """Drop closed groups, so that their steps can begin again with higher attempts. Return the job, undrafted."""
+    """Drop closed groups, so that their steps can start again with higher attempt numbers. Return the updated job,
+    which the caller must write to the draft."""
     attempts = [group.attempts for group in draft.state.groups_of(job)]
     attempt = max(job.removed_attempt, *attempts, *(step.attempt for step in steps))
     job = drop_groups(draft, job, tuple(group.name for group in groups))
@@ -173,5 +178,5 @@ def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None
     draft.jobs[job.id] = with_deadlines(job, state.now_ms)
     draft.add_event(uid, JobEvent("retried", f"from step {from_step}" if from_step else ""))
     if gone:
-        warning = f"children that were deleted or have expired begin again, with the same keys: {', '.join(gone)}"
+        warning = f"children that were deleted or have expired start again, with the same keys: {', '.join(gone)}"
         draft.add_event(uid, JobEvent("warning", warning[: state.bounds.error_chars_max]))

@@ -1,8 +1,9 @@
 """Workflows: their steps begin and end, and wake the tasks that wait for them. Decision 46 has the reasons.
 
-A workflow is an open job whose job master runs the function. While that waits, its group is held, so it has no
-placement. A call that runs elsewhere is a task of a further group, and can be placed when it gets a `Retry` row: when
-the steps that it needs have ended. Only a placed attempt can record anything, and the first outcome of a step stays.
+A workflow is an open job whose job master runs the workflow function. While the function waits, the job master's
+group is held, so it has no placement. A call that runs elsewhere is a task in an additional group. That task gets a
+`Retry` row, which makes it placeable, once the steps that it needs have ended. Only a placed attempt can record
+anything, and the first outcome of a step is final.
 """
 
 from collections.abc import Iterable
@@ -44,7 +45,7 @@ from tiflow.spec.steps import (
     workflow_warnings,
 )
 
-SIGNALS_KEPT = 1_000  #: received signals whose repeats a new round still recognizes; a part of the format
+SIGNALS_KEPT = 1_000  #: received signals that a new round still recognizes as duplicates; part of the format
 
 WARNED_NAMES_MAX = 8  #: classes or signals that the warning of a job names
 
@@ -78,7 +79,8 @@ def _growth(draft: Draft) -> int:
 
 def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -> None:
     uid, first = job.uid, command.begin[0]
-    if command.outcome is not None:  # it has happened, so it is recorded even if the job was canceled meanwhile
+    # the step has already run, so it is recorded even if the job was canceled in the meantime
+    if command.outcome is not None:
         step = _add(draft, uid, first, placement.attempt)
         draft.write_step(uid, _after_local_attempt(step, command))
         end_step(draft, uid, first.number, command.outcome)
@@ -109,7 +111,7 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
 
 
 def _after_local_attempt(step: Step, command: RecordSteps) -> Step:
-    """Return a new step with the times of the attempt that the process of the workflow has made."""
+    """Return a new step with the times of the attempt that ran inside the workflow's own process."""
     outcome = command.outcome
     if step.spec.kind != CALL or (outcome is not None and (outcome.cause or outcome.is_canceled)):
         return step
@@ -118,7 +120,7 @@ def _after_local_attempt(step: Step, command: RecordSteps) -> Step:
 
 
 def _follow_outcome(draft: Draft, job: Job, spec: StepSpec, outcome: Outcome) -> None:
-    """Act on the steps with which a function ends."""
+    """Handle the special steps that record how a function has ended."""
     if spec.kind == CONTINUE:
         draft.groups[job.uid, MASTER_GROUP] = replace(_master(draft, job.uid), continues=spec.number)
     elif spec.kind == END and outcome.error and job.cancel_order and not job.closed:
@@ -141,7 +143,8 @@ def _cancel_step(draft: Draft, uid: int, number: int, *, force: bool) -> None:
 
 
 def _start_detached(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_bytes: int) -> None:
-    """Start a job and record that in one command. If a restore has lost the step, the job is found by its key."""
+    """Start a job and record its step in the same command. If a restore has lost the step, the job is found by its
+    key."""
     state, key = draft.state, derive_key(parent.key, step.path)
     job = state.jobs.get(spec.id)
     if job is None or job.key != key:
@@ -154,10 +157,13 @@ def _start_detached(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, sp
 
 
 def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_bytes: int) -> None:
-    """Start a child, or adopt the job that has its key. That job exists if the parent has begun again without its
-    steps: after a rebuild from the metadata database, or because it had expired when its own parent was retried.
-    The arguments may differ this time. A job that has run with other arguments would return a wrong result, so it
-    counts as another job with the same id."""
+    """Start a child, or adopt the existing job with the same key.
+
+    Such a job exists if the parent has restarted without its steps, either after a rebuild from the metadata
+    database, or because it had expired when its own parent was retried. The arguments may differ this time. A job
+    that ran with different arguments would return a wrong result, so it is treated as a different job with the same
+    id.
+    """
     state, key = draft.state, derive_key(parent.key, step.path)
     _check_not_held(state, parent, spec.groups[0])
     token = f"{parent.uid}/{state.revision}"
@@ -241,7 +247,7 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
 
 
 def _without_old_groups(draft: Draft, job: Job) -> Job:
-    """Drop the older half of the ended groups if there are many. The steps have their outcomes."""
+    """Drop the older half of the ended groups if there are many. Their outcomes are already stored in the steps."""
     bounds, groups = draft.state.bounds, draft.state.group_names[job.uid]
     if len(groups) < bounds.step_groups_kept and job.added_bytes < bounds.pool_bytes_max // 4:
         return job
@@ -250,8 +256,8 @@ def _without_old_groups(draft: Draft, job: Job) -> Job:
 
 
 def _release(draft: Draft, uid: int, steps: Iterable[Step]) -> list[tuple[int, Outcome, int]]:
-    """Let the tasks of these steps be placed, or wait for the next step that they need. A task with a failed input is
-    skipped instead. Return the ends of these steps for `_end_steps`."""
+    """Make the task of each step placeable, or let it wait for the next step that it needs. A task with a failed
+    input is skipped instead. Return the ends of the skipped steps, for `_end_steps`."""
     skipped = []
     last: Retry | None = None
     last_group = ""
@@ -281,7 +287,8 @@ def _release(draft: Draft, uid: int, steps: Iterable[Step]) -> list[tuple[int, O
 
 
 def _skip_task(draft: Draft, group: Group, index: int, *, was_canceled: bool) -> None:
-    """End a task that has waited for its inputs, and so has no `Retry`. It shares the fate of a canceled input."""
+    """End a task that was waiting for its inputs, and so has no `Retry`. If an input was canceled, the task counts as
+    canceled, too."""
     key, bit = (group.uid, group.name, index // CHUNK_TASKS), 1 << index % CHUNK_TASKS
     ended = draft.chunk(key)
     if ended.revoked & bit:
@@ -295,12 +302,13 @@ def _skip_task(draft: Draft, group: Group, index: int, *, was_canceled: bool) ->
 
 
 def end_step(draft: Draft, uid: int, number: int, outcome: Outcome, attempt: int = 0) -> None:
-    """Record the outcome of a step, unless it has one, and wake the tasks that wait for it."""
+    """Record the outcome of a step, unless it already has an outcome, and wake the tasks that wait for it."""
     _end_steps(draft, uid, [(number, outcome, attempt)])
 
 
 def _end_steps(draft: Draft, uid: int, ends: list[tuple[int, Outcome, int]]) -> None:
-    """Each end has the arguments of `end_step`. A loop adds the skipped steps, because their chain may be long."""
+    """End several steps. Each item of `ends` holds the arguments of `end_step`. Skipped steps are handled in a loop
+    instead of recursively, because their chain may be long."""
     for number, outcome, attempt in ends:
         step = draft.step(uid, number)
         if step is None or step.outcome is not None:
@@ -334,12 +342,12 @@ def _master(draft: Draft, uid: int) -> Group:
 
 
 def _excess(state: Tables, job: Job) -> str:
-    """Return why a job may have no more steps; "": it may."""
+    """Return why a job may not add more steps, or "" if it may."""
     bounds, steps = state.bounds, state.steps.of(job.uid)
     if len(steps.steps) >= bounds.job_steps_max:
-        return f"it has {bounds.job_steps_max} steps, which is the limit; let other jobs do parts of the work"
+        return f"it has {bounds.job_steps_max} steps, which is the limit; move some work to other jobs"
     if steps.size_bytes >= bounds.job_step_bytes_max:
-        return f"its steps have {bounds.job_step_bytes_max} bytes, which is the limit; return less from them"
+        return f"its steps have {bounds.job_step_bytes_max} bytes, which is the limit; return smaller values"
     return ""
 
 
@@ -370,14 +378,16 @@ def send_signal(draft: Draft, command: SendSignal) -> None:
     if command.token in steps.signals:
         return
     if not job.spec.durable:
-        raise FailedPrecondition(f"job {job.id} takes no signals, because it is not a function of @tiflow.workflow")
+        raise FailedPrecondition(
+            f"job {job.id} cannot receive signals, because it is not a @tiflow.workflow function"
+        )
     if job.closed:
-        raise FailedPrecondition(f"job {job.id} takes no more signals, because it has ended or is being stopped")
+        raise FailedPrecondition(f"job {job.id} accepts no more signals, because it has ended or is being stopped")
     bounds = state.bounds
     if len(steps.signals) >= bounds.job_signals_max or steps.size_bytes >= bounds.job_step_bytes_max // 2:
         raise ResourceExhausted(
-            f"job {job.id} can get at most {bounds.job_signals_max} signals, and none once its steps and signals "
-            f"have {bounds.job_step_bytes_max // 2} bytes; start another job"
+            f"job {job.id} can receive at most {bounds.job_signals_max} signals, and none once its steps and signals "
+            f"reach {bounds.job_step_bytes_max // 2} bytes; start another job"
         )
     check_quota(state, job.spec.project, Need(RECORD_BYTES + len(command.data)), Level.RUNNING)
     signal = draft.signals[job.uid, command.token] = Signal(command.token, command.name, command.data)
@@ -413,16 +423,18 @@ def stop_steps(draft: Draft, job: Job) -> None:
             revoke(draft, (uid, group.name), 0, group.count, force=True)
     if not any(key[0] == uid and ended.revoked for key, ended in draft.ended.items()):
         return
-    for step in reversed(list(state.steps.of(uid).open_steps())):  # so that no end releases the task of a later step
+    # last step first, so that ending a step never releases the task of a later step
+    for step in reversed(list(state.steps.of(uid).open_steps())):
         if step.group and revoked_bits(draft.chunk, (uid, step.group), step.index, step.index + 1):
             outcome = JOB_CANCELED if step.order < job.cancel_order else FUTURE_CANCELED
             end_step(draft, uid, step.spec.number, outcome)
 
 
 def begin_round(draft: Draft, job: Job) -> Job:
-    """Replace all steps of a workflow that continues as new with the step that has its arguments. Return the job.
+    """Begin the next round of a workflow that continues as new, and return the job. All its steps are replaced with a
+    single step that holds the new arguments.
 
-    This waits until no task is placed, so that no late request of the old round can be taken for one of the new.
+    This waits until no task is placed, so that a late request from the old round is never mistaken for a new request.
     """
     uid, master = job.uid, _master(draft, job.uid)
     last = draft.step(uid, master.continues)
@@ -458,14 +470,16 @@ def take_results(draft: Draft) -> None:
         if row is None or group is None or not group.steps or draft.unarchived:
             continue
         for index, outcome in enumerate(_outcomes(row), row.start):
-            if not (group.closed and outcome.error):  # it had no retries, and a retry of the job repeats it
+            # in a closed group a failed task could not be retried, so leave its step for a retry of the job
+            if not (group.closed and outcome.error):
                 end_step(draft, group.uid, group.steps[index], outcome, row.attempt)
         if row.outcome == "succeeded":
             del draft.results[key]
 
 
 def _outcomes(row: ResultRow) -> list[Outcome]:
-    """A task records a large outcome itself, before it ends."""
+    """Return the outcomes in a result row. Large outcomes are missing, because the task records them itself before it
+    ends."""
     if row.outcome != "succeeded":
         return [Outcome.of_error(row.error or row.outcome)] * (row.stop - row.start)
     lost = Outcome(error="its task has not recorded its result")
@@ -473,7 +487,7 @@ def _outcomes(row: ResultRow) -> list[Outcome]:
 
 
 def end_in_parent(draft: Draft, job: Job) -> None:
-    """End the step of which an ended job is the child."""
+    """End the parent's step for a child job that has ended."""
     uid, number = job.parent or (0, 0)
     parent, step = draft.job(uid), draft.step(uid, number)
     if parent is None or step is None or step.child_uid != job.uid:

@@ -1,7 +1,8 @@
 """Recognizes a repeated submission after its job has left the state, in bounded memory.
 
-A token names a client and has a sequence number. Each client submits one job at a time, so only its newest submission
-can be repeated, and only that is stored. A token of any other form counts as a client with a single submission.
+A token consists of a client id and a sequence number. Each client submits one job at a time, so only its newest
+submission can be repeated, and only that submission is stored. A token of any other form counts as a client with a
+single submission.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), section 6.3.
 """
@@ -18,19 +19,19 @@ _NUMBERED = re.compile(r"([0-9a-f]{32})#([0-9]{1,15})")  #: see `ids.submission_
 
 
 def parse_token(token: str, job_id: str) -> tuple[str, int]:
-    """Return the client and the sequence number. A client belongs to the project of the job, so that one project
-    cannot make the submissions of another look repeated or outdated."""
+    """Return the client and the sequence number. Clients are scoped to the project of the job, so that one project
+    cannot make another project's submissions look repeated or outdated."""
     found = _NUMBERED.fullmatch(token)
     client, number = (found[1], int(found[2])) if found else (token, 0)
     return names.key_of(names.project_in(job_id), client), number
 
 
 def repeated(state: Tables, job_id: str, token: str, token_at_ms: Millis, *, any_id: bool) -> Submission | None:
-    """Return the earlier submission of this job with this token; None: there was none. `any_id`: the leader has
-    chosen the id, so it may differ.
+    """Return the earlier submission of this job with this token, or None if there was none. Set `any_id` if the
+    leader chooses the job id, which may then differ between repeats.
 
     Raises:
-        FailedPrecondition: There may have been one, which the state no longer has.
+        FailedPrecondition: There may have been an earlier submission, but the state no longer remembers it.
     """
     client, number = parse_token(token, job_id)
     known = state.submissions.get(client)

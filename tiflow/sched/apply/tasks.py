@@ -1,6 +1,6 @@
 """Handlers that place tasks, and that record their events.
 
-They work on ranges: an event of five hundred tasks of a placement costs about as much as that of a single task.
+They work on ranges, so an event for five hundred tasks of a placement costs about as much as an event for one task.
 """
 
 from collections.abc import Callable, Iterator
@@ -101,7 +101,8 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
 
 
 def _needed_buckets(state: Tables, group: Group, place: Place) -> tuple[Bucket, ...] | None:
-    """Return what each task of a place must acquire. None: the tasks differ in that, or do not exist."""
+    """Return the buckets that each task of a place must acquire, or None if the tasks need different buckets or do
+    not exist."""
     limited = state.limit_index.groups.get((group.uid, group.name))
     if limited is None or group.holds:
         return ()
@@ -124,7 +125,7 @@ def with_uid(state: Tables, command: PlaceTasks) -> tuple[Place, ...]:
 
 
 class _Caps:
-    """The remaining resources of executors, and tasks per executor, while the parts of a plan are accepted."""
+    """Tracks the remaining resources and the number of tasks of each executor while a plan is applied."""
 
     def __init__(self, state: Tables) -> None:
         self._state = state
@@ -177,8 +178,8 @@ class _Caps:
 
 
 def task_events(draft: Draft, command: TaskEvents) -> int:
-    """Record events of tasks. Return the number of ignored ones: duplicate, late, or for a placement that has
-    ended."""
+    """Record task events. Return how many were ignored because they were duplicates, arrived late, or referred to a
+    placement that has ended."""
     ignored = 0
     for event in command.events:
         placement = draft.placement(event.placement)
@@ -211,8 +212,8 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
 
 
 def _time_steps(draft: Draft, placement: Placement, bits: int, kind: str, run_ms: Millis = 0) -> None:
-    """Add the start or the end of attempts to the times of their steps, if they are the tasks of a workflow. The
-    start of a short attempt is not reported, so it follows from the end."""
+    """Record the start or end time of attempts in their steps, if the tasks belong to a workflow. The start of a
+    short attempt is not reported, so it is computed from the end."""
     numbers, now_ms = draft.state.groups[placement.uid, placement.group].steps, draft.state.wall_ms
     if not numbers:
         return
@@ -239,8 +240,8 @@ def _end(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> Non
 
 
 def _end_preempted(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
-    """End tasks of which some were preempted. Their outcome is ignored: the signal can make a task fail in any way,
-    or return a partial result."""
+    """End a range of tasks, some of which were preempted. The outcome of a preempted task is ignored, because the
+    signal can make it fail in any way, or return a partial result."""
     stopped = bits & placement.preempted
     if event.results:  # the results of a batch cannot be split
         stopped = bits
@@ -274,7 +275,7 @@ def _bits_of(placement: Placement, indexes: tuple[int, ...]) -> int:
 
 
 def reusable_slots(state: Tables, command: TaskEvents) -> int:
-    """Return how many slots that the command will free can be used by a plan that is made before it is applied.
+    """Return how many of the slots that this command frees can be used by a plan made before the command is applied.
 
     Such a plan does not know the state after the command: retries and released groups may have a higher priority than
     the tasks that wait now, and quotas, shares and free resources change. So a slot counts only if its task needed no
@@ -339,11 +340,13 @@ def _count_used(draft: Draft, placement: Placement, event: TaskEvent) -> None:
 
 
 def lose_placement(draft: Draft, placement: Placement, reason: str) -> None:
-    """End a placement whose executor is gone. This does not count as a failure of its tasks. But a task that was lost
-    on several different executors may be the cause of their crashes, so it fails; if there are fewer executors, it
-    fails after more losses. If its attempts are unlimited, each further loss counts as a failure instead, so that it
-    waits longer and longer. For members of framework jobs, which may run for a year, the count restarts after a
-    healthy run."""
+    """End a placement whose executor is gone. This does not count as a failure of its tasks.
+
+    However, a task that was lost on several different executors may be the cause of their crashes, so it fails. If it
+    was lost on fewer executors, it fails after a higher number of losses. If its attempts are unlimited, each
+    additional loss counts as a failure instead, so that its back-off keeps growing. Members of framework jobs may run
+    for a year, so their count is reset after a healthy run.
+    """
     state, bounds = draft.state, draft.state.bounds
     healthy = placement.uid in state.framework and state.wall_ms - placement.placed_at_ms >= bounds.lost_reset_ms
     lost_on = (placement.executor,) if healthy else (*placement.lost_on, placement.executor)
@@ -359,9 +362,10 @@ def lose_placement(draft: Draft, placement: Placement, reason: str) -> None:
         return
     if not again:
         different = len(set(lost_on))
-        which = f"{different} different ones" if different > 1 else "always the same"
+        which = f"{different} different executors" if different > 1 else "always the same executor"
         error = f"lost {len(lost_on)} times with its executor ({which})"
-        if executor := state.executors.get(placement.executor):  # a gang may outlive its record
+        # a gang's round may outlive the record of the executor
+        if executor := state.executors.get(placement.executor):
             error += f"; the last one was {executor.name}"
         _fail(draft, placement, bits, error)
         return
@@ -375,7 +379,7 @@ def lose_placement(draft: Draft, placement: Placement, reason: str) -> None:
 
 
 def unset_succeeded(draft: Draft, key: GroupKey, index: int) -> None:
-    """Remove a task from those that have succeeded."""
+    """Clear the succeeded bit of a task."""
     chunk, bit = (*key, index // CHUNK_TASKS), 1 << (index % CHUNK_TASKS)
     ended = draft.chunk(chunk)
     assert ended.succeeded & bit, f"task {key}/{index} has not succeeded"
@@ -510,9 +514,11 @@ _NO_LOSSES: tuple[str, ...] = ()
 
 
 def _take_retries(draft: Draft, key: GroupKey, place: Place, *, in_any_order: bool) -> Retry | None:
-    """Delete the retries of the tasks of `place`, and return the first of them. They must be due, and have the same
-    attempt number, failures and losses; otherwise nothing is deleted, and None is returned. With
-    `in_any_order`, the place may begin in the middle of a retry."""
+    """Delete the retries of the tasks of `place`, and return the first of them.
+
+    The retries must be due, and must have the same attempt number, failures and losses. Otherwise, delete nothing and
+    return None. With `in_any_order`, the place may begin in the middle of a retry.
+    """
     taken: list[Retry] = []
     position = place.start
     while position < place.stop:
@@ -604,7 +610,8 @@ def _succeeded(draft: Draft, placement: Placement, bits: int, event: TaskEvent) 
         ended = draft.chunk((*key, chunk))
         draft.ended[(*key, chunk)] = replace(ended, succeeded=ended.succeeded | mask)
     _log_attempts(draft, placement, bits, "succeeded")
-    if draft.state.failures and placement.executor in draft.state.executors:  # a gang may outlive its record
+    # a gang's round may outlive the record of the executor
+    if draft.state.failures and placement.executor in draft.state.executors:
         record_success(draft, draft.state.executors[placement.executor])
     if event.results:
         _add_row(draft, placement, event.start, event.stop, outcome="succeeded", results=event.results, event=event)
@@ -643,8 +650,8 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
 
 
 def _is_free_fault(draft: Draft, placement: Placement, spec: GroupSpec, event: TaskEvent) -> bool:
-    """Whether the executor has caused a failure, which then counts like a loss: the tasks run again, preferably
-    elsewhere. If that happens again and again, the tasks are the likely cause, and the usual rule applies."""
+    """Whether the executor caused a failure. Such a failure counts like a loss: the tasks run again, preferably
+    elsewhere. If it keeps happening, the tasks are the likely cause, and it counts as an ordinary failure."""
     is_fault = event.exit_code in (NOT_STARTED, EXECUTOR_FAULT) and not event.final
     return is_fault and spec.retry.attempts != 0 and len(placement.lost_on) < draft.state.bounds.faults_free
 
@@ -658,8 +665,8 @@ def _is_final(spec: GroupSpec, event: TaskEvent) -> bool:
 
 
 def return_tasks(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
-    """Make tasks wait again that an executor returned or killed on request, which is no failure. In a closed group
-    they are canceled."""
+    """Requeue tasks that an executor has returned, or has killed on request. This does not count as a failure. In a
+    closed group, the tasks are canceled instead."""
     group, bits = _remove_tasks(draft, placement, bits)
     _log_attempts(draft, placement, bits, event.kind, event.error, again=not group.closed)
     if event.exit_code == RUN_ALONE:
@@ -672,8 +679,8 @@ def return_tasks(draft: Draft, placement: Placement, bits: int, event: TaskEvent
 
 
 def _failures_after(draft: Draft, placement: Placement, retry: RetryPolicy) -> int:
-    """Return the number of failures after an attempt that did not fail. A healthy run resets it for members of
-    framework jobs, which start as soon as they are placed."""
+    """Return the failure count after an attempt that did not fail. For members of framework jobs, which start as soon
+    as they are placed, a healthy run resets the count."""
     ran_ms = draft.state.wall_ms - placement.placed_at_ms
     healthy = placement.uid in draft.state.framework and 0 < (retry.backoff_reset_s or 0) * 1_000 <= ran_ms
     return 0 if healthy else placement.failures

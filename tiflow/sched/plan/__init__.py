@@ -13,9 +13,9 @@ weight (`shares`), and uses these modules:
 - `runs` lists the waiting tasks of a group.
 - `parking` remembers why a job cannot get a slot, and `budget` limits the time that one plan spends on such jobs.
 
-`reserver` decides which room is kept free for large tasks and gangs, and which tasks are preempted. It reads the
-waiting tasks by size from `shapes`, and lets each size find its room (`claims`) in a `survey` of the cluster, which
-has an `outlook` for each executor. Its result, `reservations`, is an argument of the plan.
+`reserver` decides which room is kept free for large tasks and gangs, and which tasks are preempted. `shapes` groups
+the waiting tasks by size, and `claims` finds room for each size in a `survey` of the cluster, which contains an
+`outlook` for each executor. The resulting `reservations` are passed to the planner.
 
 The other modules answer related questions:
 

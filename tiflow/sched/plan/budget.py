@@ -21,7 +21,7 @@ EVALUATIONS_MAX = 60  #: evaluations per plan that lead to no placement, over al
 PARKED_PER_EVALUATION = 4  #: parked jobs that cost as much as one evaluation
 TESTS_PER_EVALUATION = 50  #: tests of a label against a selector that cost as much as one evaluation
 STEPS_MAX = 500_000  #: steps per plan for regular expressions whose result is not cached, see `selectors`: 10 ms
-UNFINISHED_MAX = 200  #: successive plans that used all these steps; more mean that the cache is too small
+UNFINISHED_MAX = 200  #: consecutive plans that may use up STEPS_MAX; beyond that, the cache is too small
 
 
 class Scan(Struct):
@@ -30,7 +30,7 @@ class Scan(Struct):
     key: QueueKey
     uids: Iterator[int]
     count: int  #: number of jobs to scan, or more
-    left: int  #: remaining cost that the scan may have, in parked jobs
+    left: int  #: remaining budget of the scan, where parking one job costs 1
     seen: int = 0  #: number of scanned jobs
     parked: int = 0  #: number of these that were parked
 
@@ -39,16 +39,16 @@ class Scan(Struct):
         return self.left <= 0
 
     def add_cost(self, cost: int, tested: int) -> None:
-        """Count a job that got no slot. `tested`: number of tests of labels."""
+        """Add the cost of a job that got no slot. `tested` is the number of label tests that it needed."""
         self.left -= cost + tested * PARKED_PER_EVALUATION // TESTS_PER_EVALUATION
 
 
 class ScanBudget:
-    """The parked jobs, the tasks that wait for limits, and the positions at which the next plan continues. The caller
-    keeps the object between plans.
+    """What the planner remembers between plans: the parked jobs, the tasks that wait for limits, and the positions at
+    which the next plan continues. The caller keeps this object.
 
     Attributes:
-        cut: Whether there are jobs that the last plans did not reach: plan again, even if nothing was placed.
+        cut: Whether the last plans did not reach all jobs. If set, plan again even if nothing was placed.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class ScanBudget:
         return self._positions.get(key)
 
     def end_plan(self, *, finished: bool) -> None:
-        """End a plan. `finished`: all regular expressions were evaluated."""
+        """End a plan. `finished` says whether all regular expressions were evaluated."""
         self._unfinished = 0 if finished else self._unfinished + 1
         self.cut = self.cut or self.limits.is_behind or 0 < self._unfinished <= UNFINISHED_MAX
 

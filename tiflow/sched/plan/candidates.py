@@ -1,4 +1,4 @@
-"""Finds the executors that can take a task, and the best of them: filter and score.
+"""Filters and scores executors: finds the executors that can take a task, and picks the best of them.
 
 Candidates are cached by constraint: a plan checks each executor once per constraint, and each value of a label once
 per selector, however many jobs share them.
@@ -36,8 +36,8 @@ class Constraint(Struct, frozen=True):
 
 
 class Spread:
-    """The number of tasks that are spread together, by executor and by zone: those of a group, or the workers of one
-    kind in a job."""
+    """Counts a set of tasks by executor and by zone, so that they can be spread. The set is either a group, or all
+    workers of one kind in a job."""
 
     def __init__(self, state: State, per_executor: dict[str, int]) -> None:
         self._state = state
@@ -100,7 +100,8 @@ class Demand:
         long_running: bool = False,
     ) -> None:
         spec = group_spec(job, group)
-        self.long_running = long_running  #: if set, tasks are never in a backlog, and have none behind them
+        #: if set, these tasks are never put in a backlog, and no backlog is put behind them
+        self.long_running = long_running
         self.policy: PlacementPolicy = spec.placement
         self.constraint = Constraint(
             spec.selectors, tuple(spec.resources.items()), depth, spec.placement.strategy == "binpack"
@@ -124,7 +125,7 @@ class Demand:
     def for_lost_tasks(
         self, avoided: tuple[str, ...], suspects: dict[str, None] | None, *, is_alone: bool
     ) -> "Demand":
-        """Return the demand of the lost tasks of the group, see `lost`. It shares the task counts with this one."""
+        """Return the demand of the lost tasks of the group, see `lost_tasks`. Both share their task counts."""
         demand = copy(self)
         demand.tracks_tasks, demand.avoided, demand.suspects = True, self.avoided + avoided, suspects
         demand.is_alone = is_alone
@@ -162,9 +163,11 @@ def rooms(state: State, targets: Mapping[str, int], ending: Mapping[str, int]) -
 
 
 def allowed_depth(state: State, depth: Depth) -> Depth:
-    """Return `depth` with 0 for framework jobs, because their members run for a long time, for gangs and groups
-    with limits, which must start at once, and for calls that share a process, because they take the room in that
-    process."""
+    """Return `depth`, but with 0 for groups that must not use a backlog.
+
+    These are framework jobs, whose members run for a long time; gangs and groups with limits, which must start at
+    once; and calls that share a process, which use the room in that process instead.
+    """
     limited, joiners = state.limit_index.groups, state.joiner_keys
     if not (state.framework or limited or joiners or state.constrained):
         return depth
@@ -208,8 +211,8 @@ class Candidates:
     """
 
     def __init__(self, rooms: list[Room], steps: int = UNLIMITED) -> None:
-        """`steps`: limit for regular expressions whose results are not cached. If it does not suffice for a
-        constraint, there are no candidates; the cached results help the next plan."""
+        """`steps` limits the work on regular expressions whose results are not cached. A constraint that exceeds the
+        limit has no candidates in this plan, but the results cached so far help the next plan."""
         self.tested = 0
         self._steps = Steps(steps)
         self._rooms = rooms
@@ -225,7 +228,7 @@ class Candidates:
         return self._steps.left > 0
 
     def fits(self, demand: Demand) -> bool:
-        """Whether there may be room for another task. False is certain, True is not."""
+        """Whether there may be room for another task. False is definite, but True may be a false positive."""
         if zones := self._zones_of(demand):
             return any(zone.heap for zone in zones.values())
         return bool(self._heap_for(demand.constraint).heap)
@@ -254,7 +257,7 @@ class Candidates:
         return [(self._rooms[i].executor, share) for i, share in shares.items()]
 
     def allocate_among(self, uids: Iterable[str], demand: Demand, count: int) -> list[tuple[Executor, int]]:
-        """Like `allocate`, on those of these executors that fit. Tasks are not spread over zones."""
+        """Like `allocate`, but only on the given executors. Tasks are not spread over zones."""
         constraint, shares = demand.constraint, dict[int, int]()
         known = self._matched_uids.get(constraint.selectors)
         if known is None:
@@ -265,9 +268,8 @@ class Candidates:
         return [(self._rooms[i].executor, share) for i, share in shares.items()]
 
     def stop_backlogs(self, demand: Demand, count: int, preferred: set[str]) -> None:
-        """Exclude suitable executors with `count` slots from the backlog, so that their slots become free. Executors
-        with a `preferred` uid come first, and then executors with the least work. Slots that long tasks hold do not
-        count."""
+        """Stop refilling the backlogs of enough suitable executors to free `count` slots. Executors in `preferred`
+        are chosen first, then the executors with the least work. Slots held by long tasks do not count."""
         rooms = [self._rooms[i] for i in self._matching(demand.constraint)]
         found = [room for room in rooms if _is_suitable(room, demand)]
         found.sort(key=lambda room: (room.running - room.executor.slots, room.executor.uid))
@@ -279,7 +281,7 @@ class Candidates:
             count -= room.backlog_slots
 
     def has_another(self, constraint: Constraint, uids: tuple[str, ...]) -> bool:
-        """Whether any executor apart from those with these uids would fit if it had a free slot."""
+        """Whether any executor outside `uids` would fit if it had a free slot."""
         rooms = (self._rooms[i] for i in self._matching(constraint))
         return any(room.executor.uid not in uids and _has_capacity(room.executor, constraint.needs) for room in rooms)
 
@@ -378,8 +380,8 @@ def _has_capacity(executor: Executor, needs: Needs) -> bool:
 class _RoomHeap:
     """A heap of the rooms that fit a constraint, with the best one on top.
 
-    A room can be in several heaps, so its entry may be stale. It is corrected or removed when it reaches the top.
-    Rooms only become smaller, so a removed one does not fit again in this plan.
+    A room can be in several heaps, so its entry may be stale. A stale entry is corrected or removed when it reaches
+    the top. Rooms only shrink during a plan, so a removed room never needs to be added back.
     """
 
     def __init__(
@@ -400,8 +402,8 @@ class _RoomHeap:
         return found
 
     def narrowed(self, constraint: Constraint) -> "_RoomHeap":
-        """Return a copy for tasks that also need resources. Entries are checked when they reach the top, so that a
-        thousand jobs with different needs do not check all rooms each."""
+        """Return a copy for tasks that also need resources. Entries are checked only when they reach the top, so a
+        thousand jobs with different needs do not each check every room."""
         while self.heap and self._correct(self.heap[0]):
             pass
         return _RoomHeap(self._rooms, self.heap.copy(), constraint, self._exhausted)
@@ -454,7 +456,7 @@ class _RoomHeap:
         return count - left
 
     def _correct(self, top: _Entry) -> bool:
-        """Correct or remove the top entry if it is stale. Return whether it was."""
+        """Correct or remove the top entry if it is stale. Return whether it was stale."""
         entry = self._entry(top[2])
         if entry == top:
             return False
@@ -476,7 +478,7 @@ class _RoomHeap:
 
 
 def _slots_or_backlog(entry: _Entry, pack: bool) -> int:
-    """Return the number of free slots of a room or, if it has none, its free backlog."""
+    """Return the number of free slots in a room, or its free backlog if no slot is free."""
     if pack:
         return entry[1] if entry[0] == _LAST else entry[0]
     return -(entry[0] or entry[1])

@@ -13,18 +13,19 @@ from tiflow.sched.plan.survey import REVIEW_STEPS_MAX, Borrower, Queue, Survey
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.spec.model import Millis
 
-EXECUTORS_PER_RESERVED = 4  #: against its own priority, a shape reserves room on one in this many suitable executors
+#: against jobs of its own priority, a shape reserves room on only one in this many suitable executors
+EXECUTORS_PER_RESERVED = 4
 STAY_MS = 30_000  #: shortest time for which a reservation stays on its executors
 MOVE_FACTOR = 4  #: after that time, it moves if the expected wait elsewhere is this many times shorter
-EXECUTORS_MAX = 32  #: executors on which a shape waits or whose waits it compares, unless a gang needs more
-PREEMPTIONS_COMPARED = 100  #: executors among which the fewest victims are chosen
+EXECUTORS_MAX = 32  #: executors that a shape reserves or compares at most, unless a gang needs more
+PREEMPTIONS_COMPARED = 100  #: executors that are compared to find the one with the fewest victims
 
 
 class Claim:
-    """Finds room for the tasks of a queue. `previous` is their reservation of the last review."""
+    """Finds room for the tasks of a queue. `previous` is their reservation from the last review."""
 
     def __init__(self, survey: Survey, queue: Queue, previous: Reservation | None, *, binds_equals: bool) -> None:
-        self.tasks = 0  #: number of tasks that the claim has provided for
+        self.tasks = 0  #: number of tasks for which the claim has found room
         self._shares: dict[str, Share] = {}
         self._survey = survey
         self._queue = queue
@@ -48,7 +49,7 @@ class Claim:
             count = min(count, survey.free_slots(shape.project))
         if count <= 0 or (shape.gang and self._gang_fits(is_idle=True) < count):
             return
-        if survey.free_slots(shape.project) < count:  # the gang collects its quota first, and then its room
+        if survey.free_slots(shape.project) < count:  # a gang reserves its quota first, and only then its room
             self.tasks = count
             survey.claimed[shape.project] += count
             yield Reservation(shape, self._queue.groups, {}, self._binds_equals)
@@ -73,7 +74,8 @@ class Claim:
 
     @cached_property
     def _executors(self) -> list[str]:
-        """Uids of the suitable executors: those of the previous reservation first, then those with few tasks."""
+        """The uids of the suitable executors: first the previously reserved ones, then the ones with the fewest
+        tasks."""
         state = self._survey.state
         return sorted(
             self._survey.suitable(self._shape), key=lambda uid: (uid not in self._before, state.active(uid))
@@ -154,7 +156,7 @@ class Claim:
                 self._must_wait.add(uid)
 
     def _take_by_preemption(self) -> None:
-        """Make room for one task after the other, each time where the fewest tasks must stop."""
+        """Make room for one task at a time, always on the executor where the fewest tasks must stop."""
         survey = self._survey
         heap: list[tuple[tuple[int, int, int], str]] = []
 
@@ -179,7 +181,7 @@ class Claim:
             self._add(uid, 1)
             self._must_wait.add(uid)
             if any(victim.spec.gang for victim in victims):
-                self._take_free_room()  # its other members leave room on other executors
+                self._take_free_room()  # the other members of a preempted gang free room on other executors
             if not self._shape.gang and survey.steps > REVIEW_STEPS_MAX:
                 return  # the next review continues
             offer(uid)
@@ -226,8 +228,8 @@ class Claim:
         heappush(heap, _Offer(not (is_kept and self._stays), expected_ms, len(wait.leavers), uid, tasks, wait))
 
     def _is_crowded(self, uid: str) -> bool:
-        """Whether the end of the smaller tasks would make room. Otherwise a task of at least the same size must end,
-        which makes room by itself, and a reservation would only waste the room that is left over until then."""
+        """Whether the end of the smaller tasks would make enough room. If not, a task of at least the same size must
+        end first. That alone makes enough room, so a reservation would only waste the leftover room until then."""
         outlook = self._survey.outlook(uid)
         if not (outlook.has_smaller(self._shape.needs) or uid in self._survey.census.gangs_on):
             return False
@@ -258,7 +260,7 @@ class Claim:
             start_ms = max(share.start_ms for share in shares.values()) or UNLIMITED
             shares = {uid: Share(share.tasks, start_ms) for uid, share in shares.items()}
         elif not (self._binds_equals and (self._previous or self._shape.gang)):
-            # the next plan gives the free room to these tasks, unless it is the turn of others with the same priority
+            # the next plan gives the free room to these tasks, unless other tasks of the same priority come first
             needed = shares if self._shape.gang and self._must_wait else self._must_wait
             shares = {uid: share for uid, share in shares.items() if uid in needed}
         if not shares:

@@ -1,8 +1,8 @@
 """Finds workflows that hold limits and wait for each other.
 
 A workflow holds its limits until it ends. So two workflows can each hold what a step of the other needs, and neither
-would ever continue. The leader then fails the younger one. Only a certain deadlock counts: a workflow that runs, or
-that a timer or a signal can wake, may still end by itself.
+would ever continue. The leader then fails the younger workflow. Only a definite deadlock counts: a workflow that is
+running, or that a timer or a signal can wake, may still end without help.
 
 The search assumes that all suspended holders are stuck, and then releases those that wait for anything that is not
 stuck, until nothing changes. Source: Holt, "Some deadlock properties of computer systems" (1972), graph reduction.
@@ -50,7 +50,7 @@ def deadlock_victim(state: State) -> CloseGroups | None:
 
 
 def _is_contended(state: State) -> bool:
-    """Whether a step or a child waits for a limit that workflows hold. This is much faster than the search."""
+    """Whether a step or a child waits for a limit that workflows hold. This is much faster than the full search."""
     index = state.limit_index
     if not (index.queued and index.holders):
         return False
@@ -64,7 +64,7 @@ def _is_contended(state: State) -> bool:
 
 
 def _stuck_buckets(state: State, stuck_uids: dict[int, list[_Task]]) -> set[Bucket]:
-    """Return the buckets whose whole concurrency these workflows hold."""
+    """Return the buckets whose concurrency is used up entirely by these workflows."""
     held = Counter(bucket for uid in stuck_uids for bucket in state.limit_index.holders[uid])
     return {bucket for bucket, count in held.items() if 0 < state.limits[bucket[0]].concurrency <= count}
 
@@ -83,11 +83,11 @@ def _cycle(state: State, waits: dict[int, list[_Task]], stuck: set[Bucket]) -> l
 
 
 def _awaited_tasks(state: State, uid: int) -> list[_Task]:
-    """Return the tasks that wait for limits, of which one must start before a workflow can continue. Empty if
-    something else can make it continue."""
+    """Return the tasks that wait for limits, one of which must start before the workflow can continue. The list is
+    empty if anything else could wake the workflow."""
     tasks: list[_Task] = []
     jobs = [uid]
-    for job_uid in jobs:  # it grows by the awaited children
+    for job_uid in jobs:  # awaited children are appended during the loop
         master = state.groups.get((job_uid, MASTER_GROUP))
         if master is None or master.closed or master.running or master.need is not None:
             return []
@@ -120,7 +120,7 @@ def _awaited_steps(state: State, uid: int, awaits: int) -> Iterator[int]:
 
 
 def _limited_task(state: State, uid: int, name: str, index: int) -> _Task:
-    """Return what a task needs if it waits for limits, and otherwise nothing."""
+    """Return the buckets that a task needs, or an empty tuple if it is not waiting for limits."""
     key = (uid, name)
     if key not in state.limit_index.queued:
         return ()

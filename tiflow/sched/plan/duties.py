@@ -28,7 +28,7 @@ EXPIRED_AT_ONCE = 40
 ORPHANS_AT_ONCE = 100
 TIMERS_AT_ONCE = 200
 NEEDS_AT_ONCE = 100  #: per project
-IDLE_MS_MAX = 10_000  #: longest time without a log entry while the state has starts of limits
+IDLE_MS_MAX = 10_000  #: longest time without a log entry while the state holds recent starts for a rate
 
 
 def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Iterable[int] = ()) -> list[AnyCommand]:
@@ -36,8 +36,8 @@ def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Ite
 
     Args:
         state: Read-only.
-        lost: (uid, incarnation) of executors whose lease has expired; those that the state knows as ended are
-            ignored.
+        lost: (uid, incarnation) of each executor whose lease has expired. Incarnations that have already ended in the
+            state are ignored.
         now_ms: Log time at which the commands will be applied, or earlier.
         gone: Uids of jobs whose client has sent nothing for its TTL.
     """
@@ -78,8 +78,11 @@ def due_wakes(state: State) -> WakeJobs | None:
 
 
 def due_sweep(state: State, now_ms: Millis) -> SweepLimits | None:
-    """Return the command that forgets idle keys and unused limits; None: there are none. It is also due in an idle
-    cluster with recent starts, because for rates a new leader counts only the time that the log has recorded."""
+    """Return the command that deletes idle keys and unused limits, or None if it is not due.
+
+    The command is also due in an idle cluster with recent starts, just to advance log time. When a new leader checks
+    a rate, it counts only the time that the log has recorded.
+    """
     is_idle = bool(state.starts) and now_ms - state.now_ms >= IDLE_MS_MAX
     if is_idle or any(idle_buckets(state, now_ms)) or any(unused_limits(state, now_ms)):
         return SweepLimits()
@@ -87,9 +90,12 @@ def due_sweep(state: State, now_ms: Millis) -> SweepLimits | None:
 
 
 def recalled(state: State, now_ms: Millis) -> dict[str, tuple[int, ...]]:
-    """Return the placements to stop and place elsewhere because their executor is drained: by uid of the executor, a
-    non-empty, ascending tuple of placement ids. Those of framework jobs are included at once, because members run
-    until they are stopped; others after the deadline of the drain. O(drains + placements on these executors)."""
+    """Return the placements that must move because their executor is drained.
+
+    The result maps each executor uid to a non-empty, ascending tuple of placement ids. Placements of framework jobs
+    are included immediately, because members run until they are stopped. Other placements are included after the
+    deadline of the drain. O(drains + placements on these executors).
+    """
     found: dict[str, tuple[int, ...]] = {}
     for name, drain in state.drains.items():
         uid = state.names.get(name, "")
@@ -107,8 +113,8 @@ def needs_client(job: Job) -> bool:
 
 
 def next_due_ms(state: State, now_ms: Millis) -> Millis | None:
-    """Return the log time of the next retry, or deadline of a job or drain, after `now_ms`; None: there is none. The
-    time of a retry is rounded up to ALARM_STEP_MS.
+    """Return the first log time after `now_ms` at which a retry is due, or a job or a drain reaches its deadline.
+    Return None if there is no such time. Retry times are rounded up to ALARM_STEP_MS.
 
     Tasks that are already due are not included: they wait for a free slot, and the leader plans whenever one becomes
     free. O(times that have passed since the state was last written).
@@ -120,7 +126,7 @@ def next_due_ms(state: State, now_ms: Millis) -> Millis | None:
 
 
 def _first_from(heap: Sequence[Millis], limit: Millis) -> list[Millis]:
-    """Return some of the entries of a heap that are not less than `limit`, which include the least of them."""
+    """Return some heap entries that are at least `limit`, always including the smallest such entry."""
     beyond = []
     ahead = [0] if heap else []
     while ahead:

@@ -1,7 +1,7 @@
 """Explains why tasks wait: how many executors each placement filter removes.
 
-The filters match the conditions in `candidates`. So an executor that no filter removes is a candidate of the plan,
-and the plan places something as long as there is one.
+The filters match the conditions in `candidates`. So an executor that passes every filter is also a candidate for the
+planner, and the planner places something as long as any candidate exists.
 """
 
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
@@ -45,7 +45,7 @@ from tiflow.spec.selectors import selects, show
 from tiflow.spec.steps import ANY, SIGNAL
 from tiflow.views.records import Explanation, Filter
 
-NAMES_MAX = 5  #: reserved executors that a sentence names
+NAMES_MAX = 5  #: reserved executors that an explanation lists by name
 _NOT_RESERVED = "room that is not reserved for "
 
 
@@ -60,8 +60,10 @@ def explain(
     wall_ms: Millis = 0,
     reservations: Reservations = NO_RESERVATIONS,
 ) -> Iterator[Explanation]:
-    """Yield an explanation for each group of a job that has waiting tasks; none if the job is unknown. Each costs
-    O(executors), the first one also O(placements), so the caller may do other work between two of them.
+    """Yield an explanation for each group of a job that has waiting tasks, or nothing if the job is unknown.
+
+    Each explanation costs O(executors), and the first also costs O(placements). The caller may do other work between
+    two explanations.
 
     Args:
         state: Read-only.
@@ -90,7 +92,7 @@ def explain(
 
 
 def explain_no_room(group: Group, reason: str) -> Explanation:
-    """Describe a job or a running task that continues when there is room for what it adds."""
+    """Explain that a job or a running task is waiting for room in its project's quota."""
     return Explanation(
         group.name,
         waiting=0,
@@ -125,7 +127,7 @@ def _explain_delay(group: Group, delay_ms: Millis) -> Explanation:
 
 
 class _Obstacle(NamedTuple):
-    """Why none of the waiting tasks of a group can be placed, whatever the executors. See `Explanation`."""
+    """A reason why no waiting task of a group can be placed on any executor. See `Explanation`."""
 
     cause: str
     text: str
@@ -251,7 +253,7 @@ def _explain(
         cause, text, waits_for, _ = obstacle
     elif candidates:
         cause, waits_for = "placement", "an executor to start it"
-        text = f"{len(candidates)} of {len(alive)} executors have room; they are about to be placed"
+        text = f"{len(candidates)} of {len(alive)} executors have room; the tasks are about to be placed"
     else:
         cause, waits_for = "executors", _missing(filters, len(alive))
         lasting = [one for one in filters if one.name == "gang-size"]
@@ -347,7 +349,7 @@ def _reserved_filters(
 def _demands_of_lost_tasks(
     state: State, group: Group, demand: Demand, now_ms: Millis, targets: Mapping[str, int]
 ) -> list[Demand]:
-    """Return the demands of the tasks that could be placed now, if all of them are `LostTasks`; otherwise none."""
+    """Return the demands of the tasks that could be placed now, but only if all these tasks are `LostTasks`."""
     key = (group.uid, group.name)
     if state.spec_of(group).gang:  # it needs all the room that it can get
         return []
@@ -368,20 +370,20 @@ def _has(resource: str, need: int, executor: Executor) -> bool:
 
 
 def _has_free(rooms: Mapping[str, Room], resource: str, need: int, executor: Executor) -> bool:
-    """Whether enough of the resource is free, or the filter `_has` removes the executor anyway."""
+    """Whether enough of the resource is free. Also True if the `_has` filter already removes the executor."""
     return not _has(resource, need, executor) or rooms[executor.uid].takes(((resource, need),))
 
 
 def obstacle_of(
     state: State, job: Job, group: Group, now_ms: Millis, keys: Container[str] | None
 ) -> _Obstacle | None:
-    """Return why none of the waiting tasks can be placed yet, whatever the executors; None: some can."""
+    """Return why no waiting task can be placed on any executor yet, or None if some can."""
     if job.paused:
         return _Obstacle("paused", "the job is paused")
     if group.held:
         return _Obstacle("dependency", why_not(job, group, state.groups_of(job)))
     if earlier := recomputed_input(job, group, state.groups):
-        return _Obstacle("dependency", f"after {earlier}, whose lost output files are computed again")
+        return _Obstacle("dependency", f"after {earlier}, whose lost output files are being recomputed")
     project = state.project(job.spec.project)
     if text := why_stopped(state, project.name) or why_held_back(state, job):
         return _Obstacle("room", text, "room")

@@ -1,15 +1,15 @@
 """Orders the tasks that wait for limits, so that a plan looks only at those that may start.
 
-Tasks that are alike except for their keys stand in one *line*: they have the same project, priority, limits and
-needs. If the first of them finds no executor, or a limit without keys is used up, the same is true of the whole line.
-Within a line, the tasks with the same keys form a *lane*, in order of age. A lane is ready, or parked at a bucket
-that has no room. So a hot key costs nothing while it waits, and does not delay other keys.
+Tasks that differ only in their keys form one *line*: they have the same project, priority, limits and needs. If the
+first task of a line finds no executor, or a limit without keys is used up, the whole line is blocked. Within a line,
+the tasks with the same keys form a *lane*, ordered by age. A lane is either ready, or parked at a bucket that has no
+room. So a hot key costs nothing while it waits, and does not delay other keys.
 
 When a bucket gets room, only its oldest parked lane becomes ready. That lane wakes the next one when its turn comes,
 if the bucket still has room then.
 
-All of this is a cache of the leader, which follows `LimitIndex.changes`. It may contain tasks that no longer wait,
-because each task is checked against the state when it is the first of its lane.
+All of this is a cache on the leader, which is updated from `LimitIndex.changes`. It may contain tasks that are no
+longer waiting, so each task is checked against the state when it reaches the front of its lane.
 """
 
 from collections import deque
@@ -27,7 +27,7 @@ from tiflow.sched.state.model import CHUNK_TASKS, Bucket, Ended, Group, Retry
 from tiflow.sched.state.tables import GroupKey, QueueKey
 from tiflow.spec.model import GroupSpec, Millis
 
-STEPS_MAX = 1_000  #: ranges of tasks that one plan sorts in, drops or parks: about 5 ms
+STEPS_MAX = 1_000  #: ranges of tasks that one plan inserts, drops or parks: about 5 ms
 SLICE_TASKS = 500  #: tasks of a group whose keys are read in one go
 STALE_MAX = 1_000  #: stale ranges, beyond the number of waiting tasks, after which the cache is built again
 WARM_MAX = 10_000
@@ -53,7 +53,8 @@ class Lane:
     def __init__(self, keys: _Keys) -> None:
         self.keys = keys
         self.tasks: list[Waiting] = []  #: a heap
-        self.listed: Waiting | None = None  #: under which it is in a heap of its line; other entries are stale
+        #: the entry under which the lane is listed in a heap of its line; other entries are stale
+        self.listed: Waiting | None = None
         self.parked_at: Bucket | None = None
         self.woken_by: Bucket | None = None
 
@@ -76,7 +77,7 @@ class Head(NamedTuple):
     """The oldest tasks of a line that their limits allow to start. They have the same history."""
 
     tasks: Waiting
-    retry: Retry | None  #: None: they are after the cursor
+    retry: Retry | None  #: None for tasks after the cursor, which were never placed
     line: Line
     lane: Lane
 
@@ -97,12 +98,13 @@ class LimitQueues:
         self._now_ms = 0
         self.grants = Grants(self._state, 0)
         self._steps_max = steps_max
-        self._steps = steps_max  #: left for the current plan
+        self._steps = steps_max  #: steps left for the current plan
         self._log: object = None  #: `LimitIndex.changes` itself
         self._changes = 0  #: `LimitIndex.changes_total` at the last update
-        self._revision = 0  #: of the state at the last update
+        self._revision = 0  #: revision of the state at the last update
         self._turns = 0  #: calls of `move_to_end` that have moved a line, since the state has changed
-        self._has_unseen = False  #: whether the current plan has left out lines that had no turn since then
+        #: whether the current plan has left out lines that have had no turn since the state changed
+        self._has_unseen = False
         self._clear()
 
     def _clear(self) -> None:
@@ -116,12 +118,13 @@ class LimitQueues:
         self._freed: deque[Bucket] = deque()
         self._alarms: list[tuple[Millis, Bucket]] = []  #: heap of the times at which rates allow the next start
         self._alarm_of: dict[Bucket, Millis] = {}
-        #: what the last plan has taken out of the lanes. The state may have rejected that plan
+        #: the tasks that the last plan removed from the lanes. They are kept because `apply` may have rejected that
+        #: plan
         self._removed: dict[GroupKey, list[Waiting]] = {}
 
     @property
     def is_behind(self) -> bool:
-        """Whether the last plan had too few steps: plan again, even if nothing was placed."""
+        """Whether the last plan ran out of steps. If so, plan again even if nothing was placed."""
         return self._steps <= 0 or self._has_unseen or bool(self._unsorted or self._to_rebuild or self._freed)
 
     def next_ms(self) -> Millis | None:
@@ -129,7 +132,7 @@ class LimitQueues:
         return self._alarms[0][0] if self._alarms else None
 
     def update(self, state: State, now_ms: Millis) -> None:
-        """Follow the changes of the state, and begin a plan."""
+        """Catch up with the changes to the state, and begin a plan."""
         index = state.limit_index
         taken = list(self.grants.taken) if self._removed else []
         self.grants = Grants(state, now_ms)
@@ -174,7 +177,7 @@ class LimitQueues:
         self._removed.setdefault((tasks.uid, tasks.group), []).append(tasks._replace(stop=tasks.start + count))
 
     def move_to_end(self, line: Line, seen_max: int) -> None:
-        """Give other lines their turn, if there are more than a plan looks at."""
+        """Move a line to the end, so that other lines get a turn if there are more lines than one plan looks at."""
         lines = self.open.get(line.queue, {})
         if line in lines and len(lines) > seen_max:
             lines[line] = lines.pop(line)
@@ -191,7 +194,8 @@ class LimitQueues:
             self._warm_until_ms.pop(oldest, None)
 
     def waits_for_warm(self, bucket: Bucket) -> bool:
-        """Return whether the next call of a bucket may still wait for its warm executor. Asking begins the wait."""
+        """Return whether the next call of a bucket may still wait for its warm executor. The first check starts the
+        timer."""
         return self._now_ms < self._warm_until_ms.setdefault(bucket, self._now_ms + WARM_WAIT_MS)
 
     # ---- following the state
@@ -217,7 +221,7 @@ class LimitQueues:
             self._unsorted.append(heappop(self._later)[1])
 
     def _catch_up(self) -> None:
-        """Sort in new tasks and wake lanes. Waking gets only half of the steps, so that both make progress."""
+        """Insert new tasks and wake lanes. Waking may use only half of the steps, so that both make progress."""
         half = self._steps_max // 2
         while self._alarms and self._alarms[0][0] <= self._now_ms and self._steps > half:
             at_ms, bucket = heappop(self._alarms)
@@ -290,7 +294,8 @@ class LimitQueues:
             heappush(line.parked.setdefault(lane.parked_at, []), (lane.listed, lane.keys))
 
     def _first_of(self, line: Line) -> Head | None:
-        """Return the head of the first ready lane. If that lane has none, take one step to correct the line."""
+        """Return the head of the first ready lane. If that lane has no head, take one step towards correcting the
+        line."""
         listed, keys = line.ready[0]
         lane = line.lanes.get(keys)
         if lane is None or lane.parked_at is not None or lane.listed != listed:
@@ -320,7 +325,8 @@ class LimitQueues:
         return None
 
     def _checked(self, line: Line, lane: Lane) -> Head | None:
-        """Return the first tasks of a lane if they still wait. Otherwise drop those that do not."""
+        """Return the first tasks of a lane if they are still waiting. Otherwise drop the tasks that no longer
+        wait."""
         state, tasks = self._state, lane.tasks[0]
         key = (tasks.uid, tasks.group)
         run = None

@@ -1,5 +1,5 @@
-"""Places the tasks that need limits. They get free slots only, because in a backlog they would hold their limits
-without running. `limit_queues` says which of them are next."""
+"""Places the tasks that need limits. They only get free slots, because in a backlog they would hold their limits
+without running. `limit_queues` decides which of them are next."""
 
 from collections.abc import Container, Iterator, Mapping
 from heapq import heapify, heappop, heappush
@@ -23,7 +23,7 @@ from tiflow.sched.state.tables import GroupKey, QueueKey
 from tiflow.spec.model import Millis, Python
 
 LINES_MAX = 100  #: lines of one priority and project that a plan looks at; the next plan continues with others
-PASSED_MAX = 32  #: ranges of tasks per line that a plan passes over, because of a reason that is their own
+PASSED_MAX = 32  #: ranges of tasks per line that a plan skips for a reason that does not affect the rest of the line
 
 #: by group or by project: uids of executors that get none of its tasks
 Avoided: TypeAlias = Mapping[GroupKey | str, tuple[str | Cap, ...]]
@@ -62,7 +62,7 @@ class LimitedTasks:
         self._holders = holders
         self._avoided = avoided
         self._demands: dict[GroupKey, Demand] = {}
-        #: by priority and project: a heap of the lines by their heads. The number only breaks ties
+        #: by priority and project: a heap of the lines, ordered by their heads. The number only breaks ties
         self._heads: dict[QueueKey, list[tuple[Waiting, int, Line]]] = {}
         self._passed: dict[Line, int] = {}
         #: Buckets of tasks that will get a free slot later in this plan. Calls that join a process are placed
@@ -179,8 +179,8 @@ class LimitedTasks:
         return shares, opened
 
     def _allocate(self, head: Head, buckets: list[Bucket], count: int) -> list[Share]:
-        """Allocate slots. Calls that run one at a time return to the executor of the last one, whose worker process
-        is warm and may have loaded a model. Otherwise tasks prefer the executors that have their data."""
+        """Allocate slots. Calls that run one at a time return to the executor of the previous call, whose worker
+        process is warm and may have loaded a model. Other tasks prefer the executors that have their data."""
         job, group = self._job_and_group(head)
         demand, warm = self._demand_of(head), self._queues.warm
         if not count or not self._candidates.fits(demand):
@@ -203,7 +203,7 @@ class LimitedTasks:
         return shares
 
     def _needs_warm_executor(self, bucket: Bucket, group: Group, demand: Demand) -> bool:
-        """Whether a call should rather wait than load its model on a second executor. Calls with keys never wait,
+        """Whether a call should wait instead of loading its model on a second executor. Calls with keys never wait,
         because their function runs in many processes anyway."""
         executor, constraint = self._queues.warm.get(bucket), demand.constraint
         if bucket[1] or executor in demand.avoided or type(self._state.spec_of(group).work) is not Python:
@@ -220,7 +220,8 @@ class LimitedTasks:
         return None
 
     def _pass_over(self, head: Head) -> bool:
-        """Skip tasks that could not be placed, if the tasks behind them might be. Return whether they were."""
+        """Skip tasks that could not be placed, if the tasks behind them might fit. Return whether they were
+        skipped."""
         job, _ = self._job_and_group(head)
         passed = self._passed.get(head.line, 0)
         if passed >= PASSED_MAX or not (self._demand_of(head).tracks_tasks or why_held_back(self._state, job)):

@@ -1,6 +1,7 @@
 """Prefers the executors that already have the data of a task.
 
-It only chooses among free slots: no task waits for it, and it does not change which tasks a plan places.
+Locality only chooses among free slots. No task waits for a preferred executor, and a plan still places the same
+tasks.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -12,19 +13,21 @@ from tiflow.sched.plan.candidates import Candidates, Demand
 from tiflow.sched.state.model import Executor
 from tiflow.spec.model import Attachment, Blob
 
-NEAR_BYTES = 1 << 20  #: less data is fetched within milliseconds
-#: tasks in a row with the same data that go to its holders; the others are spread, since one transfer serves many
+NEAR_BYTES = 1 << 20  #: smaller data is ignored, because it is fetched within milliseconds
+#: Consecutive tasks with the same data that are sent to the executors that hold it. Any others are spread out,
+#: because one transfer then serves many tasks.
 ALIKE_MAX = 16
-#: limits of the cost: the first tasks, the largest of their attachments, those of one task, and holders of a blob
+#: To bound the cost, only this many are considered: the first tasks, their largest attachments, the blobs of one
+#: task, and the holders of one blob.
 TASKS_MAX, ATTACHMENTS_MAX, BLOBS_MAX, HOLDERS_MAX = 100, 200, 8, 32
 
-#: (project, blob) → uids of the executors that have it. It is a hint: other ids are ignored
+#: (project, blob) → uids of the executors that hold the blob. This is only a hint, and unknown uids are ignored
 Holders: TypeAlias = Callable[[str, Blob], Iterable[str]]
-Share: TypeAlias = tuple[Executor, int]  #: with its number of tasks
+Share: TypeAlias = tuple[Executor, int]  #: an executor and its number of tasks
 
 
 class Preference(NamedTuple):
-    """The preferred executors of some tasks in a row."""
+    """The preferred executors of a run of consecutive tasks."""
 
     tasks: int
     tiers: Sequence[Sequence[str]]  #: uids; the executors of an earlier tier have more of the data
@@ -75,11 +78,11 @@ def preferred(found: Iterable[Preference]) -> Iterator[str]:
 
 
 def allocate_near(candidates: Candidates, demand: Demand, count: int, found: Sequence[Preference]) -> list[Share]:
-    """Like `Candidates.allocate`, but the shares are in the order of the tasks, so an executor may have several.
-    `found`: the preferences of the first of the `count` tasks."""
+    """Like `Candidates.allocate`, but the shares are in task order, so an executor may appear several times. `found`
+    holds the preferences of the first tasks."""
     if demand.constraint.pack or demand.even or demand.policy.spread_over:  # the policy of the job comes first
         return candidates.allocate(demand, count)
-    # all preferences come first, so that no other task takes their slots
+    # serve all preferences first, so that no other task takes their slots
     granted = [_grant(candidates, demand, preference) for preference in found]
     others = candidates.allocate(demand, count - sum(map(_total, granted)))[::-1]
     shares: list[Share] = []

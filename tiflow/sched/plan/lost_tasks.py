@@ -1,8 +1,8 @@
 """Placement of tasks that were lost with their executor.
 
-Either the executor or one of its tasks may be the cause of the crash. So a lost task is placed on another executor,
-and a task that was lost more than once (a suspect) on one without other suspects. If a suspect is lost again, it is
-probably the cause; the tasks that ran beside it succeed elsewhere.
+Either the executor or one of its tasks may have caused the crash. So a lost task is placed on a different executor. A
+task that was lost more than once (a suspect) is placed on an executor that runs no other suspect. If a suspect is
+lost again, it is probably the cause, and the tasks that ran beside it will succeed elsewhere.
 
 Both rules are preferences. If there is no other executor, or after APART_MS, a lost task is placed like any other.
 
@@ -18,7 +18,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Group, Retry
 from tiflow.spec.model import Millis
 
-#: whether any executor apart from those with these uids would fit a constraint if it had a free slot
+#: tells whether any executor outside the given uids would fit a constraint if it had a free slot
 HasAnother: TypeAlias = Callable[[Constraint, tuple[str, ...]], bool]
 
 
@@ -46,7 +46,7 @@ class LostTasks:
             yield self.demand_of(retries[0], demand), retries
 
     def demand_of(self, retry: Retry, demand: Demand) -> Demand:
-        """Return the demand of tasks with `Retry.has_own_rules`, given that of their group."""
+        """Return the demand of tasks with `Retry.has_own_rules`, given the demand of their group."""
         if not retry.apart(self._now_ms):
             return demand.for_lost_tasks((), None, is_alone=retry.is_alone)
         avoided = retry.lost_on if self._has_another(demand.constraint, retry.lost_on) else ()

@@ -1,7 +1,7 @@
-"""What occupies an executor, when it will leave, and which of it may be preempted.
+"""Predicts when the tasks on an executor will free their room, and decides which of them to preempt.
 
-The slots of an executor count as one more resource here, of which each task needs 1. So does the room that is
-certain to be on a single GPU; see `Outlook.with_devices`.
+Here, the slots of an executor count as one more resource, of which each task needs 1. GPU room that is certain to be
+on a single device also counts as a resource; see `Outlook.with_devices`.
 """
 
 from collections import Counter
@@ -70,8 +70,8 @@ def stays(state: State, group: Group) -> bool:
 
 
 class Outlook:
-    """The future of one executor. `victims` has the tasks that were chosen for preemption, as bit sets by placement
-    id; it is shared by all outlooks, because a gang is preempted on all of its executors."""
+    """The expected future of one executor. `victims` holds the tasks that were chosen for preemption, as bit sets by
+    placement id. All outlooks share `victims`, because a gang is preempted on all of its executors."""
 
     def __init__(
         self, state: State, executor: Executor, wall_ms: Millis, victims: Mapping[int, int], cache: Cache
@@ -87,18 +87,18 @@ class Outlook:
         self._device_room: dict[str, int] = {}  #: the unused amounts of the resources that `with_devices` adds
 
     def promise(self, needs: Amounts, count: int) -> None:
-        """Set room aside for `count` waiting tasks. Later questions are about the rest."""
+        """Set room aside for `count` waiting tasks. Later queries see only the remaining room."""
         for resource, need in needs.items():
             self._promised[resource] += need * count
         if "gpu" in needs:
             self._promised_gpus[needs["gpu"]] += count
 
     def with_devices(self, needs: Amounts) -> Amounts:
-        """Add a resource to `needs` that suffices only if the task finds its GPUs, wherever the other tasks are.
+        """Add a virtual resource to `needs` that is available only if the task is certain to find its GPUs.
 
-        The leader does not know on which device a fraction is. A device is of no use to the task once its load
-        reaches `full`. So each task counts with at most `full` per device, and one unit that is left over proves that
-        a device has room. The result is valid until the next promise."""
+        The leader does not know which device a fractional task runs on. A device is of no use to the new task once
+        its load reaches `full`. So each task counts as at most `full` per device, and a single leftover unit proves
+        that some device has room. The result is valid until the next call of `promise`."""
         need = needs.get("gpu")
         if not need:
             return needs
@@ -144,7 +144,8 @@ class Outlook:
         return max(0, min(free[resource] // need for resource, need in needs.items()))
 
     def has_smaller(self, needs: Needs) -> bool:
-        """Whether any occupant needs less of a resource than this. It does not cost more with more occupants."""
+        """Whether any occupant needs less of some resource than `needs`. The cost is independent of the number of
+        occupants."""
         uid = self.executor.uid
         for resource, need in needs:
             load = self._state.loads.get(uid, {}).get(resource, {})
@@ -158,8 +159,8 @@ class Outlook:
     def victims_for(self, needs: Amounts, may_stop: Test) -> list[Occupant] | None:
         """Return the occupants to preempt for one more task; None: no preemption is certain to make room.
 
-        The fewest victims are a covering problem, which is NP-hard with several resources. This is the usual greedy
-        approximation, after which no victim can be spared."""
+        Finding the fewest victims is a covering problem, which is NP-hard with several resources. This uses the usual
+        greedy approximation, and then drops any victim that is not needed."""
         missing = self._missing(self.with_devices(needs))
         others = [one for one in self._occupants if may_stop(one) and not self.is_stopping(one)]
         chosen: list[Occupant] = []

@@ -2,12 +2,12 @@
 
 A job that can get no slot is *parked*. Each of its waiting groups waits for one of these:
 
-- Room on the executors that suit it. Jobs with the same `SlotNeed` are in one list, whatever their selectors.
+- Room on the executors that suit it. Jobs with the same `SlotNeed` share one list, regardless of their selectors.
   A plan tests this need once, and reads the list only while there is such room.
-- An executor that suits it, or a secret. All jobs are unparked when an executor registers or such a secret comes.
-- The time of its next retry. Then the job is unparked.
+- An executor that suits it, or a secret. All jobs are unparked when an executor registers or the secret is stored.
+- The time of its next retry, at which the job is unparked.
 
-A job is also unparked when one of its groups changes. All of this is a cache of the leader, and is not replicated.
+A job is also unparked when one of its groups changes. All of this is a cache on the leader, and is not replicated.
 """
 
 from bisect import bisect_left, insort
@@ -27,10 +27,11 @@ from tiflow.sched.state.room import Needs, Room
 from tiflow.sched.state.tables import QueueKey
 from tiflow.spec.model import GroupSpec, Millis, Selector
 
-TESTS_MAX = 30_000  #: tests of executors per plan for all slot needs, about 10 ms; jobs with others are not parked
+#: Executor tests per plan for all slot needs: about 10 ms. Jobs whose needs would exceed this are not parked.
+TESTS_MAX = 30_000
 TESTS_PER_SLOT_NEED = 20  #: what a slot need costs apart from its executors
-#: Needs are rounded down to the fewest of these significant bits with which they still do not fit. So jobs with
-#: slightly different needs share one `SlotNeed`.
+#: Needs are rounded down, so that jobs with slightly different needs share one `SlotNeed`. The rounding uses the
+#: smallest of these numbers of significant bits at which the needs still do not fit.
 NEED_BITS = (1, 4, 7, 64)
 STALE_RETRIES_MAX = 1_000
 
@@ -47,7 +48,7 @@ Lists: TypeAlias = dict[SlotNeed | None, list[int]]
 
 
 class Reason(Struct, frozen=True):
-    """What a parked job waits for. Without slot needs, its tasks fit in no backlog either."""
+    """What a parked job waits for. If there are no slot needs, its tasks do not fit in any backlog either."""
 
     slot_needs: frozenset[SlotNeed]
     secrets: frozenset[str]
@@ -64,11 +65,12 @@ class Parking:
         self._retries: list[tuple[Millis, int, QueueKey]] = []  #: heap of (time, job uid, queue); some are stale
         self._changes = 0  #: `State.queue_changes_total` at the last update
         self._log: object = None  #: `State.queue_changes` itself
-        self._revision = 0  #: of the state at the last update
-        self._secrets: set[str] = set()  #: for which jobs wait
+        self._revision = 0  #: revision of the state at the last update
+        self._secrets: set[str] = set()  #: the secrets that parked jobs wait for
 
     def update(self, state: State, now_ms: Millis, keys: Container[str] | None) -> bool:
-        """Unpark the jobs whose reasons may have ended. Return whether these are all jobs. `keys`: see `plan`."""
+        """Unpark the jobs that may no longer need to wait. Return whether every job was unparked. See `plan` for
+        `keys`."""
         changes, self._changes = state.queue_changes_total - self._changes, state.queue_changes_total
         revision, self._revision = self._revision, state.revision
         log, self._log = self._log, state.queue_changes
@@ -136,8 +138,8 @@ class Parking:
 
 
 class PlanParking:
-    """The parking as one plan reads and fills it. `rooms`: those of the plan, which become smaller while it is made.
-    `steps`: see `Candidates`."""
+    """The parked jobs as one plan reads and updates them. `rooms` are the plan's rooms, which shrink while the plan
+    is made. See `Candidates` for `steps`."""
 
     def __init__(
         self,
@@ -165,14 +167,15 @@ class PlanParking:
         return {slot_need: uids for slot_need, uids in lists.items() if self._is_met(slot_need)}
 
     def in_order(self, lists: Lists, first: int) -> Iterator[int]:
-        """Yield jobs by uid, from `first` on, and then those before it. A list ends when no slot meets its need."""
+        """Yield job uids from `first` on, and then wrap around. A list is abandoned once no slot meets its need."""
         if len(lists) == 1:
             return rotated(lists[None], first)
         parts = (self._while_it_is_met(slot_need, uids, first) for slot_need, uids in lists.items())
         return (uid for uid, _ in groupby(merge(*parts, key=lambda uid: (uid < first, uid))))
 
     def park(self, key: QueueKey, uid: int) -> bool:
-        """Park a job at the end of the plan if it is certain that it can get no slot now. Return whether it is."""
+        """If a job certainly cannot get a slot now, mark it to be parked at the end of the plan. Return whether it
+        was marked."""
         reason = self._reason(uid)
         if reason is None:
             return False

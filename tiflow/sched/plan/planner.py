@@ -9,19 +9,20 @@ project share evenly, so that a job with a million tasks does not delay a job wi
 placed in order, and retries before new tasks. Each range of tasks is distributed evenly over the suitable executors,
 starting with the one with the most free slots; tasks with large data prefer its holders, see `locality`.
 
-A task that may run long (it is slow, or was never measured) is not placed in a backlog: it needs a free slot. But the
-backlogs of short tasks are refilled by each plan, so there might never be one. So while a job with such tasks has
-less than its share of slots, executors with the missing number of slots get no backlog from jobs of the same or a
-lower priority; their slots become free after about 100 ms. No backlog is placed behind a long task, either.
-Short tasks are protected in the same way from jobs of a lower priority, whose backlogs may be too deep for them.
+A task that may run long (it is slow, or was never measured) is not placed in a backlog, so it needs a free slot. But
+each plan refills the backlogs of short tasks, so a slot might never become free. To prevent this, while a job with
+long tasks has less than its share of slots, the planner picks enough executors to cover the missing slots, and stops
+refilling their backlogs with jobs of the same or a lower priority. Their slots become free after about 100 ms. No
+backlog is placed behind a long task, either. Short tasks are protected in the same way from jobs of a lower priority,
+whose backlogs may be too deep for them.
 
-Tasks with limits are not in the queues of jobs; see `limited_tasks`. Those that their limits allow to start share the
-slots of their priority and project evenly with all other tasks.
+Tasks with limits are not in the job queues; see `limited_tasks`. When their limits allow them to start, they share
+the slots of their priority and project evenly with all other tasks.
 
 Before all of this, async calls join the shared processes that have room, which needs no slot; see `shared_workers`.
 
-Small tasks would take all room as it becomes free, so large tasks and gangs have `reservations`. Before a priority is
-planned, the room that is reserved against it is deducted. What remains unused in the end is lent by `backfill`.
+Small tasks would take all room as it becomes free, so large tasks and gangs get `reservations`. Before each priority
+is planned, the room that it must leave free is deducted. `backfill` lends out reserved room that stays unused.
 """
 
 from bisect import bisect_right
@@ -64,7 +65,7 @@ from tiflow.spec.model import GroupSpec, Millis
 
 SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers for backlogs
 SOME_JOBS_IN_ALL = 500  #: the same for all projects together
-RIVALS_SCAN_MAX = 2_000  #: jobs of a queue among which a plan looks for those that shared processes keep waiting
+RIVALS_SCAN_MAX = 2_000  #: jobs per queue that a plan scans to find the jobs that shared processes keep waiting
 NOTHING_ENDS: Mapping[str, int] = {}
 
 
@@ -160,8 +161,8 @@ def first_places(
     depth: Depth = lambda uid, group: 0,
     own_depth: int = 0,
 ) -> tuple[Place, ...]:
-    """Return places for the first tasks of new groups, so that one log entry can add and place them.
-    Empty if other tasks wait, because a plan must decide then.
+    """Return places for the first tasks of new groups, so that one log entry can both add and place them. The result
+    is empty if other tasks are waiting, because a full plan must then decide.
 
     Args:
         state: The state before the groups are added.
@@ -243,7 +244,8 @@ class _Planner:
             self._workers.close(reservations.closed_workers)
 
     def _deduct_reservations(self, priority: int) -> None:
-        """Deduct the room that is reserved against jobs of this priority. Its owners take it first if they can."""
+        """Deduct the reserved room that jobs of this priority must leave free. The owners of that room are placed
+        first if possible."""
         while self._reserved and self._reserved[-1].binds(priority):
             reservation = self._reserved.pop()
             if reservation.shape.priority == priority:
@@ -342,7 +344,8 @@ class _Planner:
                 yield from self._rivals_in(queue)
 
     def _rivals_in(self, queue: list[int]) -> Iterator[Rival]:
-        """Each plan pays for this, so it stops once there is a rival for each slot of the shared processes."""
+        """Yield the rivals in a queue. This runs in every plan, so it stops once it has found one rival for each slot
+        that shared processes occupy."""
         workers = self._state.workers
         unclaimed = min(self._slots, sum(map(len, workers.values())))
         uids = filter(self._needs_own_slot, islice(queue, RIVALS_SCAN_MAX))
@@ -369,7 +372,8 @@ class _Planner:
                 yield Rival(key, priority, project, slots, wanted, suitable, not self._quota(project))
 
     def _without_free_slot(self, constraint: Constraint, project: str) -> frozenset[str]:
-        """Return the uids of the executors that suit tasks; none if one of them has a slot for these tasks."""
+        """Return the uids of the executors that suit a constraint, or an empty set if any of them has a free slot for
+        it."""
         suitable = self._candidates.suitable(constraint.selectors, constraint.needs)
         free = (room for room in self._rooms if room.slots and room.executor.uid in suitable)
         if self._quota(project) and any(room.takes(constraint.needs) for room in free):
@@ -430,8 +434,8 @@ class _Planner:
         self._scans.end_plan(finished=self._candidates.finished)
 
     def fill_backlogs(self) -> None:
-        """Place backlogs of jobs with running tasks, and of a sample of the others, which mostly have no measured
-        tasks yet."""
+        """Fill the backlogs for jobs with running tasks, and for a sample of the other jobs, most of which have no
+        measured tasks yet."""
         if all(room.free <= room.slots for room in self._rooms):
             return  # there is no room beyond free slots
         queues: dict[int, dict[str, list[int]]] = {}
@@ -455,7 +459,7 @@ class _Planner:
             self._distribute(by_project, {}, room, backlog=True)
 
     def _has_backlog_room(self, uid: int) -> bool:
-        """Whether any executor may have room for a job. This is much cheaper than to list the tasks of the job."""
+        """Whether any executor may have room for a job. This is much cheaper than listing the tasks of the job."""
         depth = max(self._depth(uid, name) for name in self._state.waiting[uid])
         return self._candidates.has_room(depth)
 
@@ -463,7 +467,7 @@ class _Planner:
         """Return the scan of a queue, and the number of jobs that share the slots."""
         lists = self._parking.open_lists(key, queue)
         count = sum(map(len, lists.values()))
-        # if many parked jobs had turns, the job behind them would be the first in nearly each plan
+        # if parked jobs took turns too, the job behind a long run of them would come first in nearly every plan
         sharing = list(lists.values()) if len(queue) - count > EVALUATIONS_MAX else [queue]
         first = self._scans.position(key)
         if first is None:
@@ -513,7 +517,7 @@ class _Planner:
 
     def _rotate_projects(self, names: list[str]) -> list[str]:
         """Rotate the names so that each project is first as often as its weight requires. This matters if there are
-        fewer slots than projects. See `_job_order` for the choice."""
+        fewer slots than projects. See `_first_job` for the choice."""
         weights = list(accumulate(self._state.project(name).weight for name in names))
         first = bisect_right(weights, _varying_number(self._state, weights[-1]))
         return names[first:] + names[:first]
@@ -553,7 +557,7 @@ class _Planner:
         """Return the approximate number of used slots by project. Tasks of a group with a backlog share slots."""
         state = self._state
         used: dict[str, float] = {name: usage.slots for name, usage in state.usage.items()}
-        # among many jobs, the backlogs of those without further tasks do not matter: they end within moments
+        # with many jobs, ignore the backlogs of jobs that have no waiting tasks, because they end within moments
         uids: Iterable[int] = state.of_job
         if len(state.of_job) > SOME_JOBS_IN_ALL:
             uids = sorted(state.of_job.keys() & state.waiting.keys())
@@ -565,7 +569,8 @@ class _Planner:
         return used
 
     def _stop_backlogs(self, priority: int) -> None:
-        """Exclude executors from the backlog, for jobs of at least this priority that have too few slots."""
+        """Stop refilling the backlogs of some executors, to free slots for jobs of at least this priority that have
+        too few."""
         demands: dict[Constraint, tuple[Demand, int]] = {}
         levels = [projects for at, projects in self._state.queues.items() if at >= priority]
         queues = [queue for projects in levels for name, queue in projects.items() if self._quota(name) > 0]
@@ -620,7 +625,8 @@ class _GroupTasks:
         preferences_of: Callable[[Iterable[range]], list[Preference]] | None,
     ) -> None:
         self._preferences_of = preferences_of  #: None: the tasks have no data
-        self.near: tuple[Share, ...] = ()  #: the shares of the first tasks, in their order; `shares` has the others
+        #: the shares of the first tasks, in task order; `shares` holds the remaining tasks
+        self.near: tuple[Share, ...] = ()
         self.group = group
         self.spec = spec
         self._size = size
@@ -727,8 +733,8 @@ class _SharedCalls(_GroupTasks):
 
 
 class _Gang(_GroupTasks):
-    """The tasks of a gang, which get free slots all at once or not at all. So they may exceed the share of their job,
-    but not the quota of their project."""
+    """The tasks of a gang, which get free slots all at once or not at all. They may therefore exceed the share of
+    their job, but not the quota of their project."""
 
     def __init__(
         self,
@@ -806,8 +812,8 @@ class _JobTasks:
         return sum(tasks.allocated for tasks in self._groups)
 
     def place(self, candidates: Candidates, quota: int, *, backlog: bool, only: str = "") -> int:
-        """Allocate room for up to `quota` tasks, or for a whole gang. Return their number; if it is lower than
-        `quota`, no more can be placed. `only`: the name of the only group to place."""
+        """Allocate room for up to `quota` tasks, or for a whole gang, and return the number of tasks. A number below
+        `quota` means that no more can be placed. If `only` is set, place only the group with that name."""
         placed = 0
         for tasks in self._groups:
             if placed >= quota:
@@ -818,7 +824,7 @@ class _JobTasks:
         return placed
 
     def groups_with(self, key: str) -> Iterator[_GroupTasks]:
-        """Yield the tasks with a sharing key; for "", those that need a slot each."""
+        """Yield the tasks with this sharing key. An empty key selects the tasks that each need their own slot."""
         return (tasks for tasks in self._groups if tasks.key == key)
 
     def join(self, key: str, most: int) -> None:
@@ -828,8 +834,8 @@ class _JobTasks:
                 most -= tasks.join(most)
 
     def slot_demands(self, *, with_short: bool) -> Iterator[tuple[Demand, int]]:
-        """Yield the demands of groups, and how many of their tasks wait for a slot. Groups that can use a backlog
-        are included only `with_short`."""
+        """Yield the demand of each group, and how many of its tasks wait for a slot. Groups that can use a backlog
+        are included only if `with_short` is set."""
         for tasks in self._groups:
             if tasks.depth and not with_short:
                 continue
@@ -854,11 +860,11 @@ def _position(group: Group) -> int:
 
 
 def _first_job(state: State, lists: list[list[int]], budget: int) -> int:
-    """Return the uid from which on the jobs of these lists are served, in the order of submission.
+    """Return the uid at which the plan starts serving the jobs in these lists, in order of submission.
 
-    It is 0, unless there are too many jobs for this plan. Then each plan starts at another job, because otherwise the
-    first jobs would take every slot that becomes free. Multiples of the golden ratio are distributed evenly, whatever
-    the difference between the numbers of two plans.
+    The result is 0 unless there are too many jobs for one plan. In that case each plan starts at a different job,
+    because the first jobs would otherwise take every slot that becomes free. The start is derived from multiples of
+    the golden ratio, which are distributed evenly however far apart the numbers of two plans are.
 
     If tasks need resources, fewer of them may fit than there are free slots. So jobs also take turns once one of them
     has been served before.
@@ -891,15 +897,15 @@ class _ProjectJobs:
     """The jobs of a project, which get equal shares."""
 
     def __init__(self, tasks_of: "Callable[[int], _JobTasks]", uids: Iterable[int], count: int) -> None:
-        """`count`: maximum number of jobs."""
+        """`count` is the maximum number of jobs."""
         self._tasks_of = tasks_of
         self._count = count
         self._fresh = iter(uids)  #: jobs that had no turn yet
         self._active: list[_JobTasks] = []  #: jobs that may have more tasks
 
     def place(self, candidates: Candidates, quota: int, size: _Size, *, backlog: bool) -> int:
-        """Allocate room for up to `quota` tasks. Return their number; if it is lower, no more can be placed, or the
-        plan is full."""
+        """Allocate room for up to `quota` tasks, and return the number of tasks. A number below `quota` means that no
+        more can be placed, or that the plan is full."""
         left = quota
         share = max(1, left // self._count)
         while left > 0 and not size.full:
@@ -928,8 +934,9 @@ class _ProjectJobs:
 
 
 class _WithLimited:
-    """The tasks with limits of a priority and a project, and its other jobs. Each of the two gets half of the slots,
-    and what the other one leaves. `turn` is 1 if the tasks with limits get an odd slot, and otherwise 0."""
+    """Shares the slots of one priority and project between the tasks with limits and the other jobs. Each side gets
+    half of the slots, plus any that the other side leaves unused. `turn` is 1 if the tasks with limits get the odd
+    slot, and otherwise 0."""
 
     def __init__(self, limited: LimitedTasks, queue: QueueKey, others: "_Source | None", turn: int) -> None:
         self._limited = limited

@@ -1,11 +1,11 @@
 """Finds workers to move to executors that have become available since the workers were placed.
 
-Workers do not end by themselves, so after a rolling restart the last executor would stay empty. A worker is moved by
-stopping it; the planner then places it like any other. So the planner is asked first where that would be. Like a
-plan, this is policy and not part of the log.
+Workers run until they are stopped, so after a rolling restart the last executor would stay empty. A worker is moved
+by stopping it, after which the planner places it like any other task. This module therefore first asks the planner
+where the worker would end up. Like a plan, this is policy and not part of the log.
 
-Moves come to an end: a worker moves only to an executor that is newer than its placement, and then has a newer
-placement.
+A worker cannot move back and forth forever: it moves only to an executor that is newer than its placement, and the
+move gives it a newer placement.
 """
 
 from collections import Counter
@@ -33,7 +33,8 @@ def search_worker_to_move(
 
     Args:
         targets: See `plan`.
-        arrivals: By uid of the executors to which workers may move: wall clock time at which it became available.
+        arrivals: For each executor that workers may move to, by uid: the wall clock time at which it became
+            available.
         members: See `members_per_executor`.
     """
     if job.closed or job.paused or not arrivals:

@@ -14,22 +14,24 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import Need
 
-RELEASE_MAX = 100  #: jobs per command, which takes about 10 ms
+RELEASE_MAX = 100  #: jobs per command; a full command takes about 10 ms
 OLDEST_KEYS = 100  #: keys of a lane that each search looks at
-FURTHER_KEYS = 400  #: keys behind these that one search looks at; the next search continues with others
+FURTHER_KEYS = 400  #: additional keys that one search looks at; the next search continues after them
 
 #: by lane: (start_at_ms, uid) of the job at which the next search continues
 Cursors: TypeAlias = dict[int, tuple[Millis, int]]
 
 
 def releases(state: Tables, now_ms: Millis, wall_ms: Millis, cursors: Cursors) -> Iterator[int]:
-    """Yield the uids of the jobs to release, and 0 after other work, so that the caller can pause. The state may
-    change during each pause. The caller keeps `cursors`, and searches again soon if they have advanced."""
+    """Yield the uids of the jobs to release. Also yield 0 from time to time, so that the caller can pause.
+
+    The state may change during each pause. The caller keeps `cursors`, and searches again soon if they have advanced.
+    """
     more_bytes = Counter[str]()  # by project
     searched = set()
     for lane in state.deferred.due_lanes(wall_ms):
         yield 0
-        if lane in searched:  # the release of its first jobs has moved it back
+        if lane in searched:  # releasing its first jobs has moved the lane further back in the order
             continue
         searched.add(lane)
         for job in _next_in(state, lane, now_ms, wall_ms, cursors):
@@ -47,8 +49,8 @@ def _take_memory(state: Tables, job: Job, more_bytes: Counter[str]) -> bool:
     """Count the memory that a job needs when it is released, and return whether its project has that room.
 
     Without this check, calls that wait for a retry could fill the quota, and then nothing would be placed. Workflows
-    leave room for their steps, without which none of them could end. One job is always allowed if the project would
-    otherwise stand still.
+    leave room for their steps, because no workflow could end otherwise. One job is always allowed if the project
+    would otherwise make no progress.
     """
     project = job.spec.project
     usage = state.usage_of(project)
@@ -62,11 +64,14 @@ def _take_memory(state: Tables, job: Job, more_bytes: Counter[str]) -> bool:
 
 
 class _Front:
-    """Counts the calls in the front of a lane. It is filled when it is half empty, so that many jobs share a command.
+    """Counts the calls in the front of a lane. The front is refilled only when it is half empty, so that one command
+    releases many jobs.
 
     Attributes:
-        wanted: How many more calls it needs whose keys have room. Other calls do not count, so they block nothing.
-        spare: How many more calls it takes whatever their keys. These start without a delay when their key is free.
+        wanted: How many more calls the front needs whose keys have room. Other calls do not count, so they block
+            nothing.
+        spare: How many more calls the front accepts regardless of their keys. These start as soon as their key is
+            free.
     """
 
     def __init__(self, state: Tables, lane: int, now_ms: Millis) -> None:
@@ -108,8 +113,8 @@ def _next_in(state: Tables, lane: int, now_ms: Millis, wall_ms: Millis, cursors:
 
 
 def _firsts(state: Tables, lane: int, wall_ms: Millis, cursors: Cursors) -> Iterator[Job]:
-    """Yield the first job of each key, the oldest first. Several searches share a long walk over keys without room,
-    so that it delays no other lane."""
+    """Yield the first job of each key, oldest first. A long walk over keys without room is split across several
+    searches, so that it does not delay other lanes."""
     oldest = 0
     start = cursors.get(lane, (0, 0))
     for job in islice(state.deferred.due_firsts(lane, wall_ms, (0, 0)), OLDEST_KEYS):

@@ -1,7 +1,7 @@
 """Reservations: room on executors that smaller tasks must leave free, so that a large task or a gang can start.
 
-These records are the result of a `reserver.Reserver`, and an argument of `planner.plan`. They are not replicated: a
-new leader makes its own.
+A `reserver.Reserver` produces these records, and `planner.plan` receives them. They are not replicated, so a new
+leader computes them from scratch.
 """
 
 from collections.abc import Mapping
@@ -16,13 +16,13 @@ from tiflow.spec.model import GroupSpec, Millis, Selector
 
 
 class Shape(Struct, frozen=True, cache_hash=True):
-    """What waiting tasks ask for. Groups of the same shape share their reservations."""
+    """The requirements of waiting tasks. Groups of the same shape share their reservations."""
 
     priority: int
     project: str
     selectors: tuple[Selector, ...]
     needs: Needs
-    gang: int  #: number of tasks that must start together; 0: each starts by itself
+    gang: int  #: number of tasks that must start together; 0: the tasks start independently
     can_backfill: bool  #: whether the tasks have a timeout or are preemptible
     group: GroupKey | None  #: the only group of this shape, if its tasks per executor are limited
 
@@ -52,8 +52,8 @@ class Share(Struct):
     """The part of a reservation that is on one executor."""
 
     tasks: int = 0
-    #: log time by which the tasks start at the latest, according to the timeouts of the tasks in their way. UNLIMITED
-    #: if these have no timeout. 0: the room is free, or will be as soon as tasks have stopped
+    #: Log time by which the tasks will start, according to the timeouts of the tasks in their way. UNLIMITED if those
+    #: tasks have no timeout. 0 if the room is free, or will be once the stopping tasks have stopped.
     start_ms: Millis = 0
 
 
@@ -76,7 +76,7 @@ class Reservation(Struct, frozen=True):
 class Reservations(Struct, frozen=True):
     """All reservations of the cluster."""
 
-    #: the highest priority first, and within a priority those that bind equals first
+    #: highest priority first; within a priority, reservations that also bind their own priority come first
     held: tuple[Reservation, ...] = ()
     fillers: tuple[
         GroupKey, ...

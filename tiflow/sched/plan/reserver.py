@@ -1,16 +1,17 @@
 """Decides which waiting tasks get a reservation, on which executors, and which running tasks are preempted.
 
-A *review* goes through the shapes of the waiting tasks, by priority and then by the time for which they have not been
-served. Each shape claims room from what the earlier shapes have left: first room that is free or is being freed, then
-room that preemption can free, and last room that becomes free when tasks end. The last kind is a reservation as in
-backfill scheduling (Lifka, 1995): a task may borrow it only if that cannot delay the owner.
+A *review* goes through the shapes of the waiting tasks, ordered by priority and then by how long they have gone
+unserved. Each shape claims room from what the earlier shapes have left: first room that is free or is being freed,
+then room that preemption can free, and finally room that becomes free when tasks end. The last kind is a reservation
+as in backfill scheduling (Lifka, 1995): a task may borrow the room only if that cannot delay the owner.
 
-Against lower priorities, all waiting tasks claim room at once. Against their own priority, they claim it only after
-PATIENCE_MS, only while they have less than their share of the cluster, and only on a part of the executors. Room
-that is kept free does no work, and most tasks find room without that.
+All waiting tasks claim room from lower priorities immediately. They claim room from their own priority only after
+PATIENCE_MS, only while they have less than their share of the cluster, and only on some of the executors. The reason
+is that reserved room sits idle, and most tasks find room without a reservation.
 
-A reservation stays on its executors, where no new task gets in its way. That bounds the wait of its owner. It moves
-to a much better executor only at times that double, so that it eventually stays long enough for any task to end.
+A reservation stays on its executors, where no new task can get in its way. This bounds how long its owner waits. It
+may move to a much better executor, but the interval between moves doubles, so it eventually stays long enough for any
+task to end.
 """
 
 from collections import Counter
@@ -46,7 +47,8 @@ FILLERS_MAX = 20
 
 
 class Reserver:
-    """The memory of the reviews. The leader keeps one for its term.
+    """Runs reviews, and keeps what must be remembered between them. The leader uses one `Reserver` for its whole
+    term.
 
     Attributes:
         reservations: The argument for the next plans.
@@ -59,9 +61,10 @@ class Reserver:
         self.shapes = WaitingShapes()
         self.waiting_since_ms: dict[Shape, Millis] = {}  #: since when some tasks of each shape have been waiting
         self.limited_since_ms: dict[tuple[GroupKey, int], Millis] = {}  #: by group with limits, and its next task
-        self._borrowers: dict[Borrower, str] = {}  #: with the uid of the executor, while that is reserved
+        #: each borrower with the uid of its executor, while that executor is reserved
+        self._borrowers: dict[Borrower, str] = {}
         self._cache = SurveyCache()
-        self._earliest_ms: Millis = 0  #: of the next review
+        self._earliest_ms: Millis = 0  #: earliest time of the next review
 
     def review(
         self,
@@ -257,7 +260,7 @@ class _Review:
         return Queue(shape, found[0][0], tuple(key for _, key, _ in found), tasks)
 
     def _ready(self, group: Group, shape: Shape) -> int:
-        """Return how many tasks of a group lack nothing but room."""
+        """Return how many tasks of a group are waiting only for room."""
         state = self._state
         obstacle = obstacle_of(state, state.jobs[state.job_ids[group.uid]], group, self._now_ms, self._keys)
         if not shape.gang:

@@ -116,7 +116,7 @@ def ready_tasks(state: State, group: Group, now_ms: Millis) -> int:
 
 
 def gang_runs(state: State, group: Group, now_ms: Millis) -> list[Run]:
-    """Return all tasks of a gang, or none if they cannot all start now."""
+    """Return all tasks of a gang, or an empty list if they cannot all start now."""
     if group.running:
         return []
     runs = list(merged(due_retries(state, (group.uid, group.name), now_ms)))

@@ -1,8 +1,9 @@
 """How many executors each executor group needs. An autoscaler acts on this number; see docs/autoscaling.md.
 
-A task takes a share of an executor: 1/N if N such tasks fit on one. While tasks wait for a group, its busy executors
-evidently have no room for them, so the group needs these, and new ones for the waiting tasks. While nothing waits, it
-needs only the sum of the shares of its running tasks: the surplus executors drain, and new tasks go to the others.
+A task takes a share of an executor: 1/N if N such tasks fit on one executor. While tasks wait for a group, its busy
+executors evidently have no room for them. The group then needs all its busy executors, plus new executors for the
+waiting tasks. While nothing waits, the group needs only the sum of the shares of its running tasks. The surplus
+executors drain, and new tasks go to the remaining executors.
 """
 
 from bisect import bisect_left
@@ -23,7 +24,8 @@ from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Sel
 from tiflow.spec.selectors import selects
 
 RETRY_LEAD_MS = 60_000  #: retries count this long before they are due, so that an executor has time to start
-ITEMS_LEAD_MS = 600_000  #: a schedule fails if no executor can list its items, so one starts this long before
+#: an executor starts this long before a schedule is due, because the run fails if no executor can list its items
+ITEMS_LEAD_MS = 600_000
 
 _Requirements: TypeAlias = tuple[tuple[Selector, ...], Needs]
 
@@ -43,11 +45,12 @@ class _Tally:
         self.waiting = 0.0  #: in slots; a call that can share a process needs a part of one
         self.waiting_share = 0.0
         self.apart = 0  #: new executors that `max-per-executor` requires for the waiting tasks
-        self.shares: dict[str, float] = {}  #: of the running tasks, by executor uid
+        self.shares: dict[str, float] = {}  #: the shares of the running tasks, by executor uid
         self.can_shrink = True
 
     def wanted(self, unusable: Iterable[str]) -> int:
-        """`unusable`: uids of executors that get no tasks, although the autoscaler counts them."""
+        """Return how many executors the group needs. `unusable` lists the uids of executors that get no tasks,
+        although the autoscaler counts them."""
         if not (self.shares or self.waiting):
             return 0
         shares = self.shares | dict.fromkeys(unusable, 1.0)
@@ -101,7 +104,7 @@ class Demands:
         return count
 
     def loads(self, unhealthy: Container[str] = ()) -> dict[str, GroupLoad]:
-        """Return the result by name of the group. `unhealthy`: uids of executors. O(executors + schedules)."""
+        """Return the load of each group, by name. `unhealthy` holds executor uids. O(executors + schedules)."""
         state = self._state
         members: dict[str | None, list[str]] = {}
         for uid in state.names.values():
@@ -156,7 +159,8 @@ class Demands:
                 tally.apart = max(tally.apart, ceil(apart[together] / most))
 
     def _allowed(self, group: Group) -> int:
-        """Return how many waiting tasks of a group their limits allow to start. More executors do not help others."""
+        """Return how many waiting tasks of a group its limits allow to start. More executors would not help the
+        rest."""
         if (group.uid, group.name) not in self._state.limit_index.queued:
             return group.waiting
         return startable(self._state, group, self._grants, self._now_ms + RETRY_LEAD_MS)[0]
@@ -167,7 +171,7 @@ class Demands:
         return max(0, free_slots(self._state, project) - self._counted[project])
 
     def _choose(self, spec: GroupSpec) -> _Tally | None:
-        """Return the group that grows for such tasks; None if they fit none."""
+        """Return the executor group that should grow for such tasks, or None if they fit no group."""
         key = spec.selectors, tuple(spec.resources.items())
         if key not in self._chosen:
             suitable = (tally for tally in self._tallies.values() if _suits(tally.group, spec))
@@ -188,7 +192,7 @@ def _fit(executor: Executor | ExecutorGroup, spec: GroupSpec) -> int:
 
 
 def _is_unknown(group: ExecutorGroup, selector: Selector) -> bool:
-    """Whether only a running executor of the group could tell if it matches."""
+    """Whether it takes a running executor of the group to tell if the selector matches."""
     return is_automatic(selector.key) and selector.key not in group.labels
 
 
@@ -206,4 +210,4 @@ def _rank(group: ExecutorGroup, spec: GroupSpec) -> tuple[int, int]:
 
 
 def _round_up(share: float) -> int:
-    return ceil(round(share, 6))  # twenty times 1/10 must not be 3
+    return ceil(round(share, 6))  # floating-point error must not round twenty times 1/10 up to 3

@@ -1,4 +1,4 @@
-"""An index of the waiting groups by shape, which also tells for how long each group has not been served."""
+"""An index of the waiting groups by shape, which also records how long each group has gone unserved."""
 
 from itertools import islice
 from typing import NamedTuple
@@ -36,7 +36,7 @@ class WaitingShapes:
             self._update_job(state, uid, now_ms)
 
     def send_to_end(self, shape: Shape, key: GroupKey, now_ms: Millis) -> None:
-        """Let a group begin to wait anew."""
+        """Move a group to the end of its shape's queue, and restart its waiting time."""
         groups = self.groups.setdefault(shape, {})
         groups.pop(key, None)
         groups[key] = now_ms

@@ -32,8 +32,8 @@ class Rival(NamedTuple):
     key: str  #: the sharing key; "" for a job
     priority: int
     project: str
-    slots: int  #: that it has
-    wanted: int  #: further slots that it could use now
+    slots: int  #: slots that it occupies
+    wanted: int  #: additional slots that it could use now
     executors: Container[str]  #: uids of the executors that suit it
     is_at_quota: bool  #: whether only a slot of its own project would help
 
@@ -92,7 +92,8 @@ class PlannedWorkers:
         return WorkerShare(executor, calls, name)
 
     def make_way(self, rivals: list[Rival], slots: int) -> None:
-        """Give no calls to the processes whose slots the rivals should get. `slots`: of the whole cluster."""
+        """Stop giving calls to the processes whose slots should go to the rivals. `slots` is the total of the
+        cluster."""
         owners: Mapping[str, Rival] = {rival.key: rival for rival in rivals if rival.key}
         held = Counter({key: rival.slots for key, rival in owners.items()})
         share = max(1, slots // len(rivals))

@@ -19,7 +19,7 @@ from tiflow.sched.state.room import UNLIMITED, Needs, Room
 from tiflow.sched.state.tables import GroupKey
 from tiflow.spec.model import Millis, Selector
 
-REVIEW_STEPS_MAX = 20_000  #: a review reaches no further shapes after this many steps
+REVIEW_STEPS_MAX = 20_000  #: a review considers no more shapes after this many steps
 
 
 class Borrower(NamedTuple):
@@ -49,7 +49,7 @@ class Census:
 
     def __init__(self) -> None:
         self.running = Counter[Shape]()  #: tasks by shape
-        self.staying = Counter[str]()  #: by project: tasks that do not end by themselves
+        self.staying = Counter[str]()  #: by project: tasks that may never end (see `outlook.stays`)
         self.stopping_on: set[str] = set()  #: uids of the executors with tasks that were told to stop
         self.gangs_on: set[str] = set()  #: uids of the executors with members of gangs
         self.preemptible_on: set[str] = set()  #: uids of the executors with preemptible tasks
@@ -57,7 +57,7 @@ class Census:
 
 
 class SurveyCache:
-    """What stays true between reviews while the executors are the same."""
+    """Results that stay valid between reviews, as long as the executors do not change."""
 
     def __init__(self) -> None:
         self.executors: set[tuple[str, int]] = set()  #: their uids and revisions
@@ -69,7 +69,7 @@ class Survey:
     """The executors during one review. See `plan` for `targets` and `avoided`.
 
     Attributes:
-        claimed: By project: the slots of its quota that are meant for the tasks that have room so far.
+        claimed: By project: the slots of its quota that are set aside for the tasks that have found room so far.
         closed_workers: See `Reservations`.
         is_complete: False if the review has left something out to save time.
         own_steps: The part of `steps` that was spent outside of outlooks.
@@ -108,7 +108,7 @@ class Survey:
         return self.own_steps + sum(outlook.steps for outlook in self._outlooks.values())
 
     def free_slots(self, project: str) -> int:
-        """Return for how many more tasks of a project it is useful to find room."""
+        """Return how many more tasks of a project are worth finding room for."""
         return max(0, free_slots(self.state, project) - self.claimed[project])
 
     def shape_of(self, key: GroupKey) -> Shape:
@@ -193,7 +193,7 @@ class Survey:
         for row, bits in tasks:
             self._victims[row.id] = self._victims.get(row.id, 0) | bits
             self.census.stopping_on.add(row.executor)
-            owner = "a job of another project"  # its users may not see that job
+            owner = "a job of another project"  # users of the victim's project are not allowed to see that job
             if state.jobs[row.job_id].spec.project == queue.shape.project:
                 owner = f"job {state.job_ids[queue.groups[0][0]]}"
             self._reasons[row.id] = f"to make room for {owner} (priority {queue.shape.priority})"

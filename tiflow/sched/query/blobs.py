@@ -15,15 +15,15 @@ class Use(IntEnum):
     """Why a blob is kept. If a blob has several uses, the highest counts. The numbers are stored in the archive."""
 
     NONE = 0
-    SPARE = 1  #: work that has succeeded had the blob, and might be cloned or computed again
-    RETRY = 2  #: a job that has failed or was canceled needs the blob if it is retried; or it is an old result
+    SPARE = 1  #: succeeded work used the blob, and might be cloned or recomputed
+    RETRY = 2  #: a failed or canceled job needs the blob if it is retried, or the blob is an old result
     RESULT = 3  #: the blob is a durable result of a job that has ended, or the exception of a workflow
     ACTIVE = 4  #: an unfinished job, a schedule or a version of an app needs the blob
 
 
 def needed_blobs(state: Tables) -> Iterator[tuple[Job | Schedule | App, dict[Key, Use]]]:
-    """Yield each app, schedule and job with its blobs, which may be none. The state may change between two items;
-    jobs that have left it by then are skipped."""
+    """Yield each app, schedule and job with its blobs, even if it refers to no blobs. The state may change between
+    two items, and jobs that have been removed by then are skipped."""
     jobs, deferred = list(state.jobs.values()), state.deferred.examples()
     for owner in deployed(state):
         yield owner, dict.fromkeys(deployed_blobs(owner), Use.ACTIVE)

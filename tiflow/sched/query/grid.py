@@ -46,7 +46,7 @@ def _chunk(group: Group, start: int, ended: Ended, placements: list[Placement]) 
         up, down = max(0, one.start - start), max(0, start - one.start)
         placed |= one.left << up >> down
         started |= one.started << up >> down
-    for code, tasks in (  # the first that has a task decides
+    for code, tasks in (  # the first bit set that contains a task decides its state
         (SUCCEEDED, ended.succeeded),
         (FAILED, ended.failed),
         (SKIPPED, ended.skipped),

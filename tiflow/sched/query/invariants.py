@@ -96,7 +96,8 @@ def _check_job(state: State, job: Job) -> None:
 
 
 def _check_deferred(state: State, uid: int) -> None:
-    """Check that a deferred job has never run, and that the other tables and the planner do not have it."""
+    """Check that a deferred job has never run, and that it appears in neither the other tables nor the planner's
+    queues."""
     job = state.deferred.job(uid)
     assert job is not None
     assert not any((job.started_at_ms, job.ended_at_ms, job.closed, job.parent)), job
@@ -239,7 +240,7 @@ def _check_schedule(state: State, schedule: Schedule) -> None:
 
 
 def _check_limits(state: State) -> None:
-    """More attempts than `concurrency` may hold a limit after it was lowered, so that is not checked here."""
+    """Check the limits. `concurrency` is not checked, because more attempts may hold a limit after it was lowered."""
     assert all(id == limit.id for id, limit in state.limits.items())
     assert state.limit_index.usage.keys() <= state.limits.keys()
     for bucket, starts in state.starts.items():
@@ -299,8 +300,8 @@ def _check_order(records: Iterable[Job | Executor | Deleted]) -> None:
 
 
 def _check_indexes(state: State) -> None:
-    """Check that the indexes equal those of a replica that starts from a snapshot, in the same order where
-    needed. That replica recounts the usage of each project."""
+    """Check that the indexes match a replica that starts from a snapshot, including their order where it matters.
+    That replica recounts the usage of each project."""
     fresh = State()
     fresh.now_ms = state.now_ms
     for table in (

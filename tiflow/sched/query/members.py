@@ -58,6 +58,7 @@ def _inline_result(row: ResultRow) -> bytes:
     """Return the result of a member if it is stored in the row itself; otherwise empty."""
     try:
         result = decode_results(row.results)[0]
-    except (ValueError, IndexError):  # there is none, or an older release has accepted one that this release rejects
+    # there is no result, or an older release accepted a result that this release rejects
+    except (ValueError, IndexError):
         return b""
     return result if isinstance(result, bytes) else b""

@@ -81,7 +81,8 @@ def task_state(state: Tables, job: Job, group: str, index: int) -> tuple[TaskSta
 
 
 def task_states(state: Tables, group: Group, start: int, stop: int) -> Iterator[Tasks]:
-    """Yield each of the tasks [start, stop) of a group. O(these, and the placements and retries of the job)."""
+    """Yield the state of each task in [start, stop) of a group. O(stop - start + placements and retries of the
+    job)."""
     active = {
         index: tasks
         for tasks in chain(_running(state, group), _retries(state, group))
@@ -172,7 +173,7 @@ def _running(state: Tables, group: Group) -> Iterator[Tasks]:
         for bits, status in ((placement.started, TaskState.RUNNING), (waits, TaskState.PLACED)):
             for start, stop in runs(bits, placement.start):
                 yield Tasks(group.name, start, stop, status, placement.attempt, placement.executor)
-    if round := state.rounds.get((group.uid, group.name)):  # the outcome of these members is still open
+    if round := state.rounds.get((group.uid, group.name)):  # the outcome of these members is not decided yet
         for end in round.ends:
             yield Tasks(group.name, end.event.start, end.event.stop, TaskState.RUNNING, round.attempt, end.executor)
 
@@ -196,7 +197,7 @@ def _ended(state: Tables, group: Group, status: TaskState) -> Iterator[Tasks]:
 
 
 def _canceled(state: Tables, group: Group) -> Iterator[Tasks]:
-    """Yield the canceled tasks of a closed group: all that are not running, succeeded, failed or skipped."""
+    """Yield the canceled tasks of a closed group: every task that is not running, succeeded, failed or skipped."""
     running: dict[int, int] = {}
     for tasks in _running(state, group):
         for index in range(tasks.start, tasks.stop):

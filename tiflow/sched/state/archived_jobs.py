@@ -6,11 +6,11 @@ from tiflow.spec.rules import is_generated_id
 
 
 class ArchivedJobs(Struct):
-    """Only `State.commit` writes to it."""
+    """Counts and ids of the archived jobs. Only `State.commit` writes to this object."""
 
     counts: dict[str, int] = {}  #: by state; notifications are counted together, under their type
     uids: dict[str, int] = {}  #: by id, oldest first: the newest jobs whose id a user has chosen
-    lacks_ids: bool = False  #: whether older ones were dropped from `uids`
+    lacks_ids: bool = False  #: whether older ids were dropped from `uids`
 
     def add(self, job_id: str, uid: int, state: str, ids_max: int) -> None:
         self.counts[state] = self.counts.get(state, 0) + 1

@@ -15,7 +15,8 @@ from tiflow.spec.model import Millis
 
 STEPS_PER_BLOCK = 64
 MERGED_MS: Millis = 1_000
-MERGED_AMONG = 16  #: newest steps that a new one may be merged into: events of several executors alternate
+#: number of recent steps that a new step may merge into, because the events of several executors interleave
+MERGED_AMONG = 16
 STEP_CHARS = 40  #: approximate size of the numbers of a step
 
 _encode = msgpack.Encoder().encode
@@ -29,7 +30,7 @@ def size(steps: Iterable[TaskStep]) -> int:
 
 
 def add_steps(log: AttemptLog, steps: Iterable[TaskStep], chars_max: int, *, ended: bool) -> AttemptLog:
-    """Add steps to a log, and drop the oldest beyond `chars_max`. `ended`: the job has ended; encode all steps."""
+    """Add steps to a log, and drop the oldest steps beyond `chars_max`. If the job has `ended`, encode all steps."""
     newest = list(log.newest)
     blocks, omitted, chars = log.blocks, log.omitted, log.chars
     for step in steps:
@@ -58,7 +59,7 @@ def steps_of(log: AttemptLog) -> Iterator[TaskStep]:
 
 
 def steps_of_task(log: AttemptLog, group: str, index: int) -> Iterator[TaskStep]:
-    """Yield the steps of a task, oldest first, reduced to it."""
+    """Yield the steps of a task, oldest first, each narrowed to that one task."""
     for step in steps_of(log):
         if step.group == group and step.start <= index < step.stop:
             yield replace(step, start=index, stop=index + 1)

@@ -1,4 +1,4 @@
-"""Sets of tasks as integers. Bit i stands for the i-th task of a range, such as a placement or a chunk of a group."""
+"""Sets of tasks as integers. Bit i is the i-th task of a range, such as a placement or a chunk of a group."""
 
 from collections.abc import Iterable, Iterator
 

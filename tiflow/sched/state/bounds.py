@@ -12,16 +12,16 @@ class Bounds(Record, frozen=True):
     """The bounds of a cluster. Lowering one does not affect existing records."""
 
     # The leader takes these three from its settings; see `quota`
-    memory_bytes_max: int = 4 << 30  #: of all projects together
-    project_memory_bytes: int = 512 << 20  #: the quota of a project that has none of its own, except `default`
-    project_data_bytes: int = 8 << 30  #: the same for data, also of `default`
+    memory_bytes_max: int = 4 << 30  #: total for all projects
+    project_memory_bytes: int = 512 << 20  #: default memory quota of each project except `default`
+    project_data_bytes: int = 8 << 30  #: default data quota of each project, including `default`
     stalled_max: int = 16  #: see `quota.why_held_back`
 
     submit_window_ms: int = 24 * 3_600_000  #: a submission with an older token is rejected
     deleted_max: int = 100_000  #: notes of deleted jobs; the oldest are dropped first
-    clients_max: int = 50_000  #: whose last submission is stored; the oldest are dropped first
+    clients_max: int = 50_000  #: clients whose last submission is stored; the oldest are dropped first
     joins_max: int = 100_000  #: remembered submissions that have joined another job; the oldest are dropped first
-    front_jobs_max: int = 100  #: similar calls that wait in the queues of the planner; further ones are deferred
+    front_jobs_max: int = 100  #: similar calls that wait in the planner's queues; additional calls are deferred
     archived_ids_max: int = 50_000  #: see `ArchivedJobs.uids`
     projects_max: int = 1_000
     limits_max: int = 10_000  #: per project
@@ -30,7 +30,8 @@ class Bounds(Record, frozen=True):
     app_versions_kept: int = 10  #: earlier versions of an app that stay for rollbacks, even if no job uses them
     schedules_max: int = 1_000  #: per project
     schedule_runs_max: int = 100  #: active runs per schedule
-    schedule_ended_runs: int = 10  #: succeeded runs that a schedule lists, and as many other ended runs; at least 1
+    #: succeeded runs that a schedule lists, and separately its other ended runs; at least 1
+    schedule_ended_runs: int = 10
 
     pool_groups_max: int = 1_000  #: groups of an open job at the same time, without dropped ones
     pool_tasks_max: int = 10_000_000  #: tasks in these groups
@@ -48,15 +49,17 @@ class Bounds(Record, frozen=True):
     #: a task that was lost on this many different executors fails, because it may be the cause of their crashes
     lost_executors_max: int = 5
     losses_max: int = 10  #: a task that was lost this often fails, even if always on the same executor
-    #: attempts that do not count if their executor fails them, for example because it cannot start a process. Losses
-    #: use these up, too
+    #: attempts that are free if their executor causes the failure, for example because it cannot start a process.
+    #: Losses also count against this number
     faults_free: int = 2
     fault_backoff_ms: int = 1_000  #: longest pause after such an attempt
-    lost_reset_ms: int = 60_000  #: a member of a framework job that ran this long did not crash its executor
+    #: a member of a framework job that has run this long is assumed not to have crashed its executor
+    lost_reset_ms: int = 60_000
     failures_free: int = 2  #: failures of an executor that do not exclude it, because hosts restart
     failures_kept_ms: int = 600_000  #: time without a failure after which earlier ones are forgotten
     failures_max: int = 10_000  #: executors whose failures are remembered; the oldest are dropped first
-    #: how long an executor gets no tasks after its first failure beyond `failures_free`; doubled by each further one
+    #: how long an executor gets no tasks after its first failure beyond `failures_free`; each later failure doubles
+    #: it
     excluded_ms: int = 10_000
     excluded_ms_max: int = 600_000
     #: an executor has failed when tasks of this many jobs could not start on it, but succeeded elsewhere
@@ -65,7 +68,7 @@ class Bounds(Record, frozen=True):
 
     error_chars_max: int = 1_000
     errors_whole_max: int = 1_000  #: failed tasks per group whose errors are stored with `error_chars_max`
-    error_chars_later: int = 100  #: length of the errors of the others
+    error_chars_later: int = 100  #: length of the stored errors of later failures
     rerun_rows_max: int = 2_000  #: result rows that one RerunLost checks
     #: failed tasks of a job that can be retried; the result row of each of them is deleted
     retried_failures_max: int = 200_000
@@ -84,7 +87,7 @@ class Bounds(Record, frozen=True):
     tokens_max: int = 5_000
     tokens_kept_ms: int = 3_600_000  #: how long an expired or revoked token is kept, at least
     revoked_names_max: int = 50_000
-    secrets_max: int = 5_000  #: per project, as is their size
+    secrets_max: int = 5_000  #: per project; the next bound, on their total size, is also per project
     secrets_bytes_max: int = 4 << 20
     open_join_ms: int = 3_600_000  #: how long a new cluster can be joined without a token
     open_join_executors_max: int = 256

@@ -8,12 +8,13 @@ from tiflow.sched.state.model import Saved
 
 
 class JobCheckpoints(Struct):
-    """The checkpoints of a job. Of an archived job, only those in files remain here; the archive has the others."""
+    """The checkpoints of a job. For an archived job, only checkpoints in files remain here, and the rest are in the
+    archive."""
 
     values: dict[str, Saved] = {}  #: by key
     fences: dict[str, int] = {}  #: by holder: the attempt that may write
     bytes: int = 0  #: size of all values
-    inline_bytes: int = 0  #: size of those that are not in files
+    inline_bytes: int = 0  #: size of the values that are not in files
 
 
 class CheckpointChange(Struct, frozen=True):
@@ -28,7 +29,7 @@ class CheckpointTable(Struct):
     """All checkpoints. Only `State.commit` writes to it."""
 
     jobs: dict[int, JobCheckpoints] = {}  #: by uid; none is empty
-    files: dict[str, int] = {}  #: by name: number of checkpoints that have this file
+    files: dict[str, int] = {}  #: by file name: number of checkpoints that refer to the file
     count: int = 0
     inline_bytes: int = 0
 
@@ -54,7 +55,7 @@ class CheckpointTable(Struct):
             del self.jobs[change.uid]
 
     def removal(self, uid: int, keys: Iterable[str] | None = None) -> CheckpointChange:
-        """Return the change that deletes the fences of a job, and these keys or all."""
+        """Return the change that deletes the fences of a job and the given keys, or all keys by default."""
         job = self.of(uid)
         if keys is None:
             keys = job.values

@@ -187,8 +187,8 @@ class State(Tables):
         return not self._may_overtake(job, lane)
 
     def _may_overtake(self, job: Job, lane: int) -> bool:
-        """Whether a new call has an idle key, while most calls of its lane wait for other keys. Such calls take only
-        a quarter of the front, so they cannot keep the leader from releasing older calls."""
+        """Whether a new call has an idle key, while most calls in its lane wait for other keys. Such calls may fill
+        only a quarter of the front, so they cannot keep the leader from releasing older calls."""
         buckets, front = keyed_buckets(job), self.fronts.get(lane, {})
         grants = Grants(self, self.now_ms)
         if not buckets or buckets in front or not grants.room_in_all(buckets):
@@ -198,7 +198,7 @@ class State(Tables):
         return len(ready_keys) <= most and not any(self.deferred.due_like(job, lane, self.wall_ms))
 
     def _index_deferred(self, uid: int, row: Row, template: Template, size_bytes: int, *, sign: int) -> None:
-        """Add (1) or remove (-1) a deferred job in the indexes that have all jobs."""
+        """Add (1) or remove (-1) a deferred job in the indexes that cover all jobs."""
         usage = self._account(template.project)
         usage.jobs += sign
         usage.follow_ups += sign * template.is_follow_up
@@ -259,7 +259,7 @@ class State(Tables):
             del self.acknowledgements[next(iter(self.acknowledgements))]
 
     def _write_unarchived(self, draft: Draft, job: Job) -> None:
-        self._charge_checkpoints(job.uid, 1)  # those in files have stayed in the state
+        self._charge_checkpoints(job.uid, 1)  # checkpoints in files stayed in the state while the job was archived
         for part in draft.unarchived:
             for packed in part.packed:
                 self.results.add_packed(packed)
@@ -353,7 +353,7 @@ class State(Tables):
             usage.memory_bytes += memory_bytes
             usage.file_bytes += file_bytes
             self.memory_bytes += memory_bytes
-            if not usage.memory_bytes:  # each job counts, so the other numbers are 0, too
+            if not usage.memory_bytes:  # every job uses some memory, so the other numbers are 0, too
                 del self.usage[project]
 
     def _charge_job(self, uid: int, memory_bytes: int, file_bytes: int = 0) -> None:
@@ -371,7 +371,8 @@ class State(Tables):
             self._charge_job(record.uid, quota.events_bytes(new) - quota.events_bytes(old))
 
     def _charge_checkpoints(self, uid: int, sign: int) -> None:
-        """The checkpoints of an archived job count for the archive instead."""
+        """Charge the checkpoints of a job to its project. The checkpoints of an archived job count towards the
+        archive instead."""
         if uid in self.checkpoints.jobs and uid in self.job_ids:
             memory_bytes, file_bytes = quota.checkpoint_bytes(self.checkpoints.jobs[uid])
             self._charge_job(uid, sign * memory_bytes, sign * file_bytes)
@@ -474,7 +475,8 @@ class State(Tables):
             insort(self.fires, time)
 
     def _log_attempts(self, events: list[AttemptEvent]) -> None:
-        """Append events to the attempt logs of their jobs, and drop the oldest logs if all are too large."""
+        """Append events to the attempt logs of their jobs, and drop the oldest logs if the total size is too
+        large."""
         bounds = self.bounds
         by_job: dict[int, list[TaskStep]] = {}
         for event in events:
@@ -555,7 +557,7 @@ class State(Tables):
             self._add_load(executor, resources, change - blocked)
 
     def _count_calls(self, placement: Placement, change: int, blocked: int) -> None:
-        """Change the numbers of calls of a shared worker. The worker has the slot and the load, not its calls."""
+        """Change the call counts of a shared worker. The slot and the load belong to the worker, not to its calls."""
         executor = placement.executor
         workers = self.workers.setdefault(executor, {})
         if placement.worker not in workers:
@@ -624,7 +626,7 @@ class State(Tables):
             heappush(self.alarms, at_ms)
 
     def _drop_passed_times(self) -> None:
-        """Remove passed alarms. Each is added and removed once, so the amortized cost is small."""
+        """Remove alarms that have passed. Each alarm is added and removed once, so the amortized cost is small."""
         while self.alarms and self.alarms[0] <= self.now_ms:
             self.alarm_set.discard(heappop(self.alarms))
 
@@ -828,8 +830,8 @@ class State(Tables):
             self._update_queue(group)
 
 
-#: What follows each write to a plain table: an update of its indexes, or the removal of rows beyond its limit. The
-#: function receives the old and the new row. `rebuild_indexes` must compute the same indexes.
+#: The function that runs after each write to a plain table, to update its indexes or remove rows beyond its limit. It
+#: receives the old and the new row. `rebuild_indexes` must compute the same indexes.
 AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "executors": State._index_executor,
     "failures": State._limit_failures,

@@ -52,8 +52,8 @@ class Row(Struct, frozen=True, gc=False, array_like=True):
     spec_start_at_ms: Millis
     unique: str
     labels: dict[str, str]
-    items: tuple[bytes, ...]  #: of the first group
-    limit_keys: tuple[tuple[str, ...], ...]  #: of the first group
+    items: tuple[bytes, ...]  #: the items of the first group
+    limit_keys: tuple[tuple[str, ...], ...]  #: the limit keys of the first group
     argument_keys: tuple[tuple[str, ...], ...]  #: `Call.keys`
     lane: int
     tasks: int  #: number of waiting tasks
@@ -72,7 +72,9 @@ class Template(Struct, gc=False):
     is_notification: bool
     app_version: tuple[str, str] | None  #: see `app_version_of`
     jobs: int = 0  #: number of rows that use it
-    newest_uid: int = 0  #: of these rows, for messages. That job may have left, so masters can differ here
+    #: uid of the newest of these rows, for messages only. That job may be gone, so the value can differ between
+    #: masters
+    newest_uid: int = 0
 
 
 class Deferred(Struct, frozen=True, gc=False):
@@ -105,11 +107,12 @@ def app_version_of(job: Job) -> tuple[str, str] | None:
 
 
 def lane_of(job: Job) -> int:
-    """Return the lane of a job. If one call of a lane cannot be placed although its `keyed_buckets` have room, no
-    other call of that lane can be.
+    """Return the lane of a job. If one call in a lane cannot be placed even though its `keyed_buckets` have room, no
+    other call in that lane can be placed either.
 
-    Each function has its own lanes, so that a million calls do not delay other calls. So do delayed jobs, because
-    they are ordered by the wall clock, and the others must not depend on it.
+    Each function has separate lanes, so that a million calls of one function do not delay other functions. Delayed
+    jobs also have separate lanes, because they are ordered by the wall clock, and other jobs must not depend on that
+    clock.
     """
     spec, group = job.spec, job.spec.groups[0]
     name = ""
@@ -143,7 +146,8 @@ class DeferredJobs:
         # Only the jobs of `order` that have keys are in the next two indexes.
         self.by_keys = SortedRows(3)  #: (hash of the lane and the keys, start_at_ms, uid)
         self.firsts = SortedRows(3)  #: (lane, start_at_ms, uid) of the first job with each combination of keys
-        self._decoded: tuple[bytes, Deferred] | None = None  #: a reader mostly asks for several records of one job
+        #: cache of the last decoded job, because readers usually ask for several records of one job
+        self._decoded: tuple[bytes, Deferred] | None = None
 
     def __len__(self) -> int:
         return len(self.rows)

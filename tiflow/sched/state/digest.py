@@ -1,8 +1,8 @@
 """A digest of all applied commands, which masters use to compare their states.
 
-The digest of a command includes the previous digest, so a difference stays visible until the state is replaced. It is
-computed from numbers that the handlers changed, not from the encoded state, which may differ between releases. The
-choice of these numbers is part of the format.
+The digest of a command includes the previous digest, so a difference stays visible until the state is replaced. The
+digest is computed from numbers that the handlers changed, and not from the encoded state, which may differ between
+releases. The choice of these numbers is part of the format.
 """
 
 from zlib import crc32
@@ -17,7 +17,8 @@ _encode = msgpack.Encoder().encode
 
 
 def next_digest(state: State, draft: Draft | None) -> int:
-    """Return the digest after a command. `draft`: its changes, already committed; None: it was rejected."""
+    """Return the digest after a command. `draft` holds its committed changes, or is None if the command was
+    rejected."""
     if draft is None:
         return crc32(b"refused", state.digest)
     numbers: list[int] = [

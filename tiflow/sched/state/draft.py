@@ -47,7 +47,7 @@ class ArchiveChange(Struct, frozen=True):
     uid: int
     job: Tables | None = None  #: see `prune.archive_of`
     events: JobEvents | None = None
-    checkpoints: tuple[Saved, ...] = ()  #: without those in files, which the state keeps
+    checkpoints: tuple[Saved, ...] = ()  #: excludes the checkpoints in files, which the state keeps
     checkpoint_bytes: int = 0  #: size of all checkpoints of the job, including those in files
     deleted: bool = False
 
@@ -64,7 +64,8 @@ class Draft(Schema[None]):
         self.placements: dict[int, Placement | None] = {}  #: None: it has ended
         self.ended: dict[ChunkKey, Ended] = {}
         self.retries: dict[ChunkKey, Retry | None] = {}  #: the third part of the key is the index
-        self.split_retries: set[ChunkKey] = set()  #: those of `retries` whose tasks have waited before, too
+        #: the keys in `retries` whose tasks were already waiting before this command
+        self.split_retries: set[ChunkKey] = set()
         self.results: dict[RowKey, ResultRow | None] = {}  #: None: it is deleted
         self.closed: list[GroupKey] = []  #: groups whose retries are deleted
         self.released: set[int] = set()  #: uids of written jobs that are no longer deferred; never iterated
@@ -87,7 +88,7 @@ class Draft(Schema[None]):
         self.checkpoints: list[CheckpointChange] = []
         self.persisted = 0  #: new value of `State.persisted`; 0: unchanged
         self.restored_from = ""  #: new value of `State.restored_from`; "": unchanged
-        self.revision = 0  #: new revision, if higher than that of the state
+        self.revision = 0  #: the new revision; ignored unless it is higher than `State.revision`
         self.touched: dict[int, None] = {}  #: uids of jobs that this command may have ended, see `settle`
 
     def records(self) -> Iterator[Record]:
@@ -109,7 +110,7 @@ class Draft(Schema[None]):
         return compress(PLAIN_TABLES, plain_tables_of(self))
 
     def changed_jobs(self) -> Iterator[int]:
-        """Yield the uids of the jobs that are written or removed, or whose groups or steps are."""
+        """Yield the uids of the jobs that are written or removed, or whose groups or steps have changed."""
         for job in (*self.jobs.values(), *self.deleted_jobs):
             yield job.uid
         for job in self.pruned:
@@ -119,8 +120,8 @@ class Draft(Schema[None]):
         yield from self.orders
 
     def add_event(self, uid: int, event: JobEvent) -> None:
-        """Report an event of a job, which the command must also write. Only the first event of each kind is kept,
-        except for warnings."""
+        """Report an event of a job. The command must also write the job itself. Only the first event of each kind is
+        kept, except for warnings."""
         key = event.detail if event.kind == "warning" else event.kind
         self.new_events.setdefault(uid, {}).setdefault(key, event)
 
@@ -190,5 +191,5 @@ class Draft(Schema[None]):
         return order
 
     def needed_by(self, uid: int, number: int) -> set[int]:
-        """Return the steps whose tasks wait for a step, and perhaps some that no longer do."""
+        """Return the steps whose tasks wait for a step. The result may include steps that no longer wait."""
         return self.state.steps.of(uid).needed_by.get(number, set()) | self.needs.get((uid, number), set())

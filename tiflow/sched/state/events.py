@@ -1,7 +1,7 @@
 """Records of what has happened to a job or a schedule, and the sentences that describe them.
 
 The handler that causes an event reports its kind and its data. Code that reacts to an event reads these fields.
-Sentences are only for people: they are made in this module, and nothing parses them.
+Sentences are only for people: they are built in this module, and nothing parses them.
 """
 
 from typing import Literal, TypeAlias
@@ -37,7 +37,7 @@ class JobEvent(Record, frozen=True):
     detail: str = ""
     tasks: int = 0  #: submitted, restored, retried: number of tasks that will run
     state: str = ""  #: ended: succeeded, failed or canceled
-    succeeded: int = 0  #: ended: number of tasks with this outcome, as are the next three
+    succeeded: int = 0  #: ended: number of tasks with this outcome; likewise for the next three fields
     failed: int = 0  #: also for failures: number of tasks that have failed so far
     canceled: int = 0
     skipped: int = 0
@@ -86,12 +86,12 @@ class RunOutcome(Record, frozen=True):
     #: set, the run was skipped because it had started early
     active_runs: int = 0
     detail: str = ""  #: started: a warning; failed, rejected: the error
-    times_blocked: int = 0  #: how many times in a row the run `job_id` has kept from starting
-    is_stuck: bool = False  #: whether that has gone on for so long that it needs attention
+    times_blocked: int = 0  #: how many consecutive runs the run `job_id` has blocked
+    is_stuck: bool = False  #: whether it has blocked runs for long enough to need attention
 
     @property
     def is_blocked(self) -> bool:
-        """Whether no run was started, for a reason that `overlap` and `missed` of the schedule do not ask for."""
+        """Whether no run was started, for a reason other than the schedule's `overlap` and `missed` settings."""
         return self.kind in ("failed", "rejected") or self.active_runs > 0 or self.is_stuck
 
     @property

@@ -1,9 +1,9 @@
-"""The room that limits have for more attempts. The planner and the handler that checks its plan share these rules.
+"""Computes how many more attempts a limit allows. The planner and the handler that checks its plan share these rules.
 
-An attempt takes one place in the window of a rate from the moment at which it is placed. It keeps the place until a
-whole window has passed after its executor has reported the start, or the attempt has ended. The real start lies
-between the grant and that report. So neither the grants nor the real starts exceed the rate in any window, however
-long an executor needs to start the attempt.
+An attempt counts against a rate from the moment it is placed. It keeps counting until one full window after its
+executor has reported the start, or after the attempt has ended without such a report. The real start lies between the
+grant and the report. So neither the grants nor the real starts exceed the rate in any window, however long an
+executor needs to start the attempt.
 """
 
 from bisect import bisect_left

@@ -1,7 +1,7 @@
-"""The indexes of limits: who holds them, and who waits for them. `State.commit` keeps them up to date.
+"""The indexes of the holders and waiters of each limit. `State.commit` keeps them up to date.
 
-Nothing here is in snapshots. What is held follows from the placements, and from the groups of workflows, so a share
-is free exactly when its placement has ended.
+Nothing here is stored in snapshots. The holders are derived from the placements and from the groups of workflows, so
+a task releases its share of a limit exactly when its placement ends.
 """
 
 from collections import deque
@@ -66,7 +66,7 @@ class Queued(NamedTuple):
 
 
 class Freed(NamedTuple):
-    """A change: a bucket may have more room, or have it at another time."""
+    """A change: a bucket may have more room, or the time at which it gets room may have changed."""
 
     limit: str
     key: str | None  #: None: all keys
@@ -84,7 +84,7 @@ class LimitIndex:
         #: masters.
         self.queued: dict[_GroupKey, int] = {}
         self.holders: dict[int, tuple[Bucket, ...]] = {}  #: `Group.holds` of the workflows, by job uid
-        #: the last changes, for `plan.limit_queues`, and their number in all; they differ between masters
+        #: the most recent changes, for `plan.limit_queues`, and their total number; both differ between masters
         self.changes: deque[Queued | Freed] = deque(maxlen=CHANGES_MAX)
         self.changes_total = 0
 
@@ -112,7 +112,7 @@ class LimitIndex:
         self._drop_if_empty(id)
 
     def write_placement(self, old: Placement | None, new: Placement | None, *, is_workflow: bool) -> None:
-        """Count the change of a placement with buckets. The group of a workflow holds them instead."""
+        """Count the change of a placement with buckets. For a workflow, the group holds the buckets instead."""
         row = new or old
         assert row is not None
         held = unstarted = 0
@@ -123,7 +123,8 @@ class LimitIndex:
         self._count(row.buckets, 0 if is_workflow else held, unstarted)
 
     def write_group(self, job: Job, spec: GroupSpec, group: Group, *, waits: bool) -> None:
-        """Index the new version of a group. `waits`: whether it has tasks that could be placed but for limits."""
+        """Index the new version of a group. `waits` says whether it has tasks that only limits keep from being
+        placed."""
         key = (group.uid, group.name)
         old = self.groups.pop(key, None)
         is_same = old is not None and old.spec is spec

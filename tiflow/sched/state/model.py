@@ -27,7 +27,7 @@ from tiflow.spec.record import Record
 from tiflow.spec.steps import Crash, Need, Renewal
 
 ENTRY_BYTES_MAX = 8 << 20
-SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
+SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, and avoids other suspects (see `plan.lost_tasks`)
 APART_MS = 10_000  #: how long a lost task waits for an executor other than those that it was lost on
 EXECUTORS_MAX = 10_000  #: alive at the same time
 SLOTS_MAX = 10_000  #: per executor
@@ -38,8 +38,8 @@ WEIGHT_MAX = 1_000
 SCHEDULE_NAME_CHARS_MAX = 100  #: shorter than an id, because the ids of its runs are longer
 SCHEDULE_SPEC_BYTES_MAX = 256 << 10
 ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
-#: what is acknowledged: the kind, the key and the state of a problem. ("project", NAME, "") stands for all jobs and
-#: schedules of a project. With the name "", "project" and "executor" stand for all of them
+#: What is acknowledged: the kind, the key and the state of a problem. ("project", NAME, "") covers all jobs and
+#: schedules of a project. With an empty name, "project" covers all projects, and "executor" covers all executors.
 Subject: TypeAlias = tuple[str, str, str]
 Bucket: TypeAlias = tuple[str, str]  #: one counter of a limit: the id of the limit, and a key or ""
 
@@ -153,14 +153,14 @@ class Job(Record, frozen=True):
     asked_attempt: int = 0  #: the attempt of the job master that `settled` refers to
     settled: int = 0  #: requests of the job master with a lower number were answered; repeats of them are ignored
     retry_token: str = ""  #: token of the newest RetryTasks or UpgradeJob
-    failed_before: int = 0  #: failed tasks that this RetryTasks did not retry; not counted for `max_failures`
-    spec_bytes: int = 0  #: size of `spec` as measured by the leader; the same in other records
+    failed_before: int = 0  #: failed tasks that the newest RetryTasks did not retry; not counted for `max_failures`
+    spec_bytes: int = 0  #: size of `spec` as measured by the leader; likewise in other records
     #: uid of the job with whose checkpoints this one starts; 0: none
     from_uid: int = 0
     #: placements of the job master with a lower id were made before the newest UpdateJob, or before `cancel_order`
     outdated_below: int = 0
-    #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
-    #: repeat: they fence messages and checkpoints
+    #: Highest attempt number of any removed worker. New workers start above it, so that a worker name never reuses an
+    #: attempt number, because attempt numbers fence messages and checkpoints.
     removed_attempt: int = 0
     unarchived: bool = False  #: whether the archive has an older version
     expired: bool = False  #: whether this is the copy from the metadata database, which has no results and no steps
@@ -168,14 +168,15 @@ class Job(Record, frozen=True):
     uncompared: tuple[str, ...] = ()  #: the first classes in `StepSpec.uncompared` of its steps
     unreceived: tuple[tuple[str, int], ...] = ()  #: names and numbers of the signals that were left at its last end
     follow_up: FollowUp | None = None  #: the newest one
-    parent: tuple[int, int] | None = None  #: uid of the workflow and its step that this is
+    #: for a child job: the uid of its workflow, and the number of its step there
+    parent: tuple[int, int] | None = None
     key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
     start_at_ms: Millis = 0  #: wall clock; the end of its delay. 0: it had none
-    version: str = ""  #: of a call by name: the version of the app in the newest placement or repair
-    renewals: tuple[Renewal, ...] = ()  #: of a workflow: the steps to which its retries have given new keys
-    #: of a workflow that was canceled without force: the first `Step.order` after that. The job is not closed until
-    #: its function has cleaned up, or `deadline_at_ms` has ended its grace period
+    version: str = ""  #: for a call by name: the version of the app in the newest placement or repair
+    renewals: tuple[Renewal, ...] = ()  #: for a workflow: the steps to which its retries have given new keys
+    #: For a workflow that was canceled without force: the first `Step.order` after the cancellation. The job is not
+    #: closed until its function has cleaned up, or its grace period has ended at `deadline_at_ms`.
     cancel_order: int = 0
     #: revision at which a task or the whole job has last failed; see `Acknowledgement`. A notification keeps the
     #: revision of its first failed attempt until it is retried, so that one acknowledgement covers all its attempts
@@ -238,9 +239,10 @@ class Group(Record, frozen=True):
     awaits: int = 0  #: the step for which the job master of a workflow is held, or ANY
     need: Need | None = None  #: with `awaits`: the job master also continues when its project has this room
     crash: Crash | None = None  #: the last step during which the job master of a workflow has died
-    #: what the job master of a workflow has acquired with its first placement. It holds them until the job has ended
+    #: the buckets that the job master of a workflow acquired with its first placement, and holds until the job ends
     holds: tuple[Bucket, ...] = ()
-    continues: int = 0  #: the step CONTINUE with which the next round of a workflow begins once no task of it runs
+    #: the CONTINUE step with which the next round of a workflow begins, once none of its tasks is running
+    continues: int = 0
     skipped_steps: int = 0  #: the `revoked` tasks that count as skipped, because a step that they need has failed
 
     @property
@@ -252,7 +254,7 @@ class Group(Record, frozen=True):
 
     @property
     def queued(self) -> int:
-        """Like `waiting`, without the job master of a suspended workflow, which asks nothing of the cluster."""
+        """Like `waiting`, but without the job master of a suspended workflow, which needs no resources."""
         return 0 if self.awaits else self.waiting
 
     @property
@@ -320,7 +322,7 @@ class Placement(Record, frozen=True):
     preempted_for: str = ""  #: the reason for the history of these tasks
 
     def has(self, index: int) -> bool:
-        """Whether this is one of its tasks, and has not ended."""
+        """Whether the task with this index belongs to the placement, and has not ended."""
         return self.start <= index < self.stop and bitsets.has_bit(self.left, index - self.start)
 
     @property
@@ -330,14 +332,15 @@ class Placement(Record, frozen=True):
 
 
 class Retry(Record, frozen=True):
-    """Tasks [index, stop) of a group that wait to be placed again. Tasks that wait for a limit also get such a row,
-    for their first attempt, when the cursor passes them."""
+    """Tasks [index, stop) of a group that wait to be placed again. Tasks that wait for a limit also get such a row
+    for their first attempt, when the cursor moves past them."""
 
     index: int
     attempt: int  #: number of the next attempt
     due_at_ms: Millis  #: log time at which they may be placed
     failures: int = 0  #: number of earlier attempts that failed
-    lost_on: tuple[str, ...] = ()  #: uid of the executor of each attempt that was lost or met a fault there
+    #: uid of the executor of each attempt that was lost, or that failed through the executor's fault
+    lost_on: tuple[str, ...] = ()
     stop: int = 0
     #: whether these calls no longer share a process, because they may have crashed or blocked one
     is_alone: bool = False
@@ -362,7 +365,7 @@ class Project(Record, frozen=True):
 
     name: str
     slots_max: int = 0  #: tasks that run at the same time; others wait
-    tasks_max: int = 0  #: waiting tasks, including those of a new job; a submission beyond it is rejected
+    tasks_max: int = 0  #: waiting tasks, including the tasks of a new job; a submission beyond this quota is rejected
     jobs_max: int = 0  #: jobs that have not ended; a submission beyond it is rejected
     weight: int = 1  #: share of the slots, relative to other projects
     mod_revision: int = 0
@@ -371,18 +374,20 @@ class Project(Record, frozen=True):
 
 
 class Limit(Record, frozen=True):
-    """A limit of a project. `apply.limits` says who decides its values."""
+    """A limit of a project. `apply.limits` explains where its values come from."""
 
     id: str  #: PROJECT:NAME
-    declared: LimitSpec  #: as its apps declare it, or else as the newest job does
+    declared: LimitSpec  #: as declared by its apps, or else by the newest job that uses it
     apps: tuple[str, ...] = ()  #: the apps that declare it
     set_concurrency: int | None = None  #: overrides the declared value; 0 means unlimited
     set_rate: Rate | None = None  #: overrides the declared value; NO_RATE means unlimited
     paused: bool = False  #: whether no attempts start
     used_at_ms: Millis = 0  #: approximate log time of the newest group that uses it
-    #: whether a key has ever come from an argument that users must not see. Keys outlive their calls, so this stays
+    #: whether a key has ever come from an argument that users must not see. Keys outlive their calls, so this is
+    #: never reset
     hides_keys: bool = False
-    key_names: tuple[str, ...] = ()  #: the parameters from which keys have come; their names may call for a mask
+    #: the parameters from which keys have come; some of these names may require masking the keys
+    key_names: tuple[str, ...] = ()
 
     @property
     def project(self) -> str:
@@ -437,8 +442,8 @@ class ArchivedJob(Record, frozen=True):
 class Backfill(Record, frozen=True):
     """Starts the runs for past times of a schedule, oldest first. It stays as a report until the next backfill.
 
-    Each period of `pending` begins with a time of the schedule. The command that starts the run for the first time
-    also moves the start of that period to the following time, so no time runs twice, whoever the leader is.
+    Each period in `pending` begins at a scheduled time. The command that starts the run for the earliest time also
+    moves the start of that period to the following time, so no time runs twice, even if the leader changes.
     """
 
     uid: int  #: revision of its StartBackfill
@@ -447,7 +452,7 @@ class Backfill(Record, frozen=True):
     until_ms: Millis  #: end of the requested times; later ones are regular times that were postponed
     total: int  #: number of its times
     concurrency: int
-    skips_succeeded: bool  #: whether a time is left out if it has succeeded since the request
+    skips_succeeded: bool  #: whether a time is skipped if a run for it has succeeded since the request
     started: int = 0
     is_stopped: bool = False
     error: str = ""  #: why the next run could not start, or why a deploy has stopped the backfill
@@ -474,15 +479,16 @@ class Schedule(Record, frozen=True):
     runs: tuple[int, ...] = ()  #: uids of the newest runs, oldest first; some may be deleted
     mod_revision: int = 0
     spec_bytes: int = 0
-    #: sorted periods [start, stop) whose times have had their run. The times between them were missed, and can still
-    #: run if the clock returns there.
+    #: sorted periods [start, stop) whose times have been handled. The times between them were missed, and can still
+    #: run if the clock is set back to them.
     handled_ms: tuple[tuple[Millis, Millis], ...] = ((0, 0),)
-    archived_runs: tuple[ArchivedJob, ...] = ()  #: those of `runs` that were archived
+    archived_runs: tuple[ArchivedJob, ...] = ()  #: the entries of `runs` that were archived
     follow_up: FollowUp | None = None  #: the newest one for a run that could not start
     app: str = ""  #: key of the app that declares it; only a deploy of that app can change or delete it
     backfill: Backfill | None = None
-    #: sorted periods (start, stop, state): whether the last runs for their times have "succeeded" or "failed". This
-    #: outlives the runs. When there are too many periods, the oldest become one with the state "unknown"
+    #: Sorted periods (start, stop, state) that record whether the last run for each time "succeeded" or "failed". The
+    #: history outlives the runs. If there are too many periods, the oldest are merged into one with the state
+    #: "unknown".
     history: tuple[tuple[Millis, Millis, str], ...] = ()
     outcome_revision: int = 0  #: revision at which `outcome` was decided
     cron_since_ms: Millis = 0  #: when `cron` or `timezone` was last changed; 0: never
@@ -549,7 +555,7 @@ class Deleted(Record, frozen=True):
 class Executor(Record, frozen=True):
     """A process that runs tasks. Each registration is a new incarnation."""
 
-    uid: str  #: drawn once and kept in the data directory of the executor
+    uid: str  #: generated once, and kept in the data directory of the executor
     name: str
     address: str  #: host:port of its gRPC server (results, logs)
     slots: int
@@ -584,7 +590,7 @@ class AccessToken(Record, frozen=True):
     #: whether it was deleted with its only project. It stays for a while as a revoked token, so that its streams end
     is_deleted: bool = False
     authority: str = ""  #: fingerprint of the CA, with which the text of the token ends; "": none, or unknown
-    master: str = ""  #: address of the master that has it as its own token of an administrator
+    master: str = ""  #: address of the master that uses this token as its own administrator token
 
 
 class Secret(Record, frozen=True):
@@ -601,15 +607,15 @@ class JoinedExecutor(Record, frozen=True):
     """An executor that has joined without a token."""
 
     name: str
-    host: str  #: from which it called
+    host: str  #: the host from which it connected
     key_digest: bytes  #: SHA-256 of its public key
 
 
 class OpenJoin(Record, frozen=True):
     """The time in which a new cluster can be joined without a token.
 
-    It ends by whichever clock comes first: the wall clock also runs while all masters are down, and log time cannot
-    be set back. Once `closed` is set, no command clears it.
+    The period ends as soon as either clock reaches its limit. Both clocks are needed, because only the wall clock
+    runs while all masters are down, and only log time cannot be set back. Once `closed` is set, no command clears it.
     """
 
     until_ms: Millis = 0  #: wall clock; 0: joining was closed before it had opened
@@ -626,9 +632,9 @@ class Access(Record, frozen=True):
     """What the masters need to authenticate callers, and the secrets of jobs."""
 
     tokens: tuple[AccessToken, ...] = ()
-    #: certificates with this name are refused if they are not newer. NAME/ID: this token cannot join as NAME
+    #: by name: certificates issued up to this time are refused. A key NAME/ID means that token ID cannot join as NAME
     revoked_names: dict[str, Millis] = {}
-    revoked_revision: int = 0  #: of the last command that took rights away
+    revoked_revision: int = 0  #: revision of the last command that revoked any rights
     secrets: dict[str, Secret] = {}  #: by name
     open_join: OpenJoin | None = None  #: None: joining without a token was never opened or closed
     #: when each project was last deleted, by the wall clock. Older certificates that name the project are refused
@@ -665,8 +671,9 @@ class Drain(Record, frozen=True):
 
 
 class Acknowledgement(Record, frozen=True):
-    """Somebody has seen the failures of a subject up to a revision. Clocks can go back, but a failure that comes
-    later always has a higher revision. The state machine only stores these rows; see `master.views.problems`."""
+    """Records that a user has seen the failures of a subject up to a revision. It uses revisions because clocks can
+    go back, whereas a later failure always has a higher revision. The state machine only stores these rows; see
+    `master.views.problems`."""
 
     subject: Subject
     revision: int
@@ -675,7 +682,7 @@ class Acknowledgement(Record, frozen=True):
 
 
 class Hold(Record, frozen=True):
-    """Executors keep their tasks without a leader, and their leases do not expire."""
+    """A period in which executors keep their tasks without a leader, and their leases do not expire."""
 
     revision: int  #: revision at which it began or was last extended
     left_ms: Millis  #: time for which a new leader must not expire any lease
@@ -714,8 +721,8 @@ class PackedRows(Record, frozen=True):
     count: int  #: number of rows
     groups: tuple[str, ...]
     data: bytes  #: msgpack of the rows
-    failed: int = 0  #: number of failed rows. With 0, those in `data` were deleted
-    failed_groups: tuple[str, ...] = ()  #: those of `groups` that have no other rows here
+    failed: int = 0  #: number of failed rows. If it is 0, any failed rows in `data` count as deleted
+    failed_groups: tuple[str, ...] = ()  #: the entries of `groups` that have only failed rows in this block
     size_bytes: int = 0  #: see `result_table.size_of`
     failed_bytes: int = 0  #: the same for the failed rows
 
@@ -805,15 +812,16 @@ class Saved(Record, frozen=True):
     """A checkpoint that the masters store."""
 
     key: str
-    size: int  #: of the value, in bytes
-    attempt: int  #: that has written it
+    size: int  #: size of the value, in bytes
+    attempt: int  #: the attempt that wrote it
     at_ms: Millis  #: wall clock of the leader
     value: bytes = b""
     file: str = ""  #: name of the file that has the value, on a majority of the masters; "": it is in `value`
 
 
 class Signal(Record, frozen=True):
-    """A signal to a workflow. It stays when a step has taken its value, so that it is not accepted twice."""
+    """A signal to a workflow. The record is kept after a step has received its value, so that a repeat is
+    recognized."""
 
     token: str
     name: str
@@ -822,7 +830,7 @@ class Signal(Record, frozen=True):
 
 
 class TaskStep(Record, frozen=True):
-    """An event of tasks [start, stop) of a group. `revision` and `at_ms` of merged steps are those of the first."""
+    """An event of tasks [start, stop) of a group. Merged steps keep the `revision` and `at_ms` of the first step."""
 
     revision: int
     at_ms: Millis  #: wall clock of the leader
@@ -857,9 +865,12 @@ class History(Record, frozen=True):
     """A period of a cluster, from its creation or from a restore until the next restore.
 
     A restored cluster assigns uids that the original may have assigned, too. So a job is identified by its uid and
-    the history in which it was submitted. Executors keep their data apart by it (`exec.data.lineage`)."""
+    the history in which it was submitted. Executors store the data of each history separately
+    (`exec.data.lineage`)."""
 
-    id: str  #: "" until the next `MarkState`: two restores of one backup must differ, but not their masters
+    #: "" until the next `MarkState`. Two restores of one backup need different ids, but the masters of one restore
+    #: must agree
+    id: str
     after: int = 0  #: its jobs have greater uids than this
     lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
     first_placement: int = 0  #: placements with lower ids were made before the restore
@@ -870,7 +881,7 @@ class Submission(Record, frozen=True):
 
     client: str
     number: int
-    id: str  #: of the job, as is `uid`
+    id: str  #: `id` and `uid` identify the job
     uid: int
     at_ms: Millis  #: log time
     joined_id: str = ""  #: if it has joined a job by `unique`: the id of that job, to which `uid` then refers

@@ -1,4 +1,4 @@
-"""The quotas of a project: what its records count, and the one check that all new work and data pass.
+"""The quotas of a project: how much each record counts, and the single check that all new work and data must pass.
 
 `State.commit` charges each record to the `Usage` of its project, and `recount` computes the same sums from the
 tables. The constants here are a part of the format. Decision 56 has the reasons.
@@ -18,8 +18,8 @@ from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
 from tiflow.spec.steps import Need
 
-# What a record counts apart from its data: about the memory that it takes with its indexes
-JOB_BYTES = 10 << 10  #: also of a schedule
+# How much a record counts in addition to its data: roughly the memory that it needs, including its indexes
+JOB_BYTES = 10 << 10  #: a job or a schedule
 GROUP_BYTES = 1 << 10
 LIMIT_BYTES = 1 << 10
 CHUNK_BYTES = 1 << 10  #: an `Ended` row
@@ -66,7 +66,7 @@ def shortage(state: Tables, name: str, need: Need, level: Level, blob_bytes: int
         )
     if need.tasks and 0 < project.tasks_max < usage.waiting + need.tasks:
         return (
-            f"project {name}: {usage.waiting} tasks wait, this adds {need.tasks}, and its quota is "
+            f"project {name}: {usage.waiting} tasks are waiting, this would add {need.tasks}, and its quota is "
             f"{project.tasks_max} tasks; wait, or raise it with `tiflow project set {name} --tasks N`"
         )
     data_bytes = usage.file_bytes + blob_bytes
@@ -99,15 +99,16 @@ def _memory_shortage(state: Tables, name: str, more_bytes: int, level: Level) ->
         remedy = "raise [metadata] memory-max of the masters, which all projects share"
     if more_bytes > quota_bytes * level // 8:
         return f"{message}; it can never fit, so {remedy}"
-    return f"{message}; cancel some of its jobs or wait for their end, or {remedy}"
+    return f"{message}; cancel some of its jobs or wait for them to end, or {remedy}"
 
 
 def memory_quota(state: Tables, name: str) -> int:
     """Return the quota of memory that applies to a project now.
 
-    The quotas of all projects may add up to more than the masters have. So they apply only within seven eighths of
-    `memory_bytes_max`, which no single project fills with its default quota. The last eighth is divided evenly, so
-    that each project can work whatever the others use, even a project that is created afterwards."""
+    The quotas of all projects may add up to more memory than the masters have. So the quotas apply only within the
+    first seven eighths of `memory_bytes_max`, which no single project can fill with its default quota. The last
+    eighth is divided evenly, so that every project can work however much the others use, even a project that is
+    created later."""
     eighth = state.bounds.memory_bytes_max // 8
     others_bytes = state.memory_bytes - state.usage_of(name).memory_bytes
     projects = len(state.projects) + (DEFAULT_PROJECT not in state.projects)
@@ -128,7 +129,7 @@ def data_quota(state: Tables, name: str) -> int:
 
 
 def memory_exhausted(state: Tables, name: str) -> str:
-    """Return why a project may run no more steps or tasks, whose outcomes would take memory; "": it may."""
+    """Return why a project has no memory for the outcomes of more steps or tasks, or "" if it has enough."""
     return shortage(state, name, _ANYTHING, Level.RUNNING)
 
 
@@ -136,14 +137,15 @@ _ANYTHING = Need(memory_bytes=1)
 
 
 def why_stopped(state: Tables, name: str) -> str:
-    """Return why no task of a project is placed until it has room again; "": its tasks are placed."""
+    """Return why no task of a project is placed until it has room again, or "" if its tasks can be placed."""
     return too_many_stalled(state, name, state.bounds.stalled_ceiling) or memory_exhausted(state, name)
 
 
 def why_held_back(state: Tables, job: Job) -> str:
-    """Return why the tasks of a job are not placed while many tasks of its project wait for room; "": they are.
+    """Return why the tasks of a job are held back while many tasks of its project wait for room, or "" if they are
+    not.
 
-    A workflow with large values goes on, and so do its children, because its end makes room for the others."""
+    A workflow with large values keeps running, and so do its children, because its end frees room for the others."""
     reason = too_many_stalled(state, job.spec.project, state.bounds.stalled_max)
     owner: Job | None = job
     while reason and owner is not None:
@@ -158,7 +160,7 @@ def too_many_stalled(state: Tables, name: str, limit: int) -> str:
     stalled = state.usage_of(name).stalled
     if stalled < limit:
         return ""
-    return f"{stalled} tasks of project {name} wait for room for their values; `tiflow status` shows why"
+    return f"{stalled} tasks of project {name} are waiting for room for their values; `tiflow status` shows why"
 
 
 def free_slots(state: Tables, name: str) -> int:

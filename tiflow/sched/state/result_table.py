@@ -19,7 +19,7 @@ Rows: TypeAlias = tuple[ResultRow | None, ...]  #: a block; None: the row was de
 
 BLOCK_ROWS = 64
 PACKED_BYTES_MAX = 256 << 10  #: a larger block is not encoded, because a reader of one row would decode all of it
-PACKED_GROUPS_MAX = 4  #: nor is one with more groups, because a pool deletes them one by one
+PACKED_GROUPS_MAX = 4  #: a block with more groups is not encoded either, because a pool deletes its groups one by one
 ROW_BYTES = 100  #: approximate size of a row without its results and error
 
 _encode = msgpack.Encoder().encode
@@ -75,7 +75,8 @@ class ResultTable(Mapping[RowKey, ResultRow]):
             yield uid, size_of(rows)
 
     def copy_of(self, uid: int, groups: Iterable[str], from_row: int = 0) -> "ResultTable":
-        """Return a table with the blocks of one job, which has these groups, from that of `from_row` on."""
+        """Return a table with the blocks of one job, starting at the block that contains `from_row`. `groups` lists
+        the job's groups."""
         copy, blocks = ResultTable(), set[int]()
         for group in groups:
             if found := self.blocks_of.get((uid, group)):
@@ -116,7 +117,7 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         return growth
 
     def add_packed(self, packed: PackedRows) -> None:
-        """Add a block that the table does not have."""
+        """Add a block that is not in the table yet."""
         self.packed[packed.uid, packed.block] = packed
         self._count += packed.count
         for group in packed.groups:
@@ -140,7 +141,8 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         return size_bytes
 
     def drop_failed(self, uid: int, groups: Iterable[str]) -> int:
-        """Delete all failed rows of a job, which has these groups. Return their size. No block is decoded."""
+        """Delete all failed rows of a job without decoding any block, and return their size. `groups` lists the job's
+        groups."""
         size_bytes = 0
         for block in sorted({block for name in groups for block in self.blocks_of.get((uid, name), ())}):
             key = (uid, block)

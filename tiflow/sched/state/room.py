@@ -38,7 +38,7 @@ def blocked_processes(state: Tables, executor: str) -> int:
 
 
 def more_blocked(state: Tables, placement: Placement, tasks: int) -> int:
-    """Return how `blocked_processes` grows if this many further tasks of a placement are blocked."""
+    """Return by how much `blocked_processes` grows if this many more tasks of a placement are blocked."""
     if placement.worker:
         return int(not state.workers[placement.executor][placement.worker].blocked)
     return tasks
@@ -66,8 +66,8 @@ def needed_at_once(load: Load, slots: int) -> int:
 
 
 def addable(load: Load, slots: int, capacity: int, need: int) -> int:
-    """Return how many tasks with this need can be added so that the `slots` largest needs remain within `capacity`;
-    UNLIMITED if any number. The given load is within it.
+    """Return how many tasks with this need can be added so that the `slots` largest needs stay within `capacity`, or
+    UNLIMITED if any number fits. The given load must already be within `capacity`.
 
     Tasks with larger needs take their slots first. If new tasks can take all other slots, they can also fill the
     backlog. Otherwise tasks with smaller needs take the slots that the new tasks leave.

@@ -18,7 +18,8 @@ class Round(Record, frozen=True):
     """One attempt of all members of a gang. The row exists from their placement until the last of them has ended.
 
     Invariants: each member is either in a placement or in `ends`. Both kinds count in `Group.running`, because the
-    outcome of a member is open until its peers have ended. The group has no retries and no ended tasks meanwhile.
+    outcome of a member is undecided until its peers have ended. Meanwhile, the group has no retries and no ended
+    tasks.
     """
 
     key: tuple[int, str]  #: uid of the job, and name of the group

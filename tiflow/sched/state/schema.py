@@ -44,7 +44,7 @@ from tiflow.sched.state.rounds import Round
 from tiflow.spec.model import Millis
 from tiflow.spec.record import Record
 
-#: What a table may hold instead of a row: in a draft None, which deletes the row, and in the state nothing (`Never`)
+#: What a table may hold instead of a row. A draft holds None to delete a row; the state holds only rows (`Never`).
 _Gone = TypeVar("_Gone")
 
 
@@ -142,8 +142,8 @@ class StateSchema(Schema[Never]):
 
     revision: int = 0  #: number of applied commands
     now_ms: Millis = 0  #: log time, which never decreases. All durations use it
-    #: the sum of the steps by which new leaders have advanced log time. They follow wall clocks, which may be wrong,
-    #: so rates do not count them as time that has passed
+    #: The total by which new leaders have advanced log time. These jumps are based on wall clocks, which may be
+    #: wrong, so rates do not count them as elapsed time.
     skipped_ms: Millis = 0
     wall_ms: Millis = 0  #: wall clock of the leader at the newest entry, for display and schedules
     digest: int = 0  #: digest of all applied commands

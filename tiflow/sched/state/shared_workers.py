@@ -1,9 +1,9 @@
 """Worker processes that run many async calls at the same time (`GroupSpec.calls_per_worker`).
 
-The leader chooses the process of each such call, and its placement has the name of that process. A shared worker
-exists for as long as a placement names it. It takes one slot and the resources of one task, however few calls it has
-left, so the executor never runs more processes than the leader has counted. While all of its calls are blocked, it
-takes neither.
+The leader chooses the process for each such call, and records the name of that process in the placement. A shared
+worker exists for as long as any placement refers to it. It occupies one slot and the resources of one task, however
+few calls it has left, so the executor never runs more processes than the leader has counted. While all of its calls
+are blocked, it occupies neither a slot nor resources.
 """
 
 from hashlib import blake2b
@@ -29,7 +29,8 @@ class SharedWorker(Struct):
 
 
 def sharing_key(job: Job, spec: GroupSpec) -> str:
-    """Return a digest of all that calls must have in common to share a process. Worker names begin with it."""
+    """Return a digest of the settings that calls must have in common to share a process. Worker names begin with this
+    digest."""
     work = spec.work
     assert isinstance(work, Python)
     owner = 0

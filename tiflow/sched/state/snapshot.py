@@ -41,7 +41,7 @@ from tiflow.spec.steps import Step
 FRAME_ROWS_MAX = 256
 FRAME_BYTES_MAX = 1 << 20  #: specs and results per frame; a larger row gets its own frame
 
-COMPRESSED_BYTES_MAX = 64 << 10  #: of the deferred jobs in a frame, which take about 1 ms to compress
+COMPRESSED_BYTES_MAX = 64 << 10  #: size of the deferred jobs in one frame; compressing this much takes about 1 ms
 _Row: TypeAlias = Any  #: a record, or a tuple of its key and the record
 
 
@@ -129,7 +129,7 @@ def _items(table: dict[Any, Any]) -> Iterable[tuple[Any, Any]]:
 
 
 def _released(rows: list[Any]) -> Iterator[Any]:
-    """Yield the rows and remove them, so that outdated ones are not freed all at once."""
+    """Yield the rows while removing them from the list, so that outdated rows are freed gradually."""
     rows.reverse()
     while rows:
         yield rows.pop()
@@ -164,7 +164,8 @@ def _pack_ended(key: tuple[int, str, int], value: Ended) -> _Row:
 
 
 def _compressed(rows: Iterable[bytes]) -> Iterator[bytes]:
-    """A master holds the whole snapshot while it loads it, and the rows of similar calls differ in few bytes."""
+    """Compress rows. This pays off because a master holds the whole snapshot in memory while loading it, and the rows
+    of similar calls differ in only a few bytes."""
     for part in in_parts(rows, len, COMPRESSED_BYTES_MAX, FRAME_ROWS_MAX):
         yield zlib.compress(_encode(part), level=1)
 

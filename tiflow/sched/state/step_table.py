@@ -28,16 +28,16 @@ class JobSteps(Struct):
 
     @property
     def order(self) -> int:
-        """That of the newest change."""
+        """The `Step.order` of the newest change."""
         return next(reversed(self.steps.values())).order if self.steps else 0
 
     @property
     def end(self) -> Step | None:
-        """The step END. Only timers end after it."""
+        """The END step. Only timers can end after it."""
         return next((step for step in reversed(self.steps.values()) if step.spec.kind == END), None)
 
     def after(self, order: int) -> list[Step]:
-        """Return the steps that have begun or ended since, oldest first."""
+        """Return the steps that have begun or ended after `order`, oldest first."""
         if not order:
             return list(self.steps.values())
         return list(takewhile(lambda step: step.order > order, reversed(self.steps.values())))[::-1]
@@ -71,7 +71,8 @@ class JobSteps(Struct):
 
 
 class StepTable(Struct):
-    """Only `State.commit` writes to it. Methods that write return by how many bytes the job has grown."""
+    """The steps of all jobs. Only `State.commit` writes to it. Its write methods return by how many bytes the job has
+    grown."""
 
     jobs: dict[int, JobSteps] = {}  #: by uid
     timers: list[tuple[Millis, int, int]] = []  #: sorted (`Step.due_at_ms`, job uid, number)
@@ -109,7 +110,7 @@ class StepTable(Struct):
         return -size_bytes
 
     def remove(self, uid: int) -> int:
-        """Delete all that a job has."""
+        """Delete all steps and signals of a job."""
         if (job := self.jobs.pop(uid, None)) is None:
             return 0
         size_bytes = job.size_bytes
@@ -163,8 +164,8 @@ def size_of(step: Step) -> int:
 
 
 def share_parts(spec: JobSpec) -> None:
-    """Let a workflow use the objects of a recent one that are equal to its own, above all its code. That halves
-    the memory of a waiting job, and changes no value."""
+    """Make a workflow share equal objects, above all its code, with a recent workflow. This halves the memory of a
+    waiting job, and does not change any value."""
     known = _newest_specs(getattr(spec.groups[0].work, "function", ""))
     pairs = ((spec.groups[0], known[0].groups[0]), (spec, known[0])) if known else ()
     for own, other in pairs:

@@ -51,13 +51,14 @@ class Usage(Struct):
 
     jobs: int = 0  #: jobs that have not ended
     waiting: int = 0  #: waiting tasks
-    deferred: int = 0  #: those of `waiting` that belong to deferred jobs
+    deferred: int = 0  #: the tasks in `waiting` that belong to deferred jobs
     running: int = 0  #: running tasks that are not blocked
-    sharing: int = 0  #: those of `running` that share the slot of another call
-    follow_ups: int = 0  #: those of `jobs` that count for no quota, so that a dead receiver does not stop new runs
+    sharing: int = 0  #: the tasks in `running` that share the slot of another call
+    #: follow-ups among `jobs`. They count for no quota, so that a dead receiver does not stop new runs
+    follow_ups: int = 0
     stalled: int = 0  #: blocked tasks that wait for room for their values
     memory_bytes: int = 0  #: its records in the state, as `quota` counts them
-    file_bytes: int = 0  #: the checkpoints in files, of its jobs that are not archived
+    file_bytes: int = 0  #: size of the checkpoint files of the jobs that are not archived
 
     @property
     def slots(self) -> int:
@@ -105,13 +106,14 @@ class Tables(StateSchema):
         self.steps = StepTable()  #: the steps and signals of workflows
         self.checkpoints = CheckpointTable()
         self.archived_jobs = ArchivedJobs()  #: counts and ids of the jobs in the archive
-        self.unarchiving: tuple[UnarchiveJob, ...] = ()  #: the parts so far of a job that returns from the archive
+        #: the parts received so far of a job that is returning from the archive
+        self.unarchiving: tuple[UnarchiveJob, ...] = ()
         self._clear_indexes()
 
     # ---- queries
 
     def lineage(self, cluster_id: str) -> tuple[History, ...]:
-        """Return the histories, also of a cluster that was never restored."""
+        """Return the histories of the cluster. A cluster that was never restored has a single history."""
         return self.histories or (History(self.restored_from or cluster_id),)
 
     def job_of(self, uid: int) -> Job | None:
@@ -120,7 +122,7 @@ class Tables(StateSchema):
         return self.deferred.job(uid) if job_id is None else self.jobs[job_id]
 
     def groups_of(self, job: Job) -> tuple[Group, ...]:
-        """Return the groups of a job: those of its spec in order, then those that were added."""
+        """Return the groups of a job: first the groups of its spec in order, then the added groups."""
         return tuple([self.groups[job.uid, name] for name in self.group_names.get(job.uid, ())])  # a list is faster
 
     def placements_on(self, executor: str) -> Iterator[Placement]:
@@ -152,7 +154,8 @@ class Tables(StateSchema):
         return bool(self.waiting or self.limit_index.queued)
 
     def queued_groups(self, uid: int) -> list[str]:
-        """Return the names of the groups of a job with tasks that a plan might place, also if they need limits."""
+        """Return the names of the groups of a job with tasks that a plan might place, including groups with
+        limits."""
         names = list(self.waiting.get(uid, ()))
         if self.limit_index.queued:
             names += [name for name in self.group_names.get(uid, ()) if (uid, name) in self.limit_index.queued]
@@ -172,7 +175,7 @@ class Tables(StateSchema):
         return placement.spec or self.spec_of(self.groups[placement.uid, placement.group])
 
     def project(self, name: str) -> Project:
-        """Return a project; with default settings if there is none with this name."""
+        """Return a project, or a project with default settings if this name is unknown."""
         return self.projects.get(name) or Project(name)
 
     def usage_of(self, project: str) -> Usage:
@@ -191,8 +194,8 @@ class Tables(StateSchema):
         return self.tasks_running.get(executor, 0)
 
     def active(self, executor: str) -> int:
-        """Return how many of these tasks have a slot or wait for one. Blocked tasks do not, and the calls of a
-        shared worker count as one."""
+        """Return how many tasks on an executor have a slot or are waiting for one. Blocked tasks are not counted, and
+        all calls of a shared worker count as one."""
         return self.running(executor) - self.tasks_blocked.get(executor, 0) - self.tasks_sharing.get(executor, 0)
 
     def excluded_ms(self, executor: Executor, now_ms: Millis) -> Millis:
@@ -209,15 +212,17 @@ class Tables(StateSchema):
         return max(job.mod_revision, *(group.mod_revision for group in self.groups_of(job)), 0)
 
     def summaries(self, projects: tuple[str, ...]) -> list[Summary]:
-        """Return the indexes that have the jobs of these projects; (): all."""
+        """Return the summaries that cover the jobs of these projects, or of all projects if `projects` is empty."""
         if not projects:
             return [self.summary]
         return [self.summary_of[name] for name in projects if name in self.summary_of]
 
     def job_counts(self, projects: tuple[str, ...] = ()) -> dict[str, int]:
-        """Return the number of jobs, with archived ones, in each state that has any, ordered by its name. Archived
-        jobs are not counted by project, so with `projects` the states of ended jobs are missing. Notifications
-        are not counted."""
+        """Return the number of jobs in each state, including archived jobs, sorted by the name of the state.
+
+        States without jobs are left out, and notifications are not counted. Archived jobs are not counted by project,
+        so the states of ended jobs are missing if `projects` is given.
+        """
         counts: Counter[str] = Counter()
         for summary in self.summaries(projects):
             counts.update({name: len(uids) for name, uids in summary.uids.items()})
@@ -255,7 +260,7 @@ class Tables(StateSchema):
 
         Args:
             revision: `mod_revision` of the last record that the caller has received.
-            limit: Approximate number of records; those of the same revision are always returned together.
+            limit: Approximate number of records. Records of the same revision are always returned together.
         """
         changed: list[Job | Deleted] = [*_newer(self.jobs, revision, limit), *_newer(self.deleted, revision, limit)]
         if self.deferred:
@@ -300,7 +305,7 @@ class Tables(StateSchema):
         self.of_job: dict[int, dict[int, None]] = {}  #: placement ids by job uid
         self.tasks_running: dict[str, int] = {}  #: number of placed tasks by executor uid
         self.tasks_blocked: dict[str, int] = {}  #: number of these that are blocked
-        self.tasks_sharing: dict[str, int] = {}  #: number of the others that share the slot of another call
+        self.tasks_sharing: dict[str, int] = {}  #: number of unblocked tasks that share the slot of another call
         self.workers: dict[str, dict[str, SharedWorker]] = {}  #: by executor uid and name
         #: by priority and `sharing_key`: the groups in `waiting` whose calls can join a shared worker
         self.joiners: dict[tuple[int, str], dict[GroupKey, None]] = {}
@@ -313,7 +318,7 @@ class Tables(StateSchema):
         self.queues: dict[int, dict[str, list[int]]] = {}
         self.usage: dict[str, Usage] = {}  #: by project
         self.waiting: dict[int, dict[str, None]] = {}  #: by job uid: names of groups with tasks that can be placed
-        #: the last jobs whose groups or retries were written, and their number in all; differs between masters
+        #: the most recent jobs whose groups or retries were written, and their total number; differs between masters
         self.queue_changes: deque[tuple[QueueKey, int]] = deque(maxlen=QUEUE_CHANGES_MAX)
         self.queue_changes_total = 0
         self.alarms: list[Millis] = []  #: heap of the times after `now_ms` at which retries are due, rounded up

@@ -1,8 +1,8 @@
 """The archive of the masters: the part of the state that is on their disks and not in their memory.
 
-`apply` never reads it. It numbers the changes to it, and each master writes them in this order. `State.archived` is
-the number of the last one. The leader reads its own copy to decide which jobs expire, and logs that decision, so all
-masters remove the same jobs.
+`apply` never reads the archive. It only numbers the changes, and each master writes them in that order.
+`State.archived` is the number of the last change. The leader reads its own copy of the archive to decide which jobs
+expire, and logs that decision, so all masters remove the same jobs.
 """
 
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from tiflow.sched.state.model import JobEvents, Saved
 from tiflow.sched.state.quota import memory_exhausted
 from tiflow.sched.state.tables import Tables
 
-BLOCK_BYTES = 4_096  #: of a disk; a part of the format
+BLOCK_BYTES = 4_096  #: size of a disk block; part of the format
 
 
 def delete_archived(draft: Draft, command: DeleteArchived) -> None:
@@ -39,8 +39,7 @@ def expire_archived(draft: Draft, command: ExpireArchived) -> int:
 
 
 def _is_archived(state: Tables, uid: int) -> bool:
-    """Whether a job that the leader has read from the archive is still there: it was neither unarchived nor deleted
-    in the meantime."""
+    """Whether a job that the leader read from the archive has been neither unarchived nor deleted since."""
     return uid not in state.job_ids and uid not in state.deleted
 
 
@@ -73,7 +72,7 @@ def add_archive_changes(draft: Draft) -> None:
 
 
 def _has_too_many(draft: Draft, record: JobEvents) -> bool:
-    """Events cannot be refused. So those of a project without room move to the archive sooner."""
+    """Events cannot be refused, so they move to the archive sooner if their project has no memory left."""
     most, count = draft.state.bounds.events_max, len(record.events)
     if count <= most // 16:
         return False
@@ -82,7 +81,7 @@ def _has_too_many(draft: Draft, record: JobEvents) -> bool:
 
 
 def _checkpoint_bytes(state: Tables, uid: int) -> int:
-    """A file counts at least one block. That limits the records of files, which stay in the state."""
+    """Count each file as at least one block. This limits the number of file records, which stay in the state."""
     saved = state.checkpoints.of(uid).values.values()
     return sum(max(one.size, BLOCK_BYTES) if one.file else one.size for one in saved)
 
@@ -93,7 +92,8 @@ def _drop_checkpoints(draft: Draft, uid: int) -> None:
 
 
 def _archive_old_events(draft: Draft, record: JobEvents) -> JobEvents:
-    """Return the newer half. Events of one revision stay together, because their position in it identifies them."""
+    """Archive the older half of the events, and return the newer half. Events of one revision stay together, because
+    an event is identified by its position within the revision."""
     middle = record.events[len(record.events) // 2].revision
     old = tuple(event for event in record.events if event.revision < middle)
     if not old:

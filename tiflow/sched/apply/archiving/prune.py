@@ -29,9 +29,10 @@ from tiflow.spec.model import DEFAULT_PROJECT, Millis
 
 JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are removed before the retention time
 ENDED_KEPT_MAX = 10_000  #: the same for ended jobs alone
-#: Jobs per command, which takes about 3 ms. So many result rows, checkpoints or groups take as long as a job.
+#: Jobs per command; a full command takes about 3 ms. The other numbers say how many result rows, checkpoints or
+#: groups cost as much as one job.
 PRUNE_MAX, ROWS_PER_JOB, CHECKPOINTS_PER_JOB, GROUPS_PER_JOB = 25, 2_000, 50, 10
-#: The notes of the newest deletions always stay. So the metadata database still learns of these deletions if it was
+#: The records of the newest deletions are always kept. This lets the metadata database catch up on them if it was
 #: reverted to a backup, or if a master without `[metadata] url` was the leader for a while.
 DELETIONS_KEPT = 1_000
 
@@ -123,7 +124,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
             return
         raise AlreadyExists(f"job {command.spec.id} already exists")
     spec, uid = command.spec, state.revision
-    if holder_of_key(state, spec):  # the database had not learned that one of the two jobs had ended
+    if holder_of_key(state, spec):  # the database missed the end of one of the two jobs
         spec = replace(spec, unique="")
     if spec.project != DEFAULT_PROJECT and spec.project not in state.projects:
         # without its project, a job could neither store a large value nor start a child or a follow-up

@@ -1,6 +1,7 @@
 """Returns an archived job to the state, so that it can be retried or changed like any other.
 
-The archive keeps its version, which is hidden while the state has the job, and replaced when it is archived again.
+The archive keeps its copy of the job. That copy is hidden while the job is in the state, and is replaced when the job
+is archived again.
 """
 
 from collections.abc import Iterator, Sequence
@@ -65,7 +66,7 @@ def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
         raise NotFound(f"job {state.deleted[uid].job_id} not found: it was deleted")
     earlier = state.unarchiving if command.part else ()
     if len(earlier) != command.part or (earlier and earlier[0].uid != uid):
-        raise FailedPrecondition("the job could not be read from the archive without an interruption; try again")
+        raise FailedPrecondition("reading the job from the archive was interrupted; try again")
     draft.unarchiving = (*earlier, command) if job is None else ()
     if job is None:
         return

@@ -1,8 +1,8 @@
 """Decides the outcome of a gang's round once its last member has ended.
 
-Members crash when a peer disappears, and their errors often arrive before the leader knows what has happened to that
-peer. But a round lasts until each member is accounted for, also a member on an executor that has died. By then the
-round has all the evidence, and a failure counts only if nothing else has disturbed the round.
+Members crash when a peer disappears, and their errors often arrive before the leader knows what happened to that
+peer. So a round lasts until every member is accounted for, including members on executors that have died. By then the
+round holds all the evidence, and a failure counts only if nothing else disturbed the round.
 """
 
 from msgspec.structs import replace
@@ -31,7 +31,7 @@ def end_rounds(draft: Draft) -> None:
 
 
 def _end_broken_round(draft: Draft, round: Round) -> None:
-    """Treat the members that have broken the round like any other tasks, and let the others share their fate."""
+    """Handle the members that broke the round like any other tasks, and give the other members the same outcome."""
     cause = min(round.ends, key=_precedence)
     others = [end for end in round.ends if end is not cause]
     _record(draft, round, cause, cause.event)
@@ -54,7 +54,7 @@ def _end_broken_round(draft: Draft, round: Round) -> None:
 
 
 def _precedence(end: MemberEnd) -> int:
-    """Return the lowest number for the end that best explains why the other members have ended."""
+    """Return a sort key that is lowest for the end that best explains why the other members ended."""
     event = end.event
     if event.kind == "lost":
         return 0

@@ -14,13 +14,13 @@ from tiflow.sched.state.tables import GroupKey, Tables
 
 
 def place_with_gangs(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
-    """Apply a plan like `place_tasks`, but ignore all places of a gang unless they place each of its members."""
+    """Apply a plan like `place_tasks`, but skip any gang for which the plan does not place every member."""
     state = draft.state
     places = with_uid(state, command)
     gangs = {(place.uid, place.group) for place in places if state.is_gang((place.uid, place.group))}
     if not gangs:
         return place_tasks(draft, command)
-    # Without a dropped gang, further places may fit and take the room of a later gang. So the trial is repeated.
+    # Once a gang is dropped, other places may fit and take the room of a later gang, so the trial is repeated.
     while dropped := gangs - _whole_gangs(state, place_tasks(Draft(state), command)).keys():
         gangs -= dropped
         places = tuple(place for place in places if (place.uid, place.group) not in dropped)
@@ -33,7 +33,7 @@ def place_with_gangs(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]
 
 
 def _whole_gangs(state: Tables, placed: Iterable[Placement]) -> dict[GroupKey, list[Placement]]:
-    """Return the placements of each gang that has all of its members among these."""
+    """Return the placements of each gang whose members are all in `placed`."""
     found: dict[GroupKey, list[Placement]] = {}
     for placement in placed:
         found.setdefault((placement.uid, placement.group), []).append(placement)
@@ -57,4 +57,4 @@ def join_gang(draft: Draft, command: JoinGang) -> None:
         host, _ = parse_address(state.executors[placement.executor].address, "address")
         round = replace(round, host=host, port=command.port)
     draft.rounds[key] = replace(round, unready=tuple(id for id in round.unready if id != placement.id))
-    draft.groups[key] = state.groups[key]  # the requests that wait for the round watch its job
+    draft.groups[key] = state.groups[key]  # mark the job as changed, which wakes the requests that wait for the round
