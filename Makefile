@@ -63,6 +63,7 @@ fmt: dev-setup  ## Format the code and fix what the linter can fix
 
 .PHONY: docs
 docs: dev-setup  ## Build the documentation in site/
+	$(PY) docs/generate.py
 	$(PY) -m sphinx --fail-on-warning -b html docs site
 
 .PHONY: clean

@@ -1,4 +1,4 @@
-"""Functions that run on a cluster. If none is running or configured, this starts one."""
+"""Runs functions on a cluster. If no cluster is running or configured, this script starts a temporary one."""
 
 import tiflow
 
@@ -13,6 +13,6 @@ def total(numbers):
     return sum(numbers)
 
 
-with tiflow.connect():  # yours, or one that it starts on this machine
-    squares = square.map(range(100))  # futures
-    print(total.submit(squares).result())  # begins when all squares are there
+with tiflow.connect():  # connects to your cluster, or starts a local one
+    squares = square.map(range(100))  # 100 calls in parallel
+    print(total.submit(squares).result())  # runs once all squares are done

@@ -71,6 +71,11 @@ part_integrations() { # Jupyter, Dask, Prefect, PyTorch, and the programs of doc
         tests/system/integrations "$@"
 }
 
+part_search() { # examples/search with a real model, while processes are killed
+    scripts/search-example.sh
+    $python "${pytest[@]}" -o faulthandler_timeout=0 tests/system/docs/with_search_model.py "$@"
+}
+
 part_windows() { # the client with a Python for Windows, under wine
     scripts/test-setup.sh 3
     scripts/windows-python.sh

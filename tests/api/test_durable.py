@@ -516,11 +516,6 @@ def test_a_mistake_in_a_job_is_named(function, message: str):
         result(function)
 
 
-def test_the_tutorial_shows_the_example():
-    code = (REPOSITORY / "examples/shop.py").read_text().split("\n", 2)[2]
-    assert code in (REPOSITORY / "docs/workflows.md").read_text()
-
-
 SCRIPT = """
 import dataclasses, smtplib, tiflow, wsgiref.util
 

@@ -31,7 +31,7 @@ sys.exit("grpc" in sys.modules)
 
 
 def test_documentation_and_examples_import_nothing_private():
-    files = [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").rglob("*.py")]
+    files = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.py")]
     imports = [
         (file.name, module)
         for file in files

@@ -1,0 +1,69 @@
+"""Builds a search index of a website with Markdown pages. docs/start/search-index.md shows how to run it."""
+
+import functools
+import os
+import re
+from urllib.parse import urljoin
+from urllib.request import urlopen
+
+import numpy as np
+import onnxruntime
+from tokenizers import Tokenizer
+
+import tiflow
+
+
+@functools.cache  # each worker process loads the model once
+def load_model():
+    tokenizer = Tokenizer.from_file("model/tokenizer.json")
+    tokenizer.enable_truncation(256)
+    return tokenizer, onnxruntime.InferenceSession("model/model.onnx")
+
+
+def encode(texts):
+    """Return one vector of length 1 for each text."""
+    tokenizer, model = load_model()
+    batch = tokenizer.encode_batch(texts)
+    ids = np.array([text.ids for text in batch])
+    mask = np.array([text.attention_mask for text in batch])
+    (tokens,) = model.run(None, {"input_ids": ids, "attention_mask": mask, "token_type_ids": np.zeros_like(ids)})
+    vectors = (tokens * mask[:, :, None]).sum(axis=1)
+    return vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
+
+
+@tiflow.task(retries=5, timeout="30s", limit=tiflow.Limit("website", rate="2/s"))
+def fetch(url):
+    with urlopen(url) as response:
+        return response.read().decode()
+
+
+@tiflow.task(concurrency=2)
+def embed(page):
+    """Return one vector for each section of a page."""
+    return encode(page.split("\n## "))
+
+
+@tiflow.task
+def publish(path, urls, vectors):
+    section_urls = np.repeat(urls, [len(page) for page in vectors])
+    np.savez(f"{path}.new.npz", urls=section_urls, vectors=np.concatenate(vectors))
+    os.replace(f"{path}.new.npz", path)  # readers see either the old index or the new one
+
+
+@tiflow.workflow
+def build_index(home, path):
+    links = re.findall(r"\]\(([\w/-]+\.md)\)", fetch(home))
+    urls = sorted({urljoin(home, link) for link in links})
+    pages = fetch.map(urls)
+    vectors = tiflow.gather(embed.map(pages))  # each page is embedded as soon as it has been fetched
+    tiflow.signal("approve").result(timeout="7d")
+    publish(path, urls, vectors)
+    return f"published {len(urls)} pages"
+
+
+@tiflow.task
+def ask(path, question):
+    """Return the URL of the page that best answers a question."""
+    index = np.load(path)
+    similarities = index["vectors"] @ encode([question])[0]
+    return str(index["urls"][similarities.argmax()])

@@ -1,0 +1,73 @@
+"""examples/search with a real model. `make test-all ONLY=search` downloads the model, and runs this file."""
+
+import re
+import shutil
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import REPOSITORY, eventually
+from tests.system.docs.reader import Reader
+
+DOWNLOADS = REPOSITORY / ".tools/search"
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    with closing(Reader(tmp_path, wait_s=180)) as reader:
+        reader.enter_checkout()
+        shutil.copytree(DOWNLOADS / "model", reader.directory / "examples/search/model", dirs_exist_ok=True)
+        reader.env |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(DOWNLOADS / "wheels")}
+        yield reader
+
+
+def test_the_tutorial_works(reader: Reader):
+    reader.follow(REPOSITORY / "docs/start/search-index.md")
+
+
+def test_the_example_has_fewer_than_80_lines():
+    assert len((REPOSITORY / "examples/search/search.py").read_text().splitlines()) < 80
+
+
+def test_no_finished_step_runs_twice(reader: Reader, tmp_path: Path):
+    """Each task appends its idempotency key to a ledger, which is a record that does not depend on tiflow."""
+    ledger = tmp_path / "ledger"
+    ledger.touch()
+    program = reader.directory / "examples/search/search.py"
+    record = f"    with open({str(ledger)!r}, 'a') as ledger: print('\\2', tiflow.current().key, file=ledger)\n"
+    fixed = re.sub(r"(def (fetch|embed|publish)\(.*\n)", rf"\1{record}", program.read_text())
+    # The first attempt to embed the install page hangs, so the workflow is certain to be running during the kills.
+    gate = tmp_path / "gate"
+    hang = f"    while page.startswith('# Install') and not os.path.exists({str(gate)!r}): __import__('time').sleep(0.1)\n"
+    fixed = fixed.replace("    return encode(page", f"{hang}    return encode(page")
+    program.write_text(fixed.replace("np.repeat", "np.repaet"))
+
+    def runs() -> Counter[str]:
+        return Counter(ledger.read_text().splitlines())
+
+    def steps(state: str) -> int:
+        _, table = reader.run(f"tiflow job get index --steps-from 1 --steps-state {state}")
+        return len(re.findall(rf"^ *\d+ .* (fetch|embed) +{state} ", table, re.MULTILINE))
+
+    reader.type("python -m http.server 8000 --bind 127.0.0.1 --directory docs", "Serving HTTP ...")
+    reader.type("tiflow dev --executors 2 --slots 2")
+    reader.type("cd examples/search && tiflow deploy")
+    reader.type("tiflow job run -d --id index search/build_index http://127.0.0.1:8000/index.md $PWD/index.npz")
+    eventually(lambda: steps("succeeded") >= 20, within_s=180, every_s=0.5)
+    reader.kill("the leader")
+    reader.kill("e0")
+    gate.touch()
+    reader.type("tiflow job get index", "waiting: ... signal approve ...")
+    before_retry = runs()
+    reader.type("tiflow job signal index approve")
+    reader.type("tiflow job wait index", "... failed ... repaet ...")
+    program.write_text(fixed)
+    reader.type("tiflow deploy && tiflow job retry index && tiflow job wait index")
+
+    assert len(before_retry) == steps("succeeded") > 80
+    assert before_retry.total() - len(before_retry) <= 2, "only the steps in the two slots of e0 were interrupted"
+    assert [line.split()[0] for line in (runs() - before_retry).elements()] == ["publish", "publish"]
+    reader.type('tiflow job run search/ask $PWD/index.npz "Django background tasks"', '".../guides/django.md"')
