@@ -1,7 +1,7 @@
 """The event loop and the gRPC polling of masters and executors, chosen for low latency.
 
 Waiting for sockets is most of the latency of Raft and of dispatch. The measurements are in
-docs/decisions/0023-a-faster-event-loop-for-masters.md.
+docs/contributing/decisions/0030-masters-use-direct-tcp-connections-for-raft.md.
 """
 
 import asyncio

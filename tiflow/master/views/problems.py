@@ -1,4 +1,4 @@
-"""Failures as problems of the overview, and the acknowledgements that hide them. Decision 86 has the reasons."""
+"""Failures as problems of the overview, and the acknowledgements that hide them."""
 
 from msgspec.structs import replace
 

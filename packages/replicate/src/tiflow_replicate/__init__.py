@@ -19,5 +19,5 @@ The workers share the remaining modules: the settings (`config`) and the `rules`
 connections (`database`), the definitions of `tables` and `columns`, a tokenizer for `sql`, and the errors that make
 a replication wait (`problems`).
 
-docs/decisions/0047-replicate.md explains why it is correct to copy and to follow at the same time.
+docs/contributing/decisions/0047-replicate.md explains why it is correct to copy and to follow at the same time.
 """
