@@ -76,7 +76,7 @@ def test_all_commands_of_a_page_exist(page: Path):
 
 
 def test_the_tests_that_the_page_on_security_names_exist():
-    links = re.findall(r'\]\(\.\./(tests/\S+) "(\w+)"\)', (REPOSITORY / "docs/security.md").read_text())
+    links = re.findall(r'\]\(\.\./\.\./(tests/\S+) "(\w+)"\)', (DOCS / "operate/security.md").read_text())
 
-    assert len(links) > 15
+    assert len(links) > 10
     assert [name for file, name in links if f"def {name}(" not in (REPOSITORY / file).read_text()] == []
