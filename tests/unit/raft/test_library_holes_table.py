@@ -1,12 +1,11 @@
-"""Checks that the table of defects in docs/pysyncobj.md matches the tests and the code."""
+"""Checks that the table of defects in docs/contributing/pysyncobj.md matches the tests and the code."""
 
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-ROWS = re.findall(
-    r"^\| (?!defect of the library|---)(.*) \| (.*) \| (.*) \|$", (ROOT / "docs/pysyncobj.md").read_text(), re.M
-)
+PAGE = ROOT / "docs/contributing/pysyncobj.md"
+ROWS = re.findall(r"^\| (?!Defect in pysyncobj|---)(.*) \| (.*) \| (.*) \|$", PAGE.read_text(), re.M)
 
 
 def test_the_table_lists_exactly_the_existing_tests():
