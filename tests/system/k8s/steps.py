@@ -26,7 +26,7 @@ def run_helm_test(release: Release) -> None:
 
 
 def connect_a_client(release: Release) -> None:
-    """Follow docs/kubernetes.md in a pod outside the release."""
+    """Follow "Connect to the cluster" in docs/operate/kubernetes.md, from a pod outside the release."""
     in_master = ("exec", f"{MASTERS}-0", "--")
     # the other masters know the token of a new master only once it has reached the leader, which needs its DNS name
     until("the token of the master works", lambda: release.kubectl(*in_master, "/tiflow", "token", "list"), 60)

@@ -50,7 +50,7 @@ def check_names(*texts: str) -> None:
         done = run(tool("promtool"), "check", "metrics", input=text)
         assert done.returncode == 0, done.stdout + done.stderr
         assert len(samples(text)) < 500
-    documented = set(re.findall(r"`(tiflow_\w+)", (REPOSITORY / "docs/monitoring.md").read_text()))
+    documented = set(re.findall(r"`(tiflow_\w+)", (REPOSITORY / "docs/operate/monitoring.md").read_text()))
     assert documented ^ set(re.findall(r"# TYPE (tiflow_\w+)", "".join(texts))) == {"tiflow_backup_timestamp_seconds"}
     for file in (ENGINE / "monitoring").iterdir():
         used = set(re.findall(r"(?:tiflow|process)_\w+", file.read_text()))

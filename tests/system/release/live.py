@@ -63,10 +63,11 @@ class Site:
         return run(*self.offline, "docker", "run", *options, image, "-euc", script)
 
 
-def documented(heading: str) -> list[str]:
-    """Return the blocks of commands in a section of docs/release.md."""
-    section = (REPOSITORY / "docs/release.md").read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return re.findall(r"```console\n(.*?)```", section, re.DOTALL)
+def documented(page: str, heading: str) -> list[str]:
+    """Return the blocks of commands in a section of a page in docs/operate."""
+    text = (REPOSITORY / "docs/operate" / page).read_text()
+    section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return re.findall(r"```shell\n(.*?)```", section, re.DOTALL)
 
 
 def new_key(path: Path) -> None:
@@ -108,7 +109,7 @@ def build_release(site: Site) -> None:
 def only_the_signed_files_are_accepted(site: Site) -> None:
     listed = {line.split()[1] for line in (site.dist / "SHA256SUMS").read_text().splitlines()}
     assert listed | {"SHA256SUMS", "SHA256SUMS.sig"} == {path.name for path in site.dist.iterdir()}
-    (verify,) = documented("Verify")
+    (verify,) = documented("upgrades.md", "Verify a release")
     download = Path(shutil.copytree(site.dist, site.scratch / "download"))
     shutil.copy(site.scratch / "key.pub", download / "release-key.pub")
     assert run(*site.offline, "sh", "-c", verify, cwd=download).count(": OK") == len(listed)
@@ -176,7 +177,7 @@ def sdist_runs_the_quickstart(site: Site) -> None:
 
 
 def bundle_runs_the_quickstart(site: Site) -> None:
-    (install,) = documented("Without a network")
+    install, _ = documented("systemd.md", "1. Install the software")
     file = f"{NAME}-linux-amd64.tar.gz"
     script = f"VERSION={VERSION} ARCH=amd64\n{install}PATH=/opt/tiflow/current/bin:$PATH {QUICKSTART}"
     site.container(EMPTY, script, f"{site.dist / file}:/{file}")
@@ -254,7 +255,7 @@ def start_registry(site: Site) -> Path:
 
 
 def images_and_chart_come_from_a_registry(site: Site) -> None:
-    push, install, compare = documented("Push to your registry")
+    push, compare, install = documented("upgrades.md", "Upgrade on Kubernetes")
     certificate = start_registry(site)
 
     def shell(script: str) -> str:
@@ -277,7 +278,7 @@ def images_and_chart_come_from_a_registry(site: Site) -> None:
         assert sha256(site.scratch / f"{NAME}.tgz") == sha256(site.dist / f"{NAME}.tgz")
         (site.scratch / f"{NAME}.tgz").unlink()
         for command, image in (
-            (install.replace("helm install", f"{helm} template"), f"{REGISTRY}/{IMAGE}"),
+            (install.replace("helm upgrade --install", f"{helm} template"), f"{REGISTRY}/{IMAGE}"),
             (f"{helm} template tiflow {NAME}.tgz", IMAGE),
         ):
             manifests = shell(command)
