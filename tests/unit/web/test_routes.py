@@ -20,5 +20,3 @@ def test_each_array_has_a_schema_for_its_items_as_generators_of_clients_require(
 
 def test_no_route_hides_one_of_a_job_master():
     assert {route.path.split("/")[2] for route in ROUTES if route.path.startswith("jobs/{id}/")} <= RESERVED_ROUTES
-
-
