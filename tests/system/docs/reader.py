@@ -19,6 +19,7 @@ from typing import NamedTuple
 import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, eventually
 from tests.support.ports import free_ports
+from tiflow.cli.servers.dev import READY_S_MAX
 from tiflow.client.submission import check
 
 #: Commands that install something. The tests already have what these commands install, and must not use the network.
@@ -27,7 +28,9 @@ INSTALLS = re.compile(r"make |\. \S*venv/bin/activate|python3 -m venv|pip instal
 SERVERS = re.compile(r"\btiflow (dev|master|executor --)|runserver|http\.server|uvicorn")
 #: Commands that change nothing. They are repeated until the cluster has caught up with the page.
 QUERIES = re.compile(
-    r"tiflow (status|\w+ (get|list|tasks|logs|history|status))|(cat|grep|ls|wc|sort) [^>]*$|curl (?!.*(-X|-d|--json) )"
+    r"tiflow (status|\w+ (get|list|tasks|logs|history|status))"
+    r"|(cat|grep|ls|wc|sort) [^>]*$"
+    r"|curl (?!.*(-X|-d|--json) )"
 )
 PORTS = re.compile(r"(?:(?<=:)|(?<=server )|(?<=port ))(8000|102\d\d)\b")
 
@@ -217,7 +220,7 @@ class Reader:
             assert not (missing := missing_lines(shown, log.read_text())), f"{log.read_text()}\nlacks {missing}"
             return True
 
-        eventually(is_ready, within_s=3 * self._wait_s)
+        eventually(is_ready, within_s=READY_S_MAX)
         print(f"$ {command}\n{log.read_text()}", end="")
         if is_dev:
             self._use_dev_cluster(log.read_text())

@@ -41,7 +41,7 @@ def test_no_finished_step_runs_twice(reader: Reader, tmp_path: Path):
     fixed = re.sub(r"(def (fetch|embed|publish)\(.*\n)", rf"\1{record}", program.read_text())
     # The first attempt to embed the install page hangs, so the workflow is certain to be running during the kills.
     gate = tmp_path / "gate"
-    hang = f"    while page.startswith('# Install') and not os.path.exists({str(gate)!r}): __import__('time').sleep(0.1)\n"
+    hang = f"    while page.startswith('# Install') and not os.path.exists({str(gate)!r}): os.system('sleep 0.1')\n"
     fixed = fixed.replace("    return encode(page", f"{hang}    return encode(page")
     program.write_text(fixed.replace("np.repeat", "np.repaet"))
 
