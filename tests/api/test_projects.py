@@ -40,7 +40,7 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     )
 
     refused = cluster.cli("job", "run", "-d", str(file), "--id", "second")
-    assert (refused.returncode, "1 jobs have not ended, and its quota is 1 jobs" in refused.stderr) == (6, True)
+    assert (refused.returncode, "1 job has not ended, and its quota is 1 job;" in refused.stderr) == (6, True)
     unknown = file.read_text().replace("team", "unknown")
     file.write_text(unknown)
     assert cluster.cli("job", "run", "-d", str(file)).returncode == 3

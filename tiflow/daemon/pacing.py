@@ -1,6 +1,6 @@
 """Splits long loops into short slices, so that they do not block the event loop.
 
-All such loops take turns, so many readers together delay Raft and scheduling no more than a single reader.
+All such loops take turns, so any number of readers delays Raft and scheduling no more than a single reader.
 """
 
 import asyncio

@@ -116,7 +116,7 @@ class FollowUpInfo(Struct, frozen=True):
     """The job that `on_failure` or `on_success` started. A notification has been delivered once this job succeeds."""
 
     id: str  #: job id; "" if it could not be started
-    state: str  #: as in `JobInfo.state`; not-started; or Unknown, for example because it was deleted
+    state: str  #: as in `JobInfo.state`; not-started; or unknown, for example because it was deleted
     reason: str = ""  #: why the follow-up has not finished: its latest error, and what it is waiting for
     is_notification: bool = False  #: whether the job delivers the event to a URL; lists of jobs omit notifications
     attempts: int = 0  #: for a notification, the number of attempts that have started

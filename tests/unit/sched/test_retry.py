@@ -101,7 +101,7 @@ def test_a_retry_is_limited_by_the_quotas_of_the_project(cluster):
     cluster.apply(SetProject("default", jobs_max=1))
     cluster.submit("other")
 
-    with pytest.raises(ResourceExhausted, match="its quota is 1 jobs"):
+    with pytest.raises(ResourceExhausted, match="its quota is 1 job;"):
         cluster.apply(RetryTasks("j", "t"))
 
 

@@ -218,7 +218,7 @@ class JobService:
         try:
             state, job = await self._context.find(self._context.state, follow_up.id, follow_up.uid)
         except (NotFound, Unavailable) as error:
-            return FollowUpInfo(follow_up.id, "Unknown", str(error))
+            return FollowUpInfo(follow_up.id, "unknown", str(error))
         info = job_info(state, job)
         reasons = []
         if not info.ended:

@@ -69,7 +69,7 @@ def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Itera
     if own in (found or b""):
         return
     reason = "its masters had their own CA, without which no executor or token is accepted, and "
-    reason += "tls/ca.pem is another CA" if found else "which is in no backup"
+    reason += "tls/ca.pem is another CA" if found else "that CA is in no backup"
     remedy = f"{_KEYS_REMEDY}, or let executors join again and create new tokens"
     yield Problem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
 

@@ -21,7 +21,7 @@ GPUS_MAX, NAME_CHARS_MAX = 128, 100
 
 class Sample:
     def __init__(self, message: pb.Usage | None = None) -> None:
-        """An invalid message is treated as an empty sample."""
+        """An invalid message is treated like a missing one: the usage becomes unknown."""
         if message is not None and not (_is_valid(message) and len(message.attempts) <= ATTEMPTS_MAX):
             message = None
         self._message = message

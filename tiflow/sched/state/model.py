@@ -29,7 +29,6 @@ from tiflow.spec.steps import Crash, Need, Renewal
 ENTRY_BYTES_MAX = 8 << 20
 SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, and avoids other suspects (see `plan.lost_tasks`)
 APART_MS = 10_000  #: how long a lost task waits for an executor other than those that it was lost on
-EXECUTORS_MAX = 10_000  #: alive at the same time
 SLOTS_MAX = 10_000  #: per executor
 LABELS_MAX = 64  #: per executor
 ADDRESS_CHARS_MAX = 300

@@ -60,8 +60,10 @@ def shortage(state: Tables, name: str, need: Need, level: Level, blob_bytes: int
     project, usage = state.project(name), state.usage_of(name)
     jobs = usage.jobs - usage.follow_ups
     if need.jobs and 0 < project.jobs_max < jobs + need.jobs:
+        unfinished = "1 job has" if jobs == 1 else f"{jobs} jobs have"
+        quota = "1 job" if project.jobs_max == 1 else f"{project.jobs_max} jobs"
         return (
-            f"project {name}: {jobs} jobs have not ended, and its quota is {project.jobs_max} jobs; wait, or raise "
+            f"project {name}: {unfinished} not ended, and its quota is {quota}; wait, or raise "
             f"it with `tiflow project set {name} --jobs N`"
         )
     if need.tasks and 0 < project.tasks_max < usage.waiting + need.tasks:
