@@ -1,4 +1,4 @@
-"""Compares tiflow with other systems. docs/benchmarks.md describes the method.
+"""Compares tiflow with other systems. docs/reference/benchmarks.md describes the method.
 
 `catalog` lists the systems, and the measurements that apply to each. `rounds` installs them with `install`, and runs
 each `trial` as a new process in the Python environment of its system. A trial starts the system through its adapter

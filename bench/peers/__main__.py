@@ -1,4 +1,4 @@
-"""`make bench NAME=peers`. docs/benchmarks.md describes the method."""
+"""`make bench NAME=peers`. docs/reference/benchmarks.md describes the method."""
 
 import json
 import os
@@ -62,7 +62,7 @@ def write_plot(summary: report.Summary, path: Path) -> None:
 @click.option("--rounds", type=click.IntRange(1), default=3, show_default=True, help="Number of rounds.")
 @click.option("--json", "target", type=click.Path(path_type=Path), help="Write the figures of all rounds here.")
 @click.option("--load", type=click.Path(exists=True, path_type=Path), help="Report a --json file; do not measure.")
-@click.option("--docs", is_flag=True, help="Write docs/img/peers.svg and the table in docs/benchmarks.md.")
+@click.option("--docs", is_flag=True, help="Update docs/reference/benchmarks.md and its picture.")
 def main(
     only: tuple[str, ...], selected: tuple[str, ...], rounds: int, target: Path | None, load: Path | None, docs: bool
 ) -> None:
@@ -81,10 +81,11 @@ def main(
     summary = {name: report.summarize(name, run["measurements"], figures) for name, figures in run["systems"].items()}
     print_report(summary, run["caption"])
     if any(report.values_of(summary, row) for row in report.COMPARED):
-        write_plot(summary, (DOCS / "img" if docs else install.TOOLS) / "peers.svg")
+        write_plot(summary, (DOCS / "images" if docs else install.TOOLS) / "peers.svg")
     if docs:
-        page = DOCS / "benchmarks.md"
-        text = f"![Bar charts of the table below](img/peers.svg)\n\n{run['caption']}\n\n{report.markdown(summary)}"
+        page = DOCS / "reference/benchmarks.md"
+        picture = "![Bar charts of the table below](../images/peers.svg)"
+        text = f"{picture}\n\n{run['caption']}\n\n{report.markdown(summary)}"
         page.write_text(report.between_markers(page.read_text(), text))
 
 

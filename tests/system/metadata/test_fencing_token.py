@@ -1,4 +1,4 @@
-"""The SQL example in docs/life-cycle.md works: a table refuses late writes of an older attempt."""
+"""The SQL example in docs/concepts/guarantees.md works: a table refuses late writes of an older attempt."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from tests.support.mysql import Server
 from tests.system.metadata.conftest import create_database
 from tiflow.meta.tables import open_engine
 
-PAGE = Path(__file__).parents[3] / "docs/life-cycle.md"
+PAGE = Path(__file__).parents[3] / "docs/concepts/guarantees.md"
 FIRST_FENCE = 1 << 52  #: real tokens are this large
 
 

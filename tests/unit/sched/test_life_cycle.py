@@ -309,7 +309,7 @@ def test_deadlines_of_deleted_jobs_are_dropped(cluster):
 
 @pytest.mark.parametrize(("heading", "table"), [("job", JOB_TRANSITIONS), ("task", TASK_TRANSITIONS)])
 def test_the_documented_life_cycle_matches_the_code(heading, table):
-    text = (DOCS / "life-cycle.md").read_text()
+    text = (DOCS / "concepts/jobs.md").read_text()
     section = text.partition(f"## The states of a {heading}")[2].partition("\n## ")[0]
 
     rows = re.findall(r"^\| `([^`]+)` \|[^|]*\|([^|]*)\|$", section, re.MULTILINE)
