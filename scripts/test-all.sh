@@ -65,7 +65,7 @@ part_lowest() { # a small cluster with the lowest versions that pyproject.toml a
     scripts/lowest-versions.sh "$@"
 }
 
-part_integrations() { # Jupyter, Dask, Prefect, PyTorch, and the programs of docs/compare.md
+part_integrations() { # Jupyter, Dask, Prefect and PyTorch
     make --no-print-directory .tools/integrations/.installed
     .tools/integrations/bin/python "${pytest[@]}" -o faulthandler_timeout=0 -o 'python_files=with_*.py' \
         tests/system/integrations "$@"

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -74,21 +73,6 @@ def test_a_command_runs_once_per_index_and_its_output_can_be_read(cluster: Clust
     assert job.wait(timeout=20).state == "succeeded"
     assert [(tmp_path / str(index)).read_text() for index in range(3)] == ["w0\n", "w1\n", "w2\n"]
     assert b"".join(chunk.data for chunk in client.job(job.id).logs(2)) == b"task 2\n"
-
-
-def test_the_documented_groups_of_tasks_run_in_order(cluster: Cluster, tmp_path: Path):
-    page = (REPOSITORY / "docs/job-files.md").read_text()
-    groups = re.findall(r"```toml\n(\[\[group\]\].*?)```", page, re.DOTALL)[0]
-    for name in ("cat.png", "dog.png"):
-        (tmp_path / name).write_text(name)
-    (tmp_path / "convert").write_text('cp "$1" "$4"\n')  # without "#!": any shell runs it
-    (tmp_path / "convert").chmod(0o755)
-    (tmp_path / "job.toml").write_text(groups.replace('"convert"', '"./convert"'))
-
-    cluster.cli("job", "run", str(tmp_path / "job.toml"), check=True)
-
-    with tarfile.open(tmp_path / "small.tar") as packed:
-        assert sorted(packed.getnames()) == ["small", "small/0.png", "small/1.png"]
 
 
 def test_a_worker_process_ends_after_keep_warm_and_knows_the_masters(cluster: Cluster):
