@@ -89,7 +89,10 @@ def show_offset(offset_ms: int) -> str:
 
 
 def show_duration(duration_ms: int) -> str:
-    """Format a duration exactly, in the largest unit that fits: `1500ms`, `5s`, `24h`."""
+    """Format a duration exactly, in the largest unit that fits: `1500ms`, `5s`, `24h`, `30d`."""
+    days, rest_ms = divmod(duration_ms, _UNITS_MS["d"])
+    if days > 1 and not rest_ms:
+        return f"{days}d"
     for unit in ("h", "m", "s"):
         if duration_ms and duration_ms % _UNITS_MS[unit] == 0:
             return f"{duration_ms // _UNITS_MS[unit]}{unit}"

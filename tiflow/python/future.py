@@ -42,7 +42,10 @@ class Future(standard.Future[T]):
         return cast("T", self)
 
     def cancel(self, force: bool = False) -> bool:
-        """Cancel the call, and return whether it was canceled. If so, `result` raises `tiflow.Canceled`.
+        """Cancel the call, and return whether it was canceled.
+
+        `result` then raises `concurrent.futures.CancelledError`. Outside of workflows, that error is also a
+        `tiflow.Canceled`.
 
         Args:
             force: Also stop the call if it is running. Its `finally` blocks run, and its process is killed after the

@@ -353,8 +353,9 @@ def replacing():
     assert new.info().start_at_ms
     with pytest.raises(FailedPrecondition, match="overlap"):
         skipped.retry(dry_run=True)
-    new.signal("go")
     old.signal("undo")
+    wait_for_steps(new, 2)
+    new.signal("go")
 
     assert new.wait(60).state == "succeeded"
     assert app.effects()[0] == ["extract", "load", "extract"]

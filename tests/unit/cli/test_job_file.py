@@ -274,7 +274,7 @@ def test_the_examples_are_good(name: str):
         ("argv = ['a']\ncount = 10000001", "count = 10000001: must be between 0 and 10000000"),
         ("argv = ['a']\nmax-failures = -1", "max-failures = -1: must be between 0 and 10000000"),
         ("argv = ['a']\ndeadline = '31 w'", 'deadline = "31 w": is not a duration'),
-        ("argv = ['a']\nexpires = '721h'", 'expires = "721h": must be between 1ms and 720h'),
+        ("argv = ['a']\nexpires = '721h'", 'expires = "721h": must be between 1ms and 30d'),
         ("argv = ['a']\nbackoff = '1 day'", 'backoff = "1 day": is not a duration'),
         ("argv = ['a']\nretries = -2", "retries = -2: must be between -1 and 999999"),
         ("argv = ['a']\nretries = 1000000", "retries = 1000000: must be between -1 and 999999"),

@@ -471,7 +471,7 @@ class Recorder:
         copy = GroupSpec("a", work, scheduled=ScheduledTime("1970", "UTC", "rare-10", 10, 20))
         self.propose(PutSchedule("stuck", JobSpec("", (copy,)), "@daily", "UTC", "stuck", "skip", "skip", now_ms))
         late = FireSchedule("stuck", state.revision, now_ms, now_ms, "stuck-2", now_ms + 86_400_000)
-        self.propose(TriggerSchedule("stuck", "stuck-1", "stuck", now_ms), late)
+        self.propose(TriggerSchedule("stuck", "stuck-1", "stuck", now_ms, by="ada@analytical"), late)
         self.propose(CancelJob("stuck-1"), DeleteSchedule("stuck"))
         self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
         self.propose(replace(put, runs=(state.jobs["rare-now"].uid,)), DeleteSchedule("rare"))

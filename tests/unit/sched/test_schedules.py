@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, ResourceExhausted
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.release import releases
 from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
@@ -17,6 +18,7 @@ from tiflow.sched.state.commands import (
     PauseSchedule,
     PruneJobs,
     PutSchedule,
+    ReleaseJobs,
     SetFormat,
     SubmitJob,
     TriggerSchedule,
@@ -130,6 +132,26 @@ def test_overlapping_runs_are_skipped_allowed_or_replaced(cluster):
     assert cluster.status(second["replace"]) is JobState.WAITING
     cluster.apply(CancelJob(first["skip"].id))
     assert fire(cluster, "skip") is not None
+
+
+def test_a_run_starts_only_when_the_run_that_it_replaces_has_stopped(cluster):
+    def released() -> list[int]:
+        due = releases(cluster.state, cluster.now_ms, cluster.now_ms, {})
+        cluster.apply(ReleaseJobs(tuple(filter(None, due))))
+        return [placement.uid for placement in cluster.schedule()]
+
+    put(cluster, overlap="replace", spec=replace(SPEC, job_timeout_ms=10 * MINUTE_MS))
+    cluster.register(slots=4)
+    fire(cluster, local_time="first")
+    (stopping,) = cluster.schedule()
+    fire(cluster, local_time="second")  # this run is replaced while it waits
+    newest = fire(cluster, local_time="third")
+    assert released() == []
+
+    cluster.event(stopping, "failed")
+
+    assert released() == [newest.uid]
+    assert cluster.state.jobs[newest.id].deadline_at_ms == cluster.state.now_ms + 10 * MINUTE_MS
 
 
 def test_a_missed_time_is_noted_and_starts_no_run(cluster):

@@ -237,8 +237,8 @@ def test_an_error_about_a_job_file_uses_its_keys_and_units():
     true = {"argv": ["true"]}
     two = [true, {**true, "name": "b", "ulimits": {"memory": "1MiB"}}]
     for tree, message in (
-        ({**true, "timeout": "744h"}, 'timeout = "744h": must be between 1ms and 720h'),
-        ({**true, "retries": 1, "backoff-max": "744h"}, 'backoff-max = "744h": must be between 0ms and 720h'),
+        ({**true, "timeout": "744h"}, 'timeout = "744h": must be between 1ms and 30d'),
+        ({**true, "retries": 1, "backoff-max": "744h"}, 'backoff-max = "744h": must be between 0ms and 30d'),
         ({"group": two}, 'group[1].ulimits.memory = "1MiB": must be between 16MiB and 1024TiB'),
     ):
         with pytest.raises(InvalidArgument) as refusal:

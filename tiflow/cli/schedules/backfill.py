@@ -101,7 +101,7 @@ def _report(info: ScheduleInfo, times_ms: tuple[int, ...]) -> int:
     if not print_data(info):
         for at_ms, state in failed.items():
             echo(f"{in_zone(at_ms, info)}: {state}")
-        echo(f"{len(times_ms) - len(failed)} of {plural(len(times_ms), 'time')} succeeded")
+        echo(f"{len(times_ms) - len(failed)} of {plural(len(times_ms), 'run')} succeeded")
     if failed:
         note(f"to list the failed runs: tiflow job list --schedule {info.name} --state failed")
         note("to continue a run where it failed: tiflow job retry ID")

@@ -37,6 +37,8 @@ HISTORY_MAX = 200  #: periods in `Schedule.history`
 #: a run counts as stuck once it has blocked this many scheduled times, or all times in this span
 STUCK_TIMES, STUCK_MS = 10, 3_600_000
 BACKFILL_RETRY_MS = 10_000
+#: A canceled run outlasts its grace period if its executor is lost. The longest lease then expires within this time.
+LEASE_MARGIN_MS = 60_000
 
 
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
@@ -203,32 +205,41 @@ def _check_overlap(state: Tables, schedule: Schedule, *, is_retry: bool = False)
 
 
 def _make_room(draft: Draft, schedule: Schedule, job: Job) -> Job:
-    """Apply `overlap` for a new run, and return the run. If the run replaces a workflow, it is delayed until that
-    workflow has cleaned up, because the cleanup could undo the new run's work."""
+    """Apply `overlap` for a new run, and return the run. A run that replaces another run is delayed until that run
+    has ended, because its last writes or its cleanup could undo the new run's work."""
     state = draft.state
     _check_overlap(state, schedule)
     if schedule.overlap == "replace":
         for run in active_runs(state, schedule):
             cancel(draft, run)
-        delay_ms = _cleanup_ms(draft, schedule)
+        delay_ms = _stopping_ms(draft, schedule)
         if delay_ms and not job.start_at_ms:
             job = replace(job, start_at_ms=state.wall_ms + delay_ms)
             job = draft.jobs[job.id] = with_deadlines(job, state.now_ms + delay_ms)
     return job
 
 
-def _cleanup_ms(draft: Draft, schedule: Schedule) -> Millis:
-    """Return for how long the canceled runs of a schedule may still clean up."""
-    runs = filter(None, map(draft.job, schedule.runs))
-    return max([0, *(run.deadline_at_ms - draft.state.now_ms for run in runs if run.cancel_order)])
+def _stopping_ms(draft: Draft, schedule: Schedule) -> Millis:
+    """Return an upper bound for the time until the canceled runs of a schedule have ended, or 0 if all have."""
+    longest_ms = 0
+    for run in filter(None, map(draft.job, schedule.runs)):
+        if job_state(run, draft.groups_of(run)) is JobState.CANCELING:
+            grace_ms = max(group.grace_ms for group in run.spec.groups)
+            longest_ms = max(longest_ms, grace_ms + LEASE_MARGIN_MS)
+    if longest_ms and draft.state.hold:  # no lease expires during a hold
+        longest_ms += draft.state.hold.left_ms
+    return longest_ms
 
 
 def _end_delays(draft: Draft, schedule: Schedule) -> None:
     """Start the run that `_make_room` has delayed."""
-    for run in filter(None, map(draft.job, schedule.runs)):
+    for uid in schedule.runs:
+        run = draft.job(uid) or draft.state.job_of(uid)  # `draft.job` does not find deferred jobs
+        if run is None:
+            continue
         has_own_delay = run.spec.delay_ms or run.spec.start_at_ms
         if run.start_at_ms > draft.state.wall_ms and not (has_own_delay or run.closed):
-            draft.jobs[run.id] = replace(run, start_at_ms=draft.state.wall_ms)
+            draft.jobs[run.id] = with_deadlines(replace(run, start_at_ms=draft.state.wall_ms), draft.state.now_ms)
 
 
 def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
@@ -450,7 +461,7 @@ def end_run(draft: Draft, job: Job) -> None:
         return
     if schedule.outcome is not None and schedule.outcome.job_id == job.id:
         schedule = replace(schedule, outcome=replace(schedule.outcome, is_stuck=False))
-    if job.cancel_order and not _cleanup_ms(draft, schedule):
+    if (job.closed or job.cancel_order) and not _stopping_ms(draft, schedule):
         _end_delays(draft, schedule)
     if time.at_ms < time.until_ms:
         state = "succeeded" if job_state(job, draft.groups_of(job)) is JobState.SUCCEEDED else "failed"
