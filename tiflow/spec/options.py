@@ -203,7 +203,7 @@ class Options(TypedDict, total=False):
     #: The IANA time zone in which `cron` is evaluated, such as ``"Europe/Berlin"``. The default is UTC.
     timezone: str | None
     #: What happens when a run is due while the previous run has not ended. ``"skip"`` (the default) skips the new
-    #: run, ``"allow"`` lets both run, and ``"replace"`` cancels the previous run.
+    #: run, ``"allow"`` lets both run, and ``"replace"`` cancels the previous run first.
     overlap: Literal["skip", "allow", "replace"] | None
     #: What happens to runs that were due while the cluster was down. ``"skip"`` (the default) skips them, and
     #: ``"run-once"`` starts a single run in place of all of them.

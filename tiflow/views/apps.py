@@ -103,7 +103,7 @@ class Change(Struct, frozen=True):
     """A difference between two versions of an app."""
 
     action: str  #: add, change or remove
-    kind: str  #: function, schedule, limit or setting
+    kind: str  #: function, schedule, limit, setting, or "app" for the uploaded files
     name: str  #: name of that function, schedule, limit or setting
     detail: str = ""  #: human-readable description of what was added or changed
 

@@ -130,7 +130,7 @@ def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, 
     person.finds_it_accessible()
     person.chooses(f"Roll back to {good}")
     dialog = person.page.get_by_role("dialog")
-    expect(dialog).to_contain_text("Change setting files")
+    expect(dialog).to_contain_text("Change app files")
     dialog.get_by_role("button", name="Roll back").press("Enter")
     person.sees(f"Version {good}")
 

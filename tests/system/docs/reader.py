@@ -42,7 +42,7 @@ VARYING = {
     r"\b[0-9a-f]{12,}\b": "HEX",
     r"\b(\d+(\.\d+)? ?(ms|s|m|h|d))+\b": "DURATION",
     r"\b\d+(\.\d+)? ?([KMGT]i)?B\b": "SIZE",
-    r"(?:(?<=:)|(?<=port ))\d{4,5}\b": "PORT",
+    r"(?:(?<=\d:)|(?<=port ))\d{4,5}\b": "PORT",
     r"\b([me])\d\b": r"\1N",
 }
 

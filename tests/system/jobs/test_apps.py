@@ -81,7 +81,7 @@ def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluste
         "add schedule billing.mail",
         "remove schedule billing.send",
         "add setting env",
-        "change setting files",
+        "change app files",
     ]
     schedules = {one.name: one.paused for one in client.schedules.list() if one.app == "billing"}
     assert schedules == {"billing.mail": False, "billing.tick": True}
@@ -254,7 +254,7 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
     words = "backfill", "etl/nightly", "--from", "2025-10-01", "--to", "2025-10-30"
 
     done = cluster.cli(*words, "--concurrency", "2")
-    assert (done.returncode, done.stdout) == (1, "2025-10-12 00:30:00 CEST: failed\n29 of 30 times succeeded\n")
+    assert (done.returncode, done.stdout) == (1, "2025-10-12 00:30:00 CEST: failed\n29 of 30 runs succeeded\n")
     (failed,) = (run.id for run in client.schedules.get("etl.nightly").runs if run.state == "failed")
     client.apps.deploy(write_app(tmp_path / "app", NIGHTLY.format(log=str(log), bad_day=0), app="etl"))
     assert [job.arguments for job in client.jobs(function="etl/nightly", state="failed")] == ["day=2025-10-12"]

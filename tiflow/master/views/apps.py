@@ -89,9 +89,10 @@ def _parts(app: str, version: AppVersion) -> Iterator[tuple[tuple[str, str], _Pa
         yield ("limit", limit.name), _Part(_limit_text(limit), limit)
     code = version.code
     files = [attachment for attachment in code.attachments if attachment.role != "packages"]
+    if files:
+        yield ("app", "files"), _Part(terminal.size(_size_bytes(version)), files)
     env = {name: value for name, value in code.env.items() if name != "TIFLOW_APP"}
     settings = {
-        "files": _Part(terminal.size(_size_bytes(version)), files),
         "env": _Part(", ".join(env), env),
         "secrets": _Part(", ".join(code.secrets), code.secrets),
         "image": _Part(code.image, code.image),
