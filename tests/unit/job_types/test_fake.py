@@ -316,7 +316,7 @@ def test_the_type_is_found_by_its_name():
 
 
 def test_the_documentation_lists_every_key_with_its_default():
-    text = (Path(__file__).resolve().parents[3] / "docs" / "fake.md").read_text()
+    text = (Path(__file__).resolve().parents[3] / "docs" / "reference" / "job-types.md").read_text()
     documented = dict(re.findall(r"^\| `([a-z-]+)` \| ([^|]+?) \|", text, re.MULTILINE))
 
     def shown(default: object) -> str:
