@@ -115,7 +115,7 @@ BASE = docker.io/library/python:3.11-slim
 release: dev-setup  ## Build and sign a release in dist/: KEY=FILE [IMAGE=NAME]
 	@$(PY) scripts/release.py --key "$(KEY)" --image "$(IMAGE)" --base "$(BASE)"
 
-# ---- rarely needed; CONTRIBUTING.md and docs/dashboard.md describe them
+# ---- rarely needed; CONTRIBUTING.md describes them
 
 # Generate the gRPC code from the .proto files. Generated code needs libraries that are at least as new as its
 # generator, so this release must match the lower bound of protobuf.

@@ -1,4 +1,4 @@
-"""Builds all files of a release into dist/. Run it with `make release KEY=FILE`. See docs/release.md."""
+"""Builds a release in dist/. Run it with `make release KEY=FILE`. See docs/contributing/releasing.md."""
 
 import argparse
 import gzip
@@ -38,6 +38,7 @@ BUNDLED: Final = {
     "install.sh": f"{ENGINE}/install.sh",
     "systemd": f"{ENGINE}/systemd",
     **{name: name for name in ("conf", "docs", "examples", "CHANGELOG.md", "LICENSE", "README.md")},
+    "packages/replicate/MANUAL.md": "packages/replicate/MANUAL.md",
     **{f"{ENGINE}/{name}": f"{ENGINE}/{name}" for name in ("docker-compose", "monitoring", "run-engine.sh")},
 }
 MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"

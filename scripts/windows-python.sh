@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 for program in wine micromamba x86_64-w64-mingw32-ld; do
-    command -v "$program" >/dev/null || { echo "$program is not installed; see docs/testing.md" >&2; exit 1; }
+    command -v "$program" >/dev/null || { echo "$program is not installed; run scripts/test-setup.sh 3" >&2; exit 1; }
 done
 directory=$PWD/.tools/windows
 version=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')

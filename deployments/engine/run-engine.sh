@@ -262,7 +262,7 @@ check_data() {
     DATA=${wanted:-$DATA}
     used=$(containers '{{.Label "tiflow.data"}}' | sort | tail -n 1)
     [ -z "$used" ] || [ "${used%/}" = "${DATA%/}" ] ||
-        fail "TIFLOW_DATA = $DATA: the deployed cluster has its data in $used; set TIFLOW_DATA=$used, or move the data (docs/docker-compose.md)"
+        fail "TIFLOW_DATA = $DATA: the deployed cluster has its data in $used; set TIFLOW_DATA=$used, or move the data (docs/operate/docker-compose.md)"
 }
 
 # Prints what to do about a cluster that is not ready. Masters exit if they cannot use their data.
@@ -283,7 +283,7 @@ check_running() {
     [ -n "$there" ] || return 0
     masters=$(grep '^server-master-' <<<"$there" | paste -sd ' ') || true
     [ -z "$masters" ] || [ "$masters" = "$(grep '^server-master-' <<<"$SERVICES" | sort -u | paste -sd ' ')" ] ||
-        fail "a cluster with other masters is running ($masters), and the number of masters cannot change: deploy a file with the same masters, or move the cluster (docs/runbooks.md)"
+        fail "a cluster with other masters is running ($masters), and the number of masters cannot change: deploy a file with the same masters, or move the cluster (docs/operate/runbooks.md)"
     gone=$(comm -23 <(echo "$there") <(sort -u <<<"$SERVICES") | paste -sd ' ')
     [ -z "$gone" ] || echo "removing services that are not in $FILES: $gone"
 }

@@ -1,4 +1,4 @@
-"""A pytest plugin that selects tests by tier. docs/testing.md describes what belongs in each tier.
+"""A pytest plugin that selects tests by tier. docs/contributing/tests.md describes what belongs in each tier.
 
 The directory of a test gives its tier: 2 in tests/system, also in that of a package, and 1 everywhere else.
 `@pytest.mark.tier(n)` on a test, a parameter or a module overrides that. `--tiers` selects the tiers to run, but a

@@ -10,6 +10,6 @@ store, so lost or doubled work shows as a wrong count. `tiflow.chaos` runs such 
 - `fake.source` is the key-value store. Workers read it through `fake.watch`, in the formats of `fake.protocol`.
 - `fake.judge` compares the counts of the workers with the counts of the store.
 
-Other job types are separate distributions, which register themselves with entry points (docs/framework.md).
+Other job types are separate distributions, which register themselves with entry points (docs/reference/job-types.md).
 `tiflow.framework.types` finds both kinds by name.
 """

@@ -19,7 +19,7 @@ Two modules work on files instead of a running node: `backup` writes and restore
 data directory of a stopped master.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014).
-docs/pysyncobj.md lists what we replace in pysyncobj.
+docs/contributing/pysyncobj.md lists what we replace in pysyncobj.
 
 `node.RaftNode.propose` appends an entry. Once a majority has it, pysyncobj calls our override of `__applyLogEntries`
 in `consensus.core`, which passes the entry to `api.StateMachine.apply`. On a master, that state machine is

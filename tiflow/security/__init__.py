@@ -1,4 +1,4 @@
-"""Identities, credentials and rights, shared by clients, masters and executors. See docs/security.md.
+"""Identities, credentials and rights, shared by clients, masters and executors. See docs/operate/security.md.
 
 Every call has a `Principal` (`principal`): a master, an executor, a user or a task, with its role and its projects.
 A caller authenticates in one of these ways:

@@ -134,7 +134,7 @@ class Authority:
         if getattr(_extension(old.certificate, x509.BasicConstraints), "path_length", None) == 0:
             raise FailedPrecondition(
                 f"{old.path}: has the path length 0, so it cannot sign its successor; follow the steps for a CA "
-                "without its key in docs/runbooks.md"
+                "without its key in docs/operate/runbooks.md"
             )
         validity = self.certificate.not_valid_after_utc - datetime.now(UTC)
         builder = _builder(self.certificate.subject, old.certificate.subject, self._key.public_key(), validity)

@@ -50,7 +50,7 @@ class LocalKey(Struct, frozen=True, tag=True):
             return Principal(kind, name, proof="local")
         raise Unauthenticated(
             "without certificates, masters and executors must have the same ~/.config/tiflow/local-key; run them as "
-            "one user, or use certificates (docs/certificates.md)"
+            "one user, or use certificates (docs/operate/security.md)"
         )
 
     def _signature(self, claim: str, port: int) -> str:
@@ -88,7 +88,7 @@ def _create(path: Path) -> None:
 def _unusable(path: Path, error: OSError) -> str:
     return (
         f"{path}: cannot be used ({error.strerror}), but processes without certificates recognize each other by "
-        "it; use certificates (docs/certificates.md), or run all as one user with the same XDG_CONFIG_HOME"
+        "it; use certificates (docs/operate/security.md), or run all as one user with the same XDG_CONFIG_HOME"
     )
 
 

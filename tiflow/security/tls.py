@@ -51,8 +51,8 @@ _WRONG_TIME = 9, 10  #: OpenSSL's codes for a certificate that is not valid yet,
 #: words in gRPC's descriptions of connections that failed because of a certificate
 _CERTIFICATE_WORDS = ("handshake", "verification check", "certificate", "ssl server name", "peer name")
 _NO_ROLE = (
-    "has no role, because it lacks a valid tiflow:// URI (docs/certificates.md); create one with `tiflow cert issue` "
-    "and --role or --kind"
+    "has no role, because it lacks a valid tiflow:// URI (docs/operate/security.md); create one with "
+    "`tiflow cert issue` and --role or --kind"
 )
 
 

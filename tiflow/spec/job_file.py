@@ -6,7 +6,7 @@
     max-failures = 5
 
 A job with several groups has a [[group]] table for each, with a `name` and an optional `after`. Call options above
-the groups are defaults for all groups. Paths are relative to the file. docs/job-files.md describes all keys.
+the groups are defaults for all groups. Paths are relative to the file. See docs/reference/job-files.md.
 """
 
 import glob

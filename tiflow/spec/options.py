@@ -493,7 +493,9 @@ _CELERY_OPTIONS = {
     "soft_time_limit": "use timeout and grace",
     "time_limit": "use timeout",
 }
-GANG_IN_WORKFLOW = "submit an ordinary task that starts the gang with start_map, and waits for it (docs/gangs.md)"
+GANG_IN_WORKFLOW = (
+    "submit an ordinary task that starts the gang with start_map, and waits for it (docs/guides/gpu-batch.md)"
+)
 _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
     "gang": "a gang is one group of a job, so use start_map, a command or a job file",

@@ -1,4 +1,4 @@
 """The public gRPC API: tiflow.proto, from which any language can generate a client, and its code for Python.
 
-`tiflow.master.server.public` serves it, and docs/grpc.md describes it.
+`tiflow.master.server.public` serves it, and docs/guides/other-languages.md describes it.
 """

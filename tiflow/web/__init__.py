@@ -9,7 +9,7 @@ A request to a master passes through these modules in order:
    `session` of the dashboard.
 5. `route` decodes the parameters, calls the handler, and encodes its answer. `errors` turns errors into responses.
 
-`routes` is the table of the REST API, with one row for each route. `openapi` and docs/rest.md are generated from it.
+`routes` is the table of the REST API, from which `openapi` and docs/reference/rest.md are generated.
 Its handlers do not read the state directly. They send the same requests as a gRPC client (`tiflow.rpc.api`), through
 the `MasterApi` protocol, so both APIs share the same checks and the same forwarding to the leader.
 

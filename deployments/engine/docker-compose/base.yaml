@@ -81,7 +81,7 @@ services:
       - executor
       - --config=/config/executor.toml
       - --no-open-join
-      # not below /tmp, where it could not be hidden from tasks (docs/sandbox.md)
+      # not below /tmp, where it could not be hidden from tasks (docs/operate/sandbox.md)
       - --data-dir=/var/lib/tiflow/executor
       - --sandbox-user=tiflow-task
       - --ca-path=/keys/ca.pem

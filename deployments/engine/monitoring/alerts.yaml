@@ -1,4 +1,4 @@
-# Alerts for one cluster, whose masters are the targets of the Prometheus job "tiflow"; see docs/monitoring.md.
+# Alerts for one cluster, whose masters are the targets of the Prometheus job "tiflow"; see docs/operate/monitoring.md.
 # The alerts about replication need the Prometheus job "tiflow-jobs".
 # deployments/engine/monitoring and helm/tiflow/files hold identical copies of this file.
 groups:
@@ -11,7 +11,7 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "The cluster has no leader."
-          runbook_url: docs/runbooks.md#tiflownoleader
+          runbook_url: docs/operate/runbooks.md#tiflownoleader
       - alert: TiflowMasterDown
         expr: |
           up{job="tiflow"} == 0 or max by (peer) (tiflow_raft_peer_up{job="tiflow"}) == 0
@@ -19,7 +19,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "Master {{ or $labels.peer $labels.instance }} does not answer."
-          runbook_url: docs/runbooks.md#tiflowmasterdown
+          runbook_url: docs/operate/runbooks.md#tiflowmasterdown
       - alert: TiflowMasterDown
         expr: |
           min(tiflow_raft_peer_up{job="tiflow"}) == 0
@@ -28,7 +28,7 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "A master is down, and the loss of one more would stop the cluster."
-          runbook_url: docs/runbooks.md#tiflowmasterdown
+          runbook_url: docs/operate/runbooks.md#tiflowmasterdown
       - alert: TiflowLeaderChanges
         # not > 3, because increase() extrapolates: three changes are about 3.1
         expr: |
@@ -36,7 +36,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "The leader has changed more than three times in 15 minutes."
-          runbook_url: docs/runbooks.md#tiflowleaderchanges
+          runbook_url: docs/operate/runbooks.md#tiflowleaderchanges
       - alert: TiflowDiskLow
         expr: |
           tiflow_raft_disk_free_bytes{job="tiflow"} < 1.5 * tiflow_raft_disk_reserve_bytes{job="tiflow"}
@@ -49,7 +49,7 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "The disk of master {{ $labels.instance }} is nearly full, or will be within 4 hours."
-          runbook_url: docs/runbooks.md#tiflowdisklow
+          runbook_url: docs/operate/runbooks.md#tiflowdisklow
       - alert: TiflowSlowDisk
         expr: |
           histogram_quantile(0.99, rate(tiflow_raft_fsync_seconds_bucket{job="tiflow"}[5m])) > 0.1
@@ -57,7 +57,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "Writes of master {{ $labels.instance }} take {{ $value | humanizeDuration }} (p99)."
-          runbook_url: docs/runbooks.md#tiflowslowdisk
+          runbook_url: docs/operate/runbooks.md#tiflowslowdisk
       - alert: TiflowFollowerLag
         expr: |
           max by (peer) (tiflow_raft_peer_lag_entries{job="tiflow"}) > 10000
@@ -65,7 +65,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "Master {{ $labels.peer }} is {{ $value }} entries behind the leader."
-          runbook_url: docs/runbooks.md#tiflowfollowerlag
+          runbook_url: docs/operate/runbooks.md#tiflowfollowerlag
       - alert: TiflowLoopLag
         expr: |
           histogram_quantile(0.99, rate(tiflow_loop_lag_seconds_bucket{job="tiflow"}[4m]))
@@ -74,7 +74,7 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "Master {{ $labels.instance }} pauses for {{ $value | humanizeDuration }} (p99)."
-          runbook_url: docs/runbooks.md#tiflowlooplag
+          runbook_url: docs/operate/runbooks.md#tiflowlooplag
       - alert: TiflowExecutorsLost
         expr: |
           max(tiflow_executors_fixed{job="tiflow"}) < 0.8 * max(tiflow_executors_fixed{job="tiflow"} offset 1h)
@@ -82,7 +82,7 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "More than 20 % of the executors have disappeared in the last hour; {{ $value }} are left."
-          runbook_url: docs/runbooks.md#tiflowexecutorslost
+          runbook_url: docs/operate/runbooks.md#tiflowexecutorslost
       - alert: TiflowNothingPlaced
         expr: |
           max(tiflow_jobs_queued{job="tiflow"}) > 0
@@ -93,7 +93,7 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "Tasks are waiting and slots are free, but no tasks are being placed."
-          runbook_url: docs/runbooks.md#tiflownothingplaced
+          runbook_url: docs/operate/runbooks.md#tiflownothingplaced
       - alert: TiflowTasksFailing
         expr: |
           sum(increase(tiflow_task_attempts_total{job="tiflow", outcome="failed"}[10m]))
@@ -103,7 +103,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "{{ $value | humanizePercentage }} of task attempts are failing."
-          runbook_url: docs/runbooks.md#tiflowtasksfailing
+          runbook_url: docs/operate/runbooks.md#tiflowtasksfailing
       - alert: TiflowScheduleLate
         expr: |
           max(tiflow_schedule_late_seconds{job="tiflow"}) > 120
@@ -111,7 +111,7 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "A schedule is {{ $value | humanizeDuration }} late."
-          runbook_url: docs/runbooks.md#tiflowschedulelate
+          runbook_url: docs/operate/runbooks.md#tiflowschedulelate
       - alert: TiflowScheduleBlocked
         expr: |
           max(tiflow_schedules_blocked{job="tiflow"}) > 0
@@ -119,7 +119,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "A schedule cannot start its runs, for example because an earlier run is stuck."
-          runbook_url: docs/runbooks.md#tiflowscheduleblocked
+          runbook_url: docs/operate/runbooks.md#tiflowscheduleblocked
       - alert: TiflowDataAtRisk
         expr: |
           max(tiflow_data_blobs_at_risk{job="tiflow",state="degraded"}) > 0
@@ -127,7 +127,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "Data that jobs or clients need has too few copies."
-          runbook_url: docs/runbooks.md#tiflowdataatrisk
+          runbook_url: docs/operate/runbooks.md#tiflowdataatrisk
       - alert: TiflowDataAtRisk
         expr: |
           max(tiflow_data_blobs_at_risk{job="tiflow",state="lost"}) > 0
@@ -135,7 +135,7 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "Data that jobs or clients need is not available on any running executor or master."
-          runbook_url: docs/runbooks.md#tiflowdataatrisk
+          runbook_url: docs/operate/runbooks.md#tiflowdataatrisk
       - alert: TiflowMetadataBehind
         expr: |
           max(tiflow_metadata_available{job="tiflow"}) == 0 or max(tiflow_metadata_lag_revisions{job="tiflow"}) > 10000
@@ -145,7 +145,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "The metadata database is down or has a backlog, or the archive reported an error."
-          runbook_url: docs/runbooks.md#tiflowmetadatabehind
+          runbook_url: docs/operate/runbooks.md#tiflowmetadatabehind
       - alert: TiflowCertificateExpires
         expr: |
           tiflow_certificate_expires_soon{job="tiflow"} == 1
@@ -153,7 +153,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "The certificate of {{ $labels.instance }}, or its CA, expires soon."
-          runbook_url: docs/runbooks.md#tiflowcertificateexpires
+          runbook_url: docs/operate/runbooks.md#tiflowcertificateexpires
       - alert: TiflowReplicationLag
         expr: |
           max by (exported_job, source) (max_over_time(tiflow_job_replicate_lag_seconds{job="tiflow-jobs"}[1m])) > 60
@@ -161,7 +161,7 @@ groups:
         labels: {severity: ticket, job: tiflow}
         annotations:
           summary: "Job {{ $labels.exported_job }} is {{ $value | humanizeDuration }} behind source {{ $labels.source }}."
-          runbook_url: docs/runbooks.md#tiflowreplicationlag
+          runbook_url: docs/operate/runbooks.md#tiflowreplicationlag
       - alert: TiflowReplicationWaiting
         expr: |
           max by (exported_job) (max_over_time(tiflow_job_replicate_waiting{job="tiflow-jobs"}[1m])) == 1
@@ -169,4 +169,4 @@ groups:
         labels: {severity: page, job: tiflow}
         annotations:
           summary: "Job {{ $labels.exported_job }} cannot replicate; `tiflow job get` says why."
-          runbook_url: docs/runbooks.md#tiflowreplicationwaiting
+          runbook_url: docs/operate/runbooks.md#tiflowreplicationwaiting

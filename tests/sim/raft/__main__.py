@@ -1,4 +1,4 @@
-"""Run new schedules, replay one, or measure how many schedules it takes to find planted bugs (docs/testing.md).
+"""Run new schedules, replay one, or measure how many schedules it takes to find planted bugs.
 
 \b
     python -m tests.sim.raft 2000                        2,000 new schedules on all cores

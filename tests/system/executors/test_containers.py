@@ -1,4 +1,4 @@
-"""Tasks with `image`, with a real podman (docs/containers.md)."""
+"""Tasks with `image`, with a real podman (docs/guides/containers.md)."""
 
 import os
 import re

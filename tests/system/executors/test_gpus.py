@@ -1,4 +1,4 @@
-"""Real processes get devices that a fake NVML has reported (docs/gpus.md)."""
+"""Real processes get devices that a fake NVML has reported (docs/guides/gpu-batch.md)."""
 
 import atexit
 import os

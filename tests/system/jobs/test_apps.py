@@ -76,12 +76,12 @@ def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluste
     assert client.apps.deploy(tmp_path) == planned
 
     assert changes(planned) == [
+        "change app files",
         "add function mail",
         "remove function send",
         "add schedule billing.mail",
         "remove schedule billing.send",
         "add setting env",
-        "change app files",
     ]
     schedules = {one.name: one.paused for one in client.schedules.list() if one.app == "billing"}
     assert schedules == {"billing.mail": False, "billing.tick": True}

@@ -1,4 +1,4 @@
-"""The procedures of docs/runbooks.md."""
+"""The procedures of docs/operate/runbooks.md."""
 
 import shutil
 import signal

@@ -1,4 +1,4 @@
-"""The size limit of the log on disk (docs/design.md)."""
+"""The size limit of the log on disk (docs/contributing/architecture.md)."""
 
 import asyncio
 

@@ -2,7 +2,7 @@
 
 Each test runs with both, and states both results; that of the plain library is wrong. If a later version of the
 library fixes a defect, the test fails for the plain library, and our replacement may be unnecessary.
-docs/pysyncobj.md contains a table of all defects.
+docs/contributing/pysyncobj.md contains a table of all defects.
 """
 
 import struct

@@ -203,7 +203,7 @@ def command(name: str | None = None, **settings: Any) -> Callable[[Callable[...,
 def only_on_linux() -> None:
     """Refuse to run the command except on Linux. Servers need Linux-only packages and system calls."""
     command = click.get_current_context().command_path
-    require_linux(f"`{command}`", "run it on another machine, in docker compose or in WSL (docs/install.md)")
+    require_linux(f"`{command}`", "run it on another machine, in docker compose or in WSL (docs/operate/systemd.md)")
 
 
 def _write_options(ctx: click.Context, formatter: click.HelpFormatter, title: str, options: Any) -> None:

@@ -126,7 +126,7 @@ def set_up(
         )
     _warn_of_unreadable_python(policy)
     if user is None and os.geteuid() == 0:
-        log.warning("tasks_run_as_root", remedy="set sandbox.user, or level user (docs/sandbox.md)")
+        log.warning("tasks_run_as_root", remedy="set sandbox.user, or level user (docs/operate/sandbox.md)")
     labels = {"sandbox": policy.label}
     if level != "off":
         labels["sandbox.kernel"] = kernel.label

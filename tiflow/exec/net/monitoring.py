@@ -1,4 +1,4 @@
-"""The optional HTTP server of an executor: /healthz, /readyz and /metrics. See docs/monitoring.md."""
+"""The optional HTTP server of an executor: /healthz, /readyz and /metrics. See docs/operate/monitoring.md."""
 
 import asyncio
 import shutil

@@ -1,4 +1,4 @@
-"""Keeps tasks away from their executor and from each other (docs/sandbox.md).
+"""Keeps tasks away from their executor and from each other (docs/operate/sandbox.md).
 
 At startup, the agent process probes what the kernel offers, and `policy.decide` selects the kernel features
 that the configured level needs. The guardian receives the resulting `Policy`. Each child of the guardian

@@ -1,4 +1,4 @@
-"""The readiness, the metrics and the traces of a master. docs/monitoring.md lists the metrics.
+"""The readiness, the metrics and the traces of a master. docs/operate/monitoring.md lists the metrics.
 
 Nothing here is part of the replicated state. Each master keeps its own numbers in memory, and starts from zero after
 a restart. The numbers come from three sources:

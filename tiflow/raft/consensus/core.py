@@ -2,8 +2,8 @@
 
 The core never blocks and does not depend on asyncio: the caller drives it with `_onTick` and with messages, and the
 core requests a tick with `wake`. It overrides name-mangled private methods, so the library is pinned to the audited
-file (docs/pysyncobj.md). A comment at each override names the bug that it prevents; tests reproduce all of these bugs
-with the unmodified library.
+file (docs/contributing/pysyncobj.md). A comment at each override names the bug that it prevents; tests
+reproduce all of these bugs with the unmodified library.
 """
 
 from collections import deque

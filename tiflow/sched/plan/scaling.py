@@ -1,4 +1,4 @@
-"""How many executors each executor group needs. An autoscaler acts on this number; see docs/autoscaling.md.
+"""How many executors each executor group needs. An autoscaler acts on this number; see docs/operate/kubernetes.md.
 
 A task takes a share of an executor: 1/N if N such tasks fit on one executor. While tasks wait for a group, its busy
 executors evidently have no room for them. The group then needs all its busy executors, plus new executors for the

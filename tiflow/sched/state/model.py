@@ -64,7 +64,7 @@ class TaskState(StrEnum):
     SKIPPED = "skipped"  #: the groups before it did not end as required, or a step that it needs has failed
 
 
-#: Allowed state changes of a job by one command. Tests check them for each command; docs/life-cycle.md draws them.
+#: Allowed state changes of a job by one command. Tests check them for each command; docs/concepts/jobs.md draws them.
 JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
     JobState.WAITING: frozenset(
         {JobState.RUNNING, JobState.PAUSED, JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}

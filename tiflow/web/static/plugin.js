@@ -1,4 +1,4 @@
-// The names that the panels of plug-ins may import. docs/framework.md describes them.
+// The names that the panels of plug-ins may import. docs/reference/job-types.md describes them.
 import { html, useRef } from "./vendor/preact.js";
 import { duration } from "./format.js";
 import { Stat } from "./ui.js";

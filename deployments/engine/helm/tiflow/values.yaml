@@ -42,14 +42,14 @@ podSecurityContext:
   seccompProfile: {type: RuntimeDefault}
 
 serverMaster:
-  # 1, 3, 5 or 7. Cannot be changed after installation; docs/runbooks.md explains how to move a cluster.
+  # 1, 3, 5 or 7. Cannot be changed after installation; docs/operate/runbooks.md explains how to move a cluster.
   replicas: 3
   # Additional settings (TOML, see conf/master.toml). The chart sets addresses, peers, data-dir and [security].
   config: ""
   logLevel: info
   storage:
     # Holds the archive ([archive] size-max, 4 GiB) and two snapshots ([metadata] memory-max, 4 GiB each), plus large
-    # checkpoints, the data of schedules, and all data while fewer than two nodes have an executor (docs/storage.md).
+    # checkpoints, the data of schedules, and all data while fewer than two nodes have an executor (docs/operate/backups.md).
     # This size fits two projects with the default [data] quota of 8 GiB.
     size: 40Gi
     # If empty, global.storageClass or the cluster's default is used. "-" means no storage class.
@@ -140,7 +140,7 @@ executor:
   config: ""
   logLevel: info
   storage:
-    # For logs, results, and the data that clients send with jobs, which is stored twice (docs/storage.md).
+    # For logs, results, and the data that clients send with jobs, which is stored twice (docs/operate/backups.md).
     # This size fits [retention] logs-size, 10 GiB, and two projects with the default [data] quota of 8 GiB.
     size: 40Gi
     storageClassName: ""
@@ -315,12 +315,12 @@ serviceMonitor:
   # Also serve and scrape the metrics of each executor, on port 10251.
   executors: false
 
-# The alerts of docs/monitoring.md. They select the metrics by the labels that serviceMonitor sets.
+# The alerts of docs/operate/monitoring.md. They select the metrics by the labels that serviceMonitor sets.
 prometheusRule:
   enabled: false
   labels: {}
-  # Address of your copy of docs/runbooks.md, for the links in alerts.
-  runbookUrl: docs/runbooks.md
+  # Address of your copy of docs/operate/runbooks.md, for the links in alerts.
+  runbookUrl: docs/operate/runbooks.md
   annotations: {}
   # Additional rules.
   rules: []

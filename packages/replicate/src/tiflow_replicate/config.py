@@ -143,7 +143,7 @@ class ExpressionFilter(_Table, frozen=True, kw_only=True):
 
 
 class Config(_Table, frozen=True, kw_only=True):
-    """The [config] table of a `replicate` job. docs/replicate.md describes the keys."""
+    """The [config] table of a `replicate` job. packages/replicate/MANUAL.md describes the keys."""
 
     name: str
     task_mode: Literal["all", "full", "incremental"] = "all"

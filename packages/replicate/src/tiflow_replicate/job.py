@@ -46,7 +46,7 @@ class SourceRequest(Struct, forbid_unknown_fields=True):
 
 
 class Replicate(JobMaster):
-    """Copies MySQL or MariaDB databases and follows their changes. docs/replicate.md describes it."""
+    """Copies MySQL or MariaDB databases and follows their changes. packages/replicate/MANUAL.md describes it."""
 
     kinds = {"follow": Follow, "chunks": Chunks}
     updatable = tuple(

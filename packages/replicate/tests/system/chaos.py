@@ -1,4 +1,4 @@
-"""Replicate under a write load and random faults, then cut over and compare the databases (docs/testing.md).
+"""Replicate under a write load and random faults, then cut over and compare the databases.
 
 The cluster has its default timings. The exit code is 1 if anything differs, or if a recovery takes more than 10 s.
 """

@@ -1,4 +1,4 @@
-"""Provides the images of tasks with the option `image` (docs/containers.md, decision 82).
+"""Provides the images of tasks with the option `image` (docs/guides/containers.md, decision 82).
 
 The engine, podman or Docker, only pulls images and exports their files. It never runs a container: a child of the
 guardian enters the unpacked files itself (`tiflow.exec.sandbox.container`), so everything that ends a task also ends

@@ -81,7 +81,7 @@ class TokenService:
         if request.name in {master.name for master in await self._masters.ask_masters()}:
             raise InvalidArgument(
                 f"name = {request.name}: is a master, whose certificate cannot be revoked; rotate the CA "
-                "(docs/runbooks.md). The certificates of users and executors with this name were revoked"
+                "(docs/operate/runbooks.md). The certificates of users and executors with this name were revoked"
             )
         return self._context.state.access.revoked_names[request.name]
 

@@ -66,7 +66,7 @@ container:
     # for tasks that submit jobs
     - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" . | quote }}}
   {{- if not $group.taskUser }}
-    {{- /* in the image, both are /data, which then could not be hidden from tasks (docs/sandbox.md) */}}
+    {{- /* in the image, both are /data, which then could not be hidden from tasks (docs/operate/sandbox.md) */}}
     {{- $hasHome := false }}
     {{- range $group.extraEnv }}{{ if eq .name "HOME" }}{{ $hasHome = true }}{{ end }}{{ end }}
     {{- if not $hasHome }}

@@ -4,7 +4,7 @@
 {{- $rules = replace `job="tiflow"` (printf "job=%q, namespace=%q" $job .Release.Namespace) $rules }}
 {{- $rules = replace `job="tiflow-jobs"` (printf `job="%s-jobs", namespace=%q` $job .Release.Namespace) $rules }}
 {{- $rules = replace "job: tiflow" (printf "job: %q, namespace: %q" $job .Release.Namespace) $rules }}
-{{- $rules = replace "docs/runbooks.md" .Values.prometheusRule.runbookUrl $rules }}
+{{- $rules = replace "docs/operate/runbooks.md" .Values.prometheusRule.runbookUrl $rules }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {{- include "tiflow.metadata" (dict "root" . "name" (printf "%s-alerts" (include "tiflow.fullname" .)) "labels" .Values.prometheusRule.labels "annotations" .Values.prometheusRule.annotations) | nindent 2 }}

@@ -1,6 +1,6 @@
 {{- /* Renders nothing. Rejects invalid values that the schema cannot detect or cannot explain well. Helm renders templates from z to a. */}}
 {{- if hasKey .Values "tls" }}
-{{- fail "tls: was replaced by security, and TLS is now the default; remove tls from your values, and do not use --reuse-values (docs/kubernetes.md)" }}
+{{- fail "tls: was replaced by security, and TLS is now the default; remove tls from your values, and do not use --reuse-values (docs/operate/kubernetes.md)" }}
 {{- end }}
 {{- if not (hasKey .Values "secretsJob") }}
 {{- fail "--reuse-values hides the defaults of this version of the chart; use --reset-then-reuse-values" }}
@@ -117,7 +117,7 @@
 {{- fail (printf "%s.autoscaling.minReplicas = %v: must be at most maxReplicas, which is %v" .key .autoscaling.minReplicas .autoscaling.maxReplicas) }}
 {{- end }}
 {{- if not (or $.Values.results.store $.Values.results.acceptReruns) }}
-{{- fail (printf "%s.autoscaling: tasks would run twice if their large results are lost when an executor is removed; set results.store, or results.acceptReruns = true (docs/autoscaling.md)" .key) }}
+{{- fail (printf "%s.autoscaling: tasks would run twice if their large results are lost when an executor is removed; set results.store, or results.acceptReruns = true (docs/operate/kubernetes.md)" .key) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -137,6 +137,6 @@
 {{- if and (eq .name "keys") .projected }}{{ $running = "tokens" }}{{ end }}
 {{- end }}
 {{- if ne $running $wanted }}
-{{- fail (printf "security changes from %q to %q, which requires restarting all pods at once: run `kubectl delete statefulset --cascade=foreground -n %s %s`, which keeps the volumes, and upgrade again (docs/kubernetes.md)" $running $wanted $.Release.Namespace (join " " $statefulSets)) }}
+{{- fail (printf "security changes from %q to %q, which requires restarting all pods at once: run `kubectl delete statefulset --cascade=foreground -n %s %s`, which keeps the volumes, and upgrade again (docs/operate/kubernetes.md)" $running $wanted $.Release.Namespace (join " " $statefulSets)) }}
 {{- end }}
 {{- end }}
