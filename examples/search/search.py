@@ -15,8 +15,7 @@ import tiflow
 
 @functools.cache  # each worker process loads the model once
 def load_model():
-    tokenizer = Tokenizer.from_file("model/tokenizer.json")
-    tokenizer.enable_truncation(256)
+    tokenizer = Tokenizer.from_file("model/tokenizer.json").compile()
     return tokenizer, onnxruntime.InferenceSession("model/model.onnx")
 
 

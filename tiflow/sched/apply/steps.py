@@ -382,7 +382,7 @@ def send_signal(draft: Draft, command: SendSignal) -> None:
             f"job {job.id} cannot receive signals, because it is not a @tiflow.workflow function"
         )
     if job.closed:
-        raise FailedPrecondition(f"job {job.id} accepts no more signals, because it has ended or is being stopped")
+        raise FailedPrecondition(f"job {job.id} no longer accepts signals, because it has ended or is being stopped")
     bounds = state.bounds
     if len(steps.signals) >= bounds.job_signals_max or steps.size_bytes >= bounds.job_step_bytes_max // 2:
         raise ResourceExhausted(

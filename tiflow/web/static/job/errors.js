@@ -26,7 +26,7 @@ function Where({ executors, count }) {
 
 function NoErrors({ job }) {
   if (job.error) {
-    return html`<${Empty} title="No task has failed, but the job reported an error">${capital(job.error.message)}<//>`;
+    return html`<${Empty} title="No task failed, but the job has an error">${capital(job.error.message)}<//>`;
   }
   return html`<${Empty} title="No task has failed">
     Tasks appear here after their last retry. The timeline shows all attempts.

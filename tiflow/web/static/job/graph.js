@@ -91,7 +91,7 @@ function Drawing({ job, page, query }) {
       </div>
     </nav>
     <p class="legend muted">
-      <span><i class="line" />takes the result as a future</span><span><i class="line after" />started afterwards</span>
+      <span><i class="line" />receives the result</span><span><i class="line after" />started afterwards</span>
     </p>
     <${Note}>${page.next_page_token && `Showing the first ${numbers.length} nodes. The overview lists all steps.`}<//>
     <${Note}>${all.length > edges.length && `Only ${EDGES_MAX} of ${number(all.length)} edges are drawn.`}<//>`;

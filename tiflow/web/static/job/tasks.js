@@ -31,7 +31,7 @@ export const GroupSelect = ({ job, group }) =>
 
 export const NoTasks = ({ job }) =>
   html`<${Empty} title="There are no tasks to show">
-    ${job.type === "calls" && "Once the result of a successful call has been read, the call is counted but no longer listed."}
+    ${job.type === "calls" && "Successful calls are counted, but not listed after their results are read."}
   <//>`;
 
 const tookCell = ({ duration_ms, missing }) =>

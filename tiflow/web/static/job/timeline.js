@@ -52,7 +52,7 @@ function Missing({ missing, omitted }) {
     reasons.length > 3 && `${reasons.length - 3} more executors are missing`,
     omitted && `${plural(omitted, "bar")} did not fit`,
   ];
-  return html`<${Note}>${text.some(Boolean) && `The timeline is incomplete: ${text.filter(Boolean).join("; ")}.`}<//>`;
+  return html`<${Note}>${text.some(Boolean) && `Incomplete timeline: ${text.filter(Boolean).join("; ")}.`}<//>`;
 }
 
 /** Return the time during which at least one of the bars ran. They are sorted by start. */
