@@ -134,7 +134,7 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     process.stack.run()
     verdict = process.verdicts[0]
     if verdict.difference:
-        raise AssertionError(f"{workflow.__name__} does not fit job {recording.id}: {verdict.difference}")
+        raise AssertionError(f"{workflow.__name__} is not compatible with job {recording.id}: {verdict.difference}")
     errors = [step.outcome.error for step in recording.steps if step.spec.kind == END and step.outcome]
     if verdict.error and verdict.error not in errors:
         raise AssertionError(f"{workflow.__name__} fails after the steps of job {recording.id}: {verdict.error}")

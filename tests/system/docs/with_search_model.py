@@ -48,15 +48,15 @@ def test_no_finished_step_runs_twice(reader: Reader, tmp_path: Path):
     def runs() -> Counter[str]:
         return Counter(ledger.read_text().splitlines())
 
-    def steps(state: str) -> int:
-        _, table = reader.run(f"tiflow job get index --steps-from 1 --steps-state {state}")
-        return len(re.findall(rf"^ *\d+ .* (fetch|embed) +{state} ", table, re.MULTILINE))
+    def finished_steps() -> int:
+        _, table = reader.run("tiflow job get index --steps-from 1 --steps-state succeeded")
+        return len(re.findall(r"^ *\d+ +call ", table, re.MULTILINE))
 
     reader.type("python -m http.server 8000 --bind 127.0.0.1 --directory docs", "Serving HTTP ...")
     reader.type("tiflow dev --executors 2 --slots 2")
     reader.type("cd examples/search && tiflow deploy")
     reader.type("tiflow job run -d --id index search/build_index http://127.0.0.1:8000/index.md $PWD/index.npz")
-    eventually(lambda: steps("succeeded") >= 20, within_s=180, every_s=0.5)
+    eventually(lambda: finished_steps() >= 20, within_s=180, every_s=0.5)
     reader.kill("the leader")
     reader.kill("e0")
     gate.touch()
@@ -67,7 +67,8 @@ def test_no_finished_step_runs_twice(reader: Reader, tmp_path: Path):
     program.write_text(fixed)
     reader.type("tiflow deploy && tiflow job retry index && tiflow job wait index")
 
-    assert len(before_retry) == steps("succeeded") > 80
+    pages = len(re.findall(r"\.md\)", (REPOSITORY / "docs/index.md").read_text()))
+    assert len(before_retry) == 1 + 2 * pages
     assert before_retry.total() - len(before_retry) <= 2, "only the steps in the two slots of e0 were interrupted"
     assert [line.split()[0] for line in (runs() - before_retry).elements()] == ["publish", "publish"]
-    reader.type('tiflow job run search/ask $PWD/index.npz "Django background tasks"', '".../guides/django.md"')
+    reader.type('tiflow job run search/ask $PWD/index.npz "Background tasks in Django"', '".../guides/django.md"')
