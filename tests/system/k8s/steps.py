@@ -28,8 +28,6 @@ def run_helm_test(release: Release) -> None:
 def connect_a_client(release: Release) -> None:
     """Follow "Connect to the cluster" in docs/operate/kubernetes.md, from a pod outside the release."""
     in_master = ("exec", f"{MASTERS}-0", "--")
-    # the other masters know the token of a new master only once it has reached the leader, which needs its DNS name
-    until("the token of the master works", lambda: release.kubectl(*in_master, "/tiflow", "token", "list"), 60)
     files = {
         "token": release.kubectl(*in_master, "/tiflow", "token", "create", "alice", "--role=viewer"),
         "ca.pem": release.kubectl(*in_master, "cat", "/keys/ca.crt"),

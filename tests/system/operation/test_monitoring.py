@@ -109,3 +109,33 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     shown = cluster.cli("status", "-o", "wide")
     assert (shown.returncode, "no quorum" in shown.stdout, "unknown" in shown.stdout) == (1, True, True)
     cluster.kill_host("e1")
+
+
+HOLD_SHARING = """
+import os
+from tiflow.errors import Unavailable
+from tiflow.master.server.requests import RequestRouter
+from tiflow.rpc.api import ShareToken
+ask = RequestRouter.ask
+async def ask_unless_held(self, request, caller):
+    if isinstance(request, ShareToken) and not os.path.exists({gate!r}):
+        raise Unavailable("the leader cannot be reached")
+    return await ask(self, request, caller)
+RequestRouter.ask = ask_unless_held
+"""
+
+
+def test_a_new_master_is_ready_only_when_its_admin_token_works_on_the_other_masters(new_cluster, tmp_path):
+    cluster, gate = new_cluster(masters=3, executors=0), tmp_path / "gate"
+    http = cluster.http_addresses
+    cluster.kill("m3")
+    (cluster.data_dir("m3") / "admin-token").unlink()
+    cluster.patch("m3", HOLD_SHARING.format(gate=str(gate)))
+    cluster.restart("m3")
+
+    eventually(lambda: "admin token" in get(http["m3"], "/readyz")[1], retry=(OSError,))
+    assert get(http["m3"], "/readyz")[0] == 503
+    gate.touch()
+
+    eventually(lambda: get(http["m3"], "/readyz")[0] == 200)
+    assert get(http["m1"], "/metrics", cluster.admin_token("m3"))[0] == 200

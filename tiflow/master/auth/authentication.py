@@ -79,6 +79,12 @@ class Authenticator:
             self._tokens = {one.id: one for one in (admin, *self._identity.configured, *access.tokens)}
         return self._tokens
 
+    @property
+    def is_admin_token_shared(self) -> bool:
+        """Whether the other masters accept this master's admin token, because the token is in the replicated state."""
+        admin = self._identity.admin
+        return self.is_insecure or self.tokens[admin.id] is not admin
+
     def known(self, header: str) -> Principal | None:
         """Return the caller with this `authorization` header, if `remember` cached it and it is still valid. Python's
         string hashes are keyed, so the duration of the lookup reveals nothing about a secret."""

@@ -48,10 +48,11 @@ async def keep_files(context: Context, requests: RequestRouter) -> None:
             log.error("access_file_not_written", throttle="access", reason=str(error))
         except TiflowError as error:
             log.error("authority_not_changed", throttle="authority", reason=str(error))
-        is_shared = token is not identity.admin or identity.is_insecure
+        is_shared = context.authenticator.is_admin_token_shared
         if not is_shared and context.state.revision > 0:  # the first command of a cluster sets its format
             with suppress(TiflowError):
                 await requests.ask(
-                    api.ShareToken(token.id, token.digest, context.config.advertise_addr), requests.own
+                    api.ShareToken(identity.admin.id, identity.admin.digest, context.config.advertise_addr),
+                    requests.own,
                 )
         await next_round(CHECK_S if is_shared else SHARE_S)

@@ -112,7 +112,8 @@ class Monitoring:
         return self._storage.status() or {"state": "not leading"}
 
     def readiness(self) -> dict[str, Any]:
-        """A master is ready if it knows a leader and has caught up. The reply is public, so it contains no names."""
+        """A master is ready if it knows a leader, has caught up, and its admin token works on all masters. The reply is
+        public, so it contains no names."""
         node, metadata, problem = self._raft.status(), self._metadata(), ""
         if node.leader is None:
             problem = "no leader is known"
@@ -120,6 +121,8 @@ class Monitoring:
             problem = "restoring jobs from the metadata database"
         elif node.commit_index - node.applied_index > READY_LAG_MAX:
             problem = "applying the log"
+        elif not self._context.authenticator.is_admin_token_shared:
+            problem = "registering its admin token with the leader"
         return {"ready": not problem, "reason": problem or "a leader is known"}
 
     async def scrape(self) -> str:
