@@ -12,6 +12,7 @@ from functools import cached_property
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
+from typing import Union, Unpack, get_args, get_origin
 
 import click
 from django.conf import settings
@@ -110,6 +111,8 @@ INTERNAL_METHODS = {
     "read_outcome",
     "run_here",
 }
+#: attributes of public classes that only other parts of tiflow read
+INTERNAL_ATTRIBUTES = {"JobSpec.since", "Task.target", "Workflow.target"}
 
 
 def api_page() -> Iterator[str]:
@@ -117,8 +120,8 @@ def api_page() -> Iterator[str]:
     yield "# Python API"
     yield (
         "This page lists every public name. Anything else may change in any release. `**options` are described in "
-        "[Options](options.md). A field that ends in `_s`, `_ms` or `_bytes` has that unit, and a field that ends "
-        "in `_at_ms` is a time in milliseconds since 1970."
+        "[Options](options.md). Names that end in `_s`, `_ms` or `_bytes` are in seconds, milliseconds or bytes, and "
+        "names that end in `_at_ms` are times in milliseconds since 1970."
     )
     yield "## tiflow"
     for name in sorted(tiflow.__all__, key=str.lower):
@@ -157,28 +160,37 @@ def describe_export(module: ModuleType, name: str) -> Iterator[str]:
         yield from describe_function(f"{module.__name__}.{name}", value)
     else:
         yield f"### {name}"
-        yield markdown(constant_doc(name, value))
+        yield constant_doc(name, value)
 
 
 def describe_class(title: str, cls: type) -> Iterator[str]:
     yield f"### {title}"
-    if cls.__doc__:
-        yield markdown(inspect.cleandoc(cls.__doc__))
+    docstring = inspect.cleandoc(cls.__doc__ or "")
+    docstring, _, attributes_section = docstring.partition("\n\nAttributes:\n")
+    if docstring:
+        yield markdown(docstring)
     own_classes = []
+    inherited_fields = ()
     for base in cls.__mro__:
         if base is not cls and is_public(base):
             yield f"This class inherits from `{base.__name__}`."
+            inherited_fields = field_names(base)
             break
         if base.__module__.startswith("tiflow"):
             own_classes.append(base)
     members = {name: inspect.getattr_static(cls, name) for base in own_classes for name in vars(base)}
-    attributes = dict.fromkeys(getattr(cls, "__struct_fields__", getattr(cls, "_fields", ())), "")
+    attributes = {name: "" for name in field_names(cls) if name not in inherited_fields}
+    attributes |= dict(entry.split(": ", 1) for entry in section_entries(attributes_section))
     for base in reversed(own_classes):
         attributes |= attribute_docs(base)
     for name, member in members.items():
         if isinstance(member, property | cached_property) and member.__doc__:
             attributes[name] = inspect.cleandoc(member.__doc__)
-    rows = [(f"`{name}`", one_line(text)) for name, text in attributes.items() if not name.startswith("_")]
+    rows = [
+        (f"`{name}`", sentence(text))
+        for name, text in attributes.items()
+        if not name.startswith("_") and f"{title}.{name}" not in INTERNAL_ATTRIBUTES
+    ]
     if rows:
         yield table(("Attribute", "Description"), rows)
     for name in members:
@@ -188,18 +200,62 @@ def describe_class(title: str, cls: type) -> Iterator[str]:
             yield from describe_function(name, method)
 
 
+def field_names(record: object) -> tuple[str, ...]:
+    return getattr(record, "__struct_fields__", getattr(record, "_fields", ()))
+
+
 def describe_function(name: str, function: object) -> Iterator[str]:
-    signature = inspect.signature(function)
-    parameters = [parameter for parameter in signature.parameters.values() if parameter.name != "self"]
-    text = name + str(signature.replace(parameters=parameters))
-    text = re.sub(r"(?<=: )'(.*?)'|(?<=-> )'(.*)'", r"\1\2", text)  # annotations that are written as strings
-    text = re.sub(
-        r"\b(tiflow|collections|typing|datetime|pathlib|concurrent)(\.\w+)*\.(?=\w+[^(\w]|\w+$)|~", "", text
-    )
     if inspect.iscoroutinefunction(function):
-        text = f"await {text}"
-    yield fenced("text", textwrap.fill(text, 100, subsequent_indent="    "))
+        name = f"await {name}"
+    yield fenced("text", format_signature(name, inspect.signature(function)))
     yield markdown(inspect.getdoc(function) or "")
+
+
+def format_signature(name: str, signature: inspect.Signature) -> str:
+    """Format a signature on one line if it fits, and otherwise with one parameter per line."""
+    parameters = [
+        parameter.replace(annotation=Annotation(parameter.annotation))
+        for parameter in signature.parameters.values()
+        if parameter.name != "self"
+    ]
+    result = Annotation(signature.return_annotation)
+    text = name + str(inspect.Signature(parameters, return_annotation=result))
+    if len(text) <= 100:
+        return text
+    lines = [f"{name}("]
+    lines += [f"    {part}," for part in split_at_commas(str(inspect.Signature(parameters))[1:-1])]
+    lines.append(f") -> {result!r}")
+    return "\n".join(lines)
+
+
+def split_at_commas(text: str) -> list[str]:
+    """Split text at the commas that are not inside brackets."""
+    parts: list[str] = []
+    for piece in text.split(", "):
+        if parts and parts[-1].count("[") > parts[-1].count("]"):
+            parts[-1] += f", {piece}"
+        else:
+            parts.append(piece)
+    return parts
+
+
+class Annotation:
+    """An annotation that prints the way it is written in source code."""
+
+    def __init__(self, value: object) -> None:
+        self.value = value
+
+    def __repr__(self) -> str:
+        arguments = get_args(self.value)
+        if get_origin(self.value) is Unpack:
+            return f"Unpack[{Annotation(arguments[0])!r}]"
+        if get_origin(self.value) is Union:
+            return " | ".join(repr(Annotation(argument)) for argument in arguments)
+        text = self.value if isinstance(self.value, str) else inspect.formatannotation(self.value)
+        text = re.sub(r"\b(tiflow|collections|typing|datetime|pathlib|concurrent)(\.\w+)*\.", "", text)
+        text = re.sub(r"[~+](?=[A-Z])", "", text)  # the variance of type variables
+        text = re.sub(r"'([A-Z][a-z]\w+)'", r"\1", text)  # forward references
+        return re.sub(r"Union\[(\w+\[\w+\]), (\w+\[\w+\])\]", r"\1 | \2", text)
 
 
 def attribute_docs(cls: type) -> dict[str, str]:
@@ -214,9 +270,9 @@ def constant_doc(name: str, value: object) -> str:
         if module_name.startswith("tiflow.") and vars(module).get(name) is value:
             lines = ModuleAnalyzer.for_module(module_name).find_attr_docs().get(("", name))
             if lines:
-                return "\n".join(lines).strip()
+                return sentence(" ".join(lines))
     if type(value).__module__.startswith("tiflow."):
-        return inspect.getdoc(value) or ""
+        return markdown(inspect.getdoc(value) or "")
     return f"`{value!r}`"
 
 
@@ -225,7 +281,10 @@ def constant_doc(name: str, value: object) -> str:
 
 def cli_page() -> Iterator[str]:
     yield "# Command line"
-    yield "This page contains the output of `--help` for every command. The shared options are listed once."
+    yield (
+        "This page contains the output of `--help` for every command. The shared output and connection options are "
+        "listed only once, under `tiflow`."
+    )
     yield from describe_command(cli, "tiflow")
 
 
@@ -254,19 +313,20 @@ def settings_page() -> Iterator[str]:
 
 
 def rest_page() -> Iterator[str]:
-    def field_names(record: type | None) -> str:
-        return ", ".join(f"`{name}`" for name in getattr(record, "__struct_fields__", ()))
+    def field_list(record: object) -> str:
+        return ", ".join(f"`{name}`" for name in field_names(record))
 
     rows = []
     for route in ROUTES:
-        body = field_names(route.body)
+        body = field_list(route.body)
         if isinstance(route.body, tuple):
-            body = "the keys of a [job file](job-files.md)"
-        rows.append((f"`{route.method} {route.path}`", route.role, route.summary, field_names(route.query), body))
+            body = "The keys of a [job file](job-files.md)"
+        rows.append((f"`{route.method} {route.path}`", route.role, route.summary, field_list(route.query), body))
     yield "# REST API"
     yield (
-        "Every master serves these routes below `/api/v1/`. `GET /openapi.json` describes all of their "
-        "fields and errors. [Start jobs from other languages](../guides/other-languages.md) has examples."
+        "Every master serves these routes under `/api/v1/`. The table shows the role that each route requires, its "
+        "query parameters, and the fields of its request body. `GET /openapi.json` describes all fields and "
+        "errors. [Start jobs from other languages](../guides/other-languages.md) has examples."
     )
     yield table(("Route", "Role", "Description", "Query", "Body"), rows)
 
@@ -278,19 +338,39 @@ def markdown(docstring: str) -> str:
     """Convert the literal blocks and the Google-style sections of a docstring."""
 
     def literal_block(match: re.Match[str]) -> str:
-        return f":\n\n{fenced('text', textwrap.dedent(match[1]))}\n\n"
+        return f":\n\n{fenced('python fragment', textwrap.dedent(match[1]))}\n\n"
 
     def section(match: re.Match[str]) -> str:
-        entries = re.split(r"\n(?=\S)", textwrap.dedent(match[2]).strip())
+        entries = section_entries(match[2])
         if match[1] in ("Returns", "Yields"):
-            return f"**{match[1]}** {one_line(' '.join(entries))}\n"
-        items = [re.sub(r"^([^:]+): ", r"- `\1`: ", one_line(entry)) for entry in entries]
+            return f"**{match[1]}**\n\n{' '.join(entries)}\n"
+        items = []
+        for entry in entries:
+            names, _, description = entry.partition(": ")
+            items.append(f"- `{names.replace(', ', '`, `')}`: {description}")
         return f"**{match[1].replace('Args', 'Arguments')}**\n\n" + "\n".join(items) + "\n"
 
     text = docstring.replace("``", "`") + "\n"
-    text = re.sub(r"^(Args|Raises|Returns|Yields|Attributes):\n((?: +.+\n)+)", section, text, flags=re.MULTILINE)
+    text = re.sub(r"^(Args|Raises|Returns|Yields):\n((?: +.+\n)+)", section, text, flags=re.MULTILINE)
     text = re.sub(r"::\n\n((?: +.+\n|\n)+)", literal_block, text).strip()
-    return text[:1].upper() + text[1:]
+    return text.replace("`Options`", "[Options](options.md)")
+
+
+def section_entries(section: str) -> list[str]:
+    """Return the entries of a section of a docstring, each on one line."""
+    entries = re.split(r"\n(?=\S)", textwrap.dedent(section).strip())
+    return [one_line(entry) for entry in entries if entry]
+
+
+def sentence(comment: str) -> str:
+    """Give a `#:` comment a capital letter and a period, and link the parts of the client that it mentions."""
+    text = one_line(comment).removesuffix(".")
+    for title, path in CLIENT_PARTS.items():
+        class_name = path.partition(":")[2]
+        text = text.replace(f"see `{class_name}`", f"see [`{title}`](#{title.replace('.', '')})")
+    if not text:
+        return ""
+    return f"{text[0].upper()}{text[1:]}."
 
 
 def one_line(text: str) -> str:

@@ -107,12 +107,12 @@ def _redact_query(match: re.Match[str]) -> str:
 
 
 class TiflowError(Exception):
-    """Base class of all errors of the cluster. Only its subclasses are raised. Its message is redacted."""
+    """Base class of all cluster errors. Only its subclasses are raised. Secrets in URLs are masked in the message."""
 
-    code: ClassVar[str]  #: name of the gRPC status
-    http_status: ClassVar[int]  #: status code of the HTTP API
-    exit_code: ClassVar[int]  #: exit code of the command line
-    #: set if a request to start a job got no response; retrying with this `id` cannot start a second job
+    code: ClassVar[str]  #: name of the corresponding gRPC status code
+    http_status: ClassVar[int]  #: status code that the REST API returns for this error
+    exit_code: ClassVar[int]  #: exit code that the command line returns for this error
+    #: id of the job, if a request to start it received no response. Retrying with this `id` cannot start a second job
     job_id: str = ""
 
     def __init__(self, *args: object) -> None:
@@ -255,11 +255,12 @@ class RemoteError(Exception):
 
 
 class TaskStopped(SystemExit):
-    """Raised inside a task's function when the task must stop: it was canceled, exceeded its timeout, or its executor
-    is being drained.
+    """Raised inside a task's function when the task must stop.
+
+    This happens if the task is canceled or exceeds its timeout, or if its executor is being drained.
 
     The function's `finally` blocks run; after the grace period the process is killed. This is a `SystemExit` because
-    libraries such as asyncio do not swallow that.
+    libraries such as asyncio do not swallow `SystemExit`.
     """
 
 

@@ -47,7 +47,7 @@ def connect(
 
     Without `address` or `context`, this uses the first of the following that exists:
 
-    1. the cluster that the current connection specified or started;
+    1. the cluster of the current connection, if it was given explicitly or started locally;
     2. the configured cluster (TIFLOW_MASTER_ADDRS or a context);
     3. a running `tiflow dev`;
     4. a new cluster, which is started on this machine.

@@ -94,8 +94,9 @@ class Connection:
         #: the credentials that the caller has chosen; () if they are the configured ones
         self._identity = (token, cert_path, context) if token or cert_path or context else ()
         self._has_rival = False  #: whether this process had used other credentials before these became current
-        self.context = name  #: name of the context in use; "": none
-        #: the current project, from TIFLOW_PROJECT or the context; "": the token's project, or else `default`
+        self.context = name  #: name of the context in use, or "" if there is none
+        #: the current project, from TIFLOW_PROJECT or the context. If it is "", the client uses the token's project,
+        #: or else `default`
         self.project = chosen.project
         addresses = chosen.master_addrs
         paths = {"ca_path": chosen.ca_path, "cert_path": chosen.cert_path, "key_path": chosen.key_path}
@@ -185,7 +186,7 @@ class Connection:
         self._job_waiter = JobWaiter(self._masters)
 
     def close(self, *, cancel: bool = False) -> None:
-        """Wait for the calls of `submit` and `map`, release the values of `put`, and disconnect.
+        """Wait for pending `submit` and `map` calls, release the values stored with `put`, and disconnect.
 
         The results of futures remain readable, and jobs keep running on the cluster. If `connect` started a local
         cluster, this also waits for its jobs, and then stops the cluster. In a forked child, only the child's own

@@ -124,7 +124,7 @@ class Job(HasFuture[R_co]):
             details: Yield a `tiflow.types.Result` for each task, with its index, its state, and its value or error.
             pickles: Load pickled values, which can run arbitrary code. Use False for jobs from untrusted users. Each
                 pickled value is then replaced by its JSON copy, and a task whose value has no copy counts as failed.
-            rerun_lost: Retry the tasks whose results cannot be read. An ended job then runs again, and may fail.
+            rerun_lost: Retry the tasks whose results cannot be read. A job that has ended then reruns, and may fail.
         """
         reader = JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
         if details:
@@ -330,7 +330,8 @@ class Job(HasFuture[R_co]):
     ) -> Iterator[LogChunk]:
         """Yield the output of a task.
 
-        A workflow function starts a new attempt after each wait. Each step records the attempt that ran its call.
+        A workflow function starts a new attempt after each wait. `StepInfo.attempt` tells you which attempt ran a
+        step's call.
 
         Example::
 
@@ -346,7 +347,8 @@ class Job(HasFuture[R_co]):
             tail_bytes: Only read this many bytes from the end. Default: all.
             tail_lines: Only read this many lines from the end of each stream. Default: all.
             since: Only read output that is at most this old, in seconds or as a string such as "10m". Default: all.
-            timestamps: Set `LogChunk.at_ms`. Its precision is a second, or a thousandth of the attempt's age.
+            timestamps: Set `LogChunk.at_ms`. It is accurate to one second, or to 0.1% of the attempt's running
+                time.
 
         Raises:
             NotFound: The task or its output does not exist. The message explains why.
@@ -392,7 +394,7 @@ class Job(HasFuture[R_co]):
         return self._client._masters.call(api.GetStack(self.id, group, index, self.uid))
 
     def files(self) -> FileList:
-        """List the files that the job's `outputs` option kept. Use `TaskFile.read` to read a file.
+        """List the files that were kept by the job's `outputs` option. Use `TaskFile.read` to read a file.
 
         Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
         """
@@ -499,7 +501,7 @@ class Job(HasFuture[R_co]):
         self._client._masters.call(api.DeleteJob(self.id, self.uid), done_if=NotFound)
 
     def update(self, new: JobSpec | Mapping[str, Any]) -> JobChange:
-        """Change a long-running job. Its job master restarts, and replaces the workers whose declaration changes.
+        """Change a long-running job. Its job master restarts, and replaces workers whose declaration has changed.
 
         Example::
 

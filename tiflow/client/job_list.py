@@ -14,7 +14,7 @@ LIST_MAX = 1_000
 class JobList(tuple[JobInfo, ...]):
     """A page of jobs, as a tuple of `JobInfo`."""
 
-    next: int = 0  #: `before_uid` for the next page; 0 on the last page
+    next: int = 0  #: value to pass as `before_uid` to get the next page; 0 on the last page
     warning: str = ""  #: why archived jobs are missing from the list; "" if the list is complete
 
     @classmethod

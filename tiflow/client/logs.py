@@ -43,10 +43,10 @@ class NoOutput(NotFound):
 class LogChunk(Struct, frozen=True):
     """A part of a task's output. It may end in the middle of a line."""
 
-    stream: str  #: "stdout" or "stderr"
+    stream: str  #: either "stdout" or "stderr"
     data: bytes  #: output as it was written
     attempt: int  #: number of the attempt
-    at_ms: int | None = None  #: when it was written, if `timestamps` were requested; None if unknown
+    at_ms: int | None = None  #: when the output was written; None if unknown, or if `timestamps` was not requested
 
 
 def read_logs(

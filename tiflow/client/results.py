@@ -54,7 +54,7 @@ class Result:
     value: Any  #: return value of the function, or output of a command with `result="stdout"`; None if there is none
     error: str  #: why the task did not succeed; "" if it did
     attempt: int  #: number of the last attempt; 0 if unknown, for example for canceled tasks
-    state: str  #: succeeded, failed, canceled or skipped
+    state: str  #: one of "succeeded", "failed", "canceled" or "skipped"
 
     #: the exception that was raised, with its own type or as a RemoteError; None after a success, crash or timeout
     exception: BaseException | None = field(compare=False)

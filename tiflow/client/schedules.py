@@ -79,9 +79,9 @@ class Schedules:
                 them, or "run-once" to start a single run for all of them.
             paused: Whether the schedule is paused. By default, replacing a paused schedule leaves it paused.
             replace: If the schedule exists, replace its job and all its settings. Its past runs are kept.
-            project: See `Client.start`.
-            on_failure: See `Client.start`. It also reports a run that could not start.
-            on_success: See `Client.start`.
+            project: Project in which the runs are started.
+            on_failure: What to do when a run fails or cannot start, as in the `on_failure` option.
+            on_success: What to do when a run succeeds, as in the `on_success` option.
             dry_run: Change nothing, and return the schedule as it would be, with its next five times.
 
         Raises:
@@ -161,7 +161,7 @@ class Schedules:
         self._masters.call(api.DeleteSchedule(name=name), done_if=NotFound)
 
     def trigger(self, name: str) -> Job[Any]:
-        """Start a run now, even if the schedule is paused. The run follows the schedule's `overlap`.
+        """Start a run now, even if the schedule is paused. The schedule's `overlap` rule still applies.
 
         Raises:
             NotFound: There is no such schedule.
@@ -191,8 +191,8 @@ class Schedules:
             start: The first date or time. Without an offset, it is in the time zone of the schedule.
             end: The last date or time, inclusive.
             concurrency: Number of runs at a time. More than 1 requires a schedule whose `overlap` is "allow".
-            only: Only run the times that are "failed", "missing" or both. By default, successful runs are repeated
-                too.
+            only: Only start runs for times whose state is "failed", "missing", or either if you pass both. By
+                default, successful runs are repeated too.
             dry_run: Only check the request, and return the times.
 
         Raises:

@@ -49,11 +49,12 @@ class Member:
     """
 
     job_id: str  #: id of the job
-    name: str  #: name of the worker, for example "part-3"; "": the job master
-    attempt: int  #: number of this attempt; higher than every earlier attempt under this name in the job
-    config: dict[str, Any]  #: configuration from the job file (job master) or from `set_workers` (worker)
-    log: Any  #: structlog logger, bound with job, task and attempt; it writes to the stderr of the task
-    #: seconds for which the event loop may be blocked before the member is killed and replaced. 0 means unlimited
+    name: str  #: name of the worker, such as "part-3", or "" for the job master
+    attempt: int  #: number of this attempt, which is higher than that of every earlier attempt of this member
+    #: configuration of the member. It comes from the job file for a job master, and from `set_workers` for a worker
+    config: dict[str, Any]
+    log: Any  #: a structlog logger that writes to the task's stderr, and adds the job, task and attempt to each entry
+    #: how long the event loop may be blocked before the member is killed and replaced; 0 means unlimited
     heartbeat_timeout_s: ClassVar[float] = 20.0
     _runtime: MemberServices
 
@@ -129,8 +130,8 @@ class Member:
         All members of the job share the checkpoints. This method waits while their storage is unavailable.
 
         Args:
-            key: 1 to 255 printable ASCII characters without spaces.
-            value: At most 4 MiB.
+            key: Name of the checkpoint: 1 to 255 printable ASCII characters without spaces.
+            value: The value to save, at most 4 MiB.
 
         Raises:
             ValueError: The key is invalid, or the value cannot be encoded or is too large.
@@ -160,11 +161,11 @@ class Member:
         self._runtime.metrics.set(name, value, labels)
 
     def count(self, name: str, by: float = 1, **labels: str) -> None:
-        """Increase a counter, which is exported as `tiflow_job_<name>_total`. Otherwise like `gauge`."""
+        """Increase a counter, which is exported as `tiflow_job_<name>_total`. The rules of `gauge` apply."""
         self._runtime.metrics.add(name, by, labels)
 
     def route(self, method: str, path: str, handler: Route) -> None:
-        """Register a handler of HTTP requests. Call this method in `on_start`.
+        """Register a handler for HTTP requests. Call this method in `on_start`.
 
         Every master forwards requests for `/api/v1/jobs/{id}/master{path}` to the job master, and requests for
         `/api/v1/jobs/{id}/workers/{name}{path}` to a worker. `/api/v1/jobs/{id}{path}` also reaches the job master,
@@ -189,7 +190,7 @@ class Member:
             to: Name of a worker; "" for the job master.
             method: HTTP method of the route.
             path: Path of the route, for example "/progress".
-            body: At most 8 MiB, as for the response.
+            body: Body of the request. The request and the response are each limited to 8 MiB.
             query: Query string without the question mark.
 
         Raises:
@@ -224,17 +225,18 @@ class Worker(Member):
 
 
 class JobMaster(Member):
-    """The base class of job masters. A job master declares the job's workers, and the job ends when it does.
+    """The base class of job masters. A job master declares the job's workers. When it ends, the job ends.
 
     The result of the job master is the result of the job. Workers that still run when it ends are stopped.
 
-    The hooks `on_started`, `on_finished`, `on_failed`, `on_lost` and `on_status` are called for what happens to
-    workers after `on_start`. Hooks and messages are handled in order, one at a time, while `run` continues. The
+    The hooks `on_started`, `on_finished`, `on_failed`, `on_lost` and `on_status` report the changes of workers
+    that occur after `on_start`. Hooks and messages are handled in order, one at a time, while `run` continues. The
     `worker` that a hook receives may already be in a newer state. An exception in a hook fails the attempt.
     """
 
-    worker: ClassVar[type[Worker] | None] = None  #: class of the workers
-    kinds: ClassVar[Mapping[str, type[Worker]]] = {}  #: classes by kind, for jobs with several kinds of workers
+    worker: ClassVar[type[Worker] | None] = None  #: the `Worker` subclass that the job's workers run
+    #: maps each kind of worker to its class, for jobs with several kinds of workers
+    kinds: ClassVar[Mapping[str, type[Worker]]] = {}
     #: Config keys that `tiflow job update` and `tiflow job run -d --from` may change; None means all keys. Leave out
     #: any key that affects the meaning of checkpoints.
     updatable: ClassVar[Sequence[str] | None] = None
@@ -299,7 +301,7 @@ class JobMaster(Member):
         await self._runtime.workers_ended()
 
     async def send(self, to: str, message: Any) -> None:
-        """Send a message to a worker. A message to a worker that has ended is dropped. Otherwise like `Worker.send`.
+        """Send a message to a worker, in the same way as `Worker.send`. It is dropped if the worker has ended.
 
         Raises:
             ValueError: The worker does not exist, or the message cannot be encoded or exceeds 1 MiB.

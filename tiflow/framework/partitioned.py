@@ -63,7 +63,7 @@ class Partitioned(JobMaster):
     may block, and may keep connections in attributes of the instance.
     """
 
-    updatable: ClassVar[Sequence[str] | None] = ()  #: keys of the config that may change, besides `workers`
+    updatable: ClassVar[Sequence[str] | None] = ()  #: config keys that an update may change, in addition to `workers`
     poll_s: float = 1.0  #: seconds to wait before a partition's next step, if the last step did not change the cursor
     step_timeout_s: float | None = 600.0  #: seconds after which a step counts as stuck and its worker is replaced
     worker_spec: WorkerSpec = WorkerSpec()  #: selectors, resources and placement of the workers
@@ -78,7 +78,7 @@ class Partitioned(JobMaster):
         raise Final(f"{type(self).__name__} must define partitions(self)")
 
     def step(self, partition: Any, cursor: Any) -> Any:
-        """Do the next piece of the work of a partition.
+        """Do the next piece of work for a partition.
 
         An interrupted step runs again with the same cursor. Its writes to `target` take effect exactly once.
 
@@ -87,7 +87,8 @@ class Partitioned(JobMaster):
             cursor: The value that the partition's previous step returned, or None in the first step.
 
         Returns:
-            The next cursor; the same cursor if there is nothing to do at the moment; or `Done`. Never None.
+            The next cursor, the same cursor if there is nothing to do at the moment, or `Done` if the partition is
+            finished. A step must not return None.
         """
         raise Final(f"{type(self).__name__} must define step(self, partition, cursor)")
 

@@ -19,7 +19,7 @@ MESSAGE_BYTES_MAX: Final = 1 << 20
 ENVELOPE_BYTES_MAX: Final = 2 << 20  #: total size of the messages in an envelope
 BODY_BYTES_MAX: Final = 8 << 20  #: body of a request or response
 CHECKPOINT_BYTES_MAX: Final = 4 << 20
-STATUS_BYTES_MAX: Final = 16 << 10
+STATUS_BYTES_MAX: Final = 16 << 10  #: maximum size of an encoded status for `Member.report`: 16 KiB
 SAMPLES_MAX: Final = 64  #: metrics per member
 LABELS_MAX: Final = 8  #: per metric
 LABEL_CHARS_MAX: Final = 200
@@ -57,13 +57,13 @@ RESERVED_ROUTES: Final = frozenset(
 )
 
 StopReason: TypeAlias = str  #: why a member is stopped: one of the following constants
-CANCELED: Final = "canceled"  #: the job was canceled or has ended, or the worker is removed or replaced
-PAUSED: Final = "paused"  #: the job was paused
-DRAINED: Final = "drained"  #: the executor is drained
-RESTARTED: Final = "restarted"  #: a user restarted the member or the job
-UPDATED: Final = "updated"  #: a user changed the job, so its job master starts again
-MOVED: Final = "moved"  #: the worker continues on an executor with fewer workers
-TIMEOUT: Final = "timeout"  #: the attempt exceeded its time limit
+CANCELED: Final = "canceled"  #: stop reason: the job was canceled or ended, or the worker was removed or replaced
+PAUSED: Final = "paused"  #: stop reason: the job was paused
+DRAINED: Final = "drained"  #: stop reason: the executor is being drained
+RESTARTED: Final = "restarted"  #: stop reason: a user restarted the member or the job
+UPDATED: Final = "updated"  #: stop reason: a user changed the job, so its job master restarts
+MOVED: Final = "moved"  #: stop reason: the worker is moving to an executor with fewer workers
+TIMEOUT: Final = "timeout"  #: stop reason: the attempt exceeded its time limit
 
 # how the previous attempt ended, if another attempt follows it (`WorkerRow.last_end`)
 FAILED: Final = "failed"
@@ -120,19 +120,19 @@ class Envelope(Struct, frozen=True):
 class Request(Struct, frozen=True):
     """An HTTP request to a member, from a user (through a master) or from another member of the job."""
 
-    method: str  #: for example GET
+    method: str  #: HTTP method, such as "GET"
     path: str  #: path of the route, for example "/progress"
     query: str = ""  #: query string without the question mark
-    headers: dict[str, str] = {}  #: empty if another member sent the request
-    body: bytes = b""  #: at most 8 MiB
+    headers: dict[str, str] = {}  #: HTTP headers; empty if another member sent the request
+    body: bytes = b""  #: body of the request, at most 8 MiB
 
 
 class Response(Struct, frozen=True):
     """The response of a member to a `Request`."""
 
-    status: int = 200  #: HTTP status, 200 to 599
-    headers: dict[str, str] = {}
-    body: bytes = b""  #: at most 8 MiB
+    status: int = 200  #: HTTP status code, from 200 to 599
+    headers: dict[str, str] = {}  #: HTTP headers
+    body: bytes = b""  #: body of the response, at most 8 MiB
 
 
 class Sample(Struct, frozen=True):

@@ -80,7 +80,7 @@ class Function:
 
     @property
     def run_options(self) -> dict[str, Any]:
-        """The explicit options, except for the schedule options, which only a deploy uses."""
+        """The options that were set explicitly, except for the options of schedules."""
         return {name: value for name, value in self.explicit_options.items() if name not in SCHEDULE_KINDS}
 
     @property

@@ -83,8 +83,8 @@ def gather(
     """Return the results of futures and jobs, in order.
 
     The first exception is raised, unless `return_exceptions` is true, in which case exceptions are returned in the
-    list. In a script the exception is raised immediately, and in a workflow once all steps have ended. The other
-    arguments are the same as for `as_completed`. In a coroutine, use ``await asyncio.gather(*futures)``.
+    list. A script raises the exception immediately, whereas a workflow raises it once all steps have ended. The
+    other arguments are the same as for `as_completed`. In a coroutine, use ``await asyncio.gather(*futures)``.
     """
     ordered, outcomes = _checked(futures), {}
     in_script = replay_runner() is None

@@ -199,7 +199,7 @@ def timer(duration: float | str | timedelta | datetime) -> "Future[None]":
 
 
 def continue_as_new(*args: Any, **kwargs: Any) -> Never:
-    """Run the workflow again with these arguments and without its recorded steps, so that it can loop forever.
+    """Restart the workflow with these arguments and an empty step history, so that it can loop forever.
 
     This waits for the workflow's calls and children, and then exits the function, like `sys.exit`. The job keeps its
     id and any signals that it has not received yet. The steps of each round get new idempotency keys.
@@ -257,8 +257,9 @@ def _uuid() -> str:
 def signal(name: str) -> "Future[Any]":
     """In a workflow, return a future for the value of the next signal with this name; see `Job.signal`.
 
-    Signals are kept in order until the workflow receives them. A future receives its signal when a wait reports the
-    future as done, or when it is passed to a task. So a wait that times out or loses a race consumes no signal.
+    Signals are kept in order until the workflow receives them. A signal is consumed only when a wait reports its
+    future as done, or when the future is passed to a task. A wait that times out, or that returns because another
+    future finished first, does not consume a signal.
 
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.

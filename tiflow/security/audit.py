@@ -21,14 +21,17 @@ class AuditLine(Struct, frozen=True):
     number: int  #: position in the master's log, starting at 1
     time: datetime  #: time of the request, in UTC
     master: str  #: name of the master that handled the request
-    kind: str  #: user, task, executor, master, unverified or stranger
+    #: kind of caller: "user", "task", "executor", "master", "unverified", or "stranger" if the credentials were
+    #: missing or wrong
+    kind: str
     principal: str  #: name of the caller
     proof: str  #: how the caller authenticated, such as `token 3f9a1c07be52`, or `certificate` and a serial number
     peer: str  #: host of the caller
-    method: str  #: gRPC method or HTTP route; `*` if the line covers several
+    method: str  #: the gRPC method or HTTP route; `*` if the line covers several
     object: str  #: id of the job, or name of the schedule, token, secret and so on
     project: str  #: project of the object
-    outcome: str  #: name of a gRPC status, such as OK or PERMISSION_DENIED; UNKNOWN if it may have taken effect
+    #: name of a gRPC status, such as OK or PERMISSION_DENIED; UNKNOWN if the request may or may not have taken effect
+    outcome: str
     revision: int  #: revision of the replicated state after the request
     count: int  #: number of identical calls that the line represents
     previous: str  #: SHA-256 of the previous line, without its newline
@@ -41,7 +44,8 @@ class AuditCheck(Struct, frozen=True):
     lines: int  #: number of lines that were read
     head: str  #: SHA-256 of the last line; keep a copy elsewhere to detect later whether the log was rewritten
     problems: tuple[str, ...]  #: problems that were found; empty if the log is intact
-    power_cuts: int = 0  #: number of times that the master found the end of its log damaged, and recorded this
+    #: number of times that the master found the end of its log damaged, as after a power cut, and recorded the damage
+    power_cuts: int = 0
 
 
 decode_line = json.Decoder(AuditLine).decode

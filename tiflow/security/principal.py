@@ -26,17 +26,18 @@ MASTER_HOST: Final = "master.tiflow.invalid"
 
 
 class Principal(Struct, frozen=True, cache_hash=True):
-    """A caller."""
+    """The identity of a caller, with its role and its projects."""
 
-    kind: str  #: master, executor, user, task or unverified
-    name: str  #: shown in the history of jobs and in the audit log
+    kind: str  #: one of "master", "executor", "user", "task" or "unverified"
+    name: str  #: name of the caller, as shown in job histories and the audit log
     role: str = ""  #: role of a user or a task
     projects: tuple[str, ...] = ()  #: projects to which the role is limited; empty means all projects
-    proof: str = ""  #: token, certificate, local (see `local_key`) or task; "" if unauthenticated
+    proof: str = ""  #: how the caller authenticated: "token", "certificate", "local" or "task"; "" if it did not
     proof_id: str = ""  #: id of the token, or serial number of the certificate
-    #: issue time of the certificate, for revocations; masters use the time just after the last revocation
+    #: time at which the certificate was issued, which decides whether a revocation applies to it. Masters use the
+    #: time just after the last revocation
     issued_at_ms: int = 0
-    expires_at_ms: int = 0  #: 0 means never
+    expires_at_ms: int = 0  #: time at which the credentials expire; 0 means never
     key_id: str = ""  #: digest of the public key in the certificate
 
     def has_role(self, role: str) -> bool:
@@ -48,7 +49,7 @@ class Principal(Struct, frozen=True, cache_hash=True):
 
     @property
     def default_project(self) -> str:
-        """The default project if the principal may see it, or else its only project; "" if it has several."""
+        """The project `default` if the caller can see it, or else the caller's only project, or else ""."""
         if self.sees(DEFAULT_PROJECT):
             return DEFAULT_PROJECT
         if len(self.projects) == 1:

@@ -32,9 +32,9 @@ class TokenInfo(Struct, frozen=True):
 
     id: str  #: the second part of the token; not secret
     name: str  #: name of the token's user; shown in the history of jobs and in the audit log
-    role: str  #: viewer, submitter, operator, admin, metrics or join
+    role: str  #: one of "viewer", "submitter", "operator", "admin", "metrics", or "join" for an executor's token
     projects: tuple[str, ...]  #: projects to which the role is limited; empty means all projects
-    state: str  #: valid, expired, revoked or used
+    state: str  #: one of "valid", "expired", "revoked" or "used"
     by: str  #: name of the user who created the token
     created_at_ms: int | None = None  #: time of creation; None for a token in the masters' settings
     expires_at_ms: int | None = None  #: time at which the token expires; None if it never does

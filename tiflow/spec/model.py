@@ -523,10 +523,12 @@ class Call(Record, frozen=True):
 class JobSpec(Record, frozen=True):
     """The description of a job, as submitted. `load_job` reads one from a file."""
 
-    id: Annotated[str, InProject()]  #: job id, unique in the project; with "", the client generates one
+    #: id of the job, which is unique in its project. If it is "", the client generates an id
+    id: Annotated[str, InProject()]
     groups: Annotated[tuple[GroupSpec, ...], Length(0, GROUPS_PER_JOB_MAX)]  #: groups of tasks
-    priority: Annotated[int, Between(0, 100)] = 50  #: 0 to 100; jobs with a higher priority run first
-    labels: Annotated[dict[str, str], Length(0, LABELS_MAX)] = {}  #: free text for finding the job
+    priority: Annotated[int, Between(0, 100)] = 50  #: priority from 0 to 100; jobs with a higher priority run first
+    #: key-value pairs by which lists of jobs can be filtered
+    labels: Annotated[dict[str, str], Length(0, LABELS_MAX)] = {}
     #: the job fails as soon as this many tasks have failed after their last retry; with 0, all tasks run
     max_failures: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
     #: time limit from the submission, or from the end of its delay, to the end of the job; 0 means unlimited
@@ -536,14 +538,16 @@ class JobSpec(Record, frozen=True):
     #: how long the job is kept after it ends; None uses `[archive]` in the masters' settings
     keep_ms: Annotated[Millis | None, Between(0, KEEP_MS_MAX)] = None
     project: Id = DEFAULT_PROJECT  #: project whose quotas and share of the slots the job uses
-    open: bool = False  #: whether groups can be added while the job runs, as in pools and framework jobs
+    #: whether groups can be added while the job runs, as in long-running jobs and in the jobs that hold a client's
+    #: `submit` calls
+    open: bool = False
     #: time without a request from the client after which the job fails; 0 if the job does not depend on a client
     client_ttl_ms: Annotated[Millis, Between(0, CLIENT_TTL_MS_MAX)] = 0
     #: job that starts in the same project when this one has failed, or when its schedule cannot start it
     on_failure: "JobSpec | None" = None
     on_success: "JobSpec | None" = None  #: job that starts when this one has succeeded
     is_call: bool = False  #: whether the job is a single call, whose only item holds the arguments; see `is_map`
-    call: Call | None = None  #: set for a call by name; may be None if that call has no arguments and no options
+    call: Call | None = None  #: details of a call by name; may be None if that call has no arguments and no options
     #: time from the submission until the job may start; 0 means no delay
     delay_ms: Annotated[Millis, Between(0, DELAY_MS_MAX)] = 0
     #: an alternative to `delay_ms`: the earliest time at which the job may start; 0 means no delay
@@ -558,7 +562,7 @@ class JobSpec(Record, frozen=True):
 
     @property
     def scheduled(self) -> ScheduledTime | None:
-        """The time that the job is for, if a schedule has started it."""
+        """The scheduled time of the job, if a schedule started it."""
         if not self.groups:
             return None
         return self.groups[0].scheduled
@@ -595,7 +599,7 @@ class JobSpec(Record, frozen=True):
 
     @property
     def is_pool(self) -> bool:
-        """Whether a client adds its groups."""
+        """Whether a client adds groups to the job while it runs, as `submit` and `map` do."""
         return self.open and not (self.framework or self.durable)
 
 

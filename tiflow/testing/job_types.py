@@ -67,7 +67,7 @@ def run(scenario: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a simulated clock and return its result.
 
     Raises:
-        RuntimeError: All tasks wait, and no timer is set: the scenario would never end.
+        RuntimeError: All asyncio tasks are waiting and no timer is set, so the scenario would never end.
     """
     with asyncio.Runner(loop_factory=JumpingLoop) as runner:
         return runner.run(scenario)
@@ -79,7 +79,7 @@ class Job:
     Selectors, resources and placement policies are ignored.
 
     Attributes:
-        state: running, pausing, paused, canceling, succeeded, failed or canceled.
+        state: One of "running", "pausing", "paused", "canceling", "succeeded", "failed" or "canceled".
         error: Why the job failed.
         checkpoints: Saved values by key. The test may change them.
         executors: Names of the available executors. A member is placed on the one with the fewest members.
@@ -217,12 +217,12 @@ class Job:
             raise AssertionError(f"condition not met within {within_s:g} s\n" + "\n".join(self.log)) from None
 
     async def ended(self, within_s: float = WITHIN_S) -> str:
-        """Wait for the end of the job and return its state: succeeded, failed or canceled."""
+        """Wait for the job to end, and return its state: succeeded, failed or canceled."""
         await self.until(lambda: self.state in ("succeeded", "failed", "canceled"), within_s)
         return self.state
 
     async def result(self, within_s: float = WITHIN_S) -> Any:
-        """Wait for the end of the job and return the result of the job master.
+        """Wait for the job to end, and return the result of the job master.
 
         Raises:
             AssertionError: The job failed, was canceled or did not end in time. The message contains the log.
@@ -232,7 +232,7 @@ class Job:
         return msgpack.decode(self._tasks[MASTER].result)
 
     async def request(self, method: str, path: str, to: str = MASTER, body: bytes = b"", query: str = "") -> Response:
-        """Send a request to a member, as a user does through a master. The default is the job master.
+        """Send an HTTP request to the member `to`, as a user would. By default, it goes to the job master.
 
         Raises:
             Unavailable: The member is not running.

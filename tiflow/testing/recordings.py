@@ -75,7 +75,7 @@ def record(job: Job[Any]) -> bytes:
 
     Raises:
         FailedPrecondition: The job is not a workflow, or its steps have expired.
-        PermissionDenied: The caller does not have the role submitter.
+        PermissionDenied: The caller does not have the submitter role.
     """
     client = job._client
     page = client._masters.call(api.ListSteps(job.id, job.uid, with_input=True))
@@ -102,13 +102,12 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
         tiflow.testing.replay(order, client.job("order-42"))
 
     Args:
-        workflow: The new code.
+        workflow: The workflow to check, usually a changed version of the one that ran.
         run: A job in any state, or the result of `record` for that job.
 
     Raises:
         AssertionError: The workflow takes a different step, or raises an exception that the recorded run did not
-        raise.
-            For a different step, the message gives the source lines of both steps.
+            raise. For a different step, the message gives the source lines of both steps.
     """
     if isinstance(run, Job):
         run = record(run)

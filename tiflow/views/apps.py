@@ -13,12 +13,13 @@ class CallStats(Struct, frozen=True):
     """
 
     from_ms: Millis  #: start of the span, or the later time at which the leader's records of the calls begin
-    per_s: float  #: calls that ended, per second
-    succeeded: int  #: calls that returned
-    failed: int  #: calls that failed after their last retry
+    per_s: float  #: number of calls that ended per second
+    succeeded: int  #: number of calls that succeeded
+    failed: int  #: number of calls that failed after their last retry
     queued_max: int | None  #: longest queue length, sampled every few seconds; None if there are no samples
-    wait_p50_ms: Millis | None  #: median time from ready to placed on an executor
-    wait_p95_ms: Millis | None  #: 95th percentile of the time from ready to placed
+    #: median time that a call waited between becoming ready and being placed on an executor
+    wait_p50_ms: Millis | None
+    wait_p95_ms: Millis | None  #: 95th percentile of that waiting time
     run_p50_ms: Millis | None  #: median running time of an attempt, or of a whole workflow
     run_p95_ms: Millis | None  #: 95th percentile of the running time
 
@@ -27,8 +28,8 @@ class FunctionInfo(Struct, frozen=True):
     """A function of the current version of an app."""
 
     name: str  #: name of the function, without the app
-    kind: str  #: task or workflow
-    target: str  #: module:qualified.name
+    kind: str  #: either "task" or "workflow"
+    target: str  #: import path of the function, as `module:qualified.name`
     signature: str  #: parameters of the function, as text
     cron: str = ""  #: cron expression of the function's schedule; "" if it has no schedule
     limits: tuple[str, ...] = ()  #: names of the limits that the function's calls acquire
@@ -41,8 +42,8 @@ class ParameterInfo(Struct, frozen=True):
     """A parameter of a function."""
 
     name: str  #: name of the parameter, without leading stars
-    kind: str  #: positional_only, positional_or_keyword, var_positional, keyword_only or var_keyword
-    type: str  #: type hint without `None`, such as int, date or list[str]
+    kind: str  #: one of "positional_only", "positional_or_keyword", "var_positional", "keyword_only" or "var_keyword"
+    type: str  #: type hint without `None`, such as `int`, `date` or `list[str]`
     is_required: bool  #: whether every call must pass this parameter
     takes_none: bool  #: whether the type hint includes `None`
     choices: tuple[str, ...]  #: the values of a `Literal` or an enum, as JSON
@@ -71,7 +72,7 @@ class FunctionDetails(FunctionInfo, frozen=True, kw_only=True):
     parameters: tuple[ParameterInfo, ...]  #: parameters, in the order in which they are defined
     from_ms: Millis  #: the start of `history`
     period_ms: Millis  #: the length of each period of `history`
-    #: `stats` for each period, oldest first; None for periods that the leader has no data for
+    #: statistics for each period, oldest first; None for periods that the leader has no data for
     history: tuple[CallStats | None, ...]
     errors: tuple[FunctionError, ...]  #: calls of the newest failed jobs, grouped by error, most frequent first
     warning: str  #: why `errors` may be incomplete; "" if it is complete
@@ -102,8 +103,8 @@ class AppInfo(Struct, frozen=True):
 class Change(Struct, frozen=True):
     """A difference between two versions of an app."""
 
-    action: str  #: add, change or remove
-    kind: str  #: function, schedule, limit, setting, or "app" for the uploaded files
+    action: str  #: one of "add", "change" or "remove"
+    kind: str  #: what has changed: "function", "schedule", "limit", "setting", or "app" for the uploaded files
     name: str  #: name of that function, schedule, limit or setting
     detail: str = ""  #: human-readable description of what was added or changed
 

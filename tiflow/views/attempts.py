@@ -16,17 +16,18 @@ class Attempt(Struct, frozen=True, gc=False):
     """An attempt of a task, or of several short tasks that were measured together. None means unknown."""
 
     executor: str  #: name of the executor
-    group: str  #: name of the group; "" in a merged bar of a timeline
+    group: str  #: name of the group; "" if this record merges several attempts
     index: int  #: index of the first task
     tasks: int  #: number of tasks
-    attempt: int  #: number of the attempt; 0 in a merged bar of a timeline
-    outcome: str  #: placed, running, succeeded, failed, canceled, lost, released, preempted or result-lost
+    attempt: int  #: number of the attempt; 0 if this record merges several attempts
+    #: one of "placed", "running", "succeeded", "failed", "canceled", "lost", "released", "preempted" or "result-lost"
+    outcome: str
     placed_at_ms: Millis | None = None  #: time at which the tasks were placed on the executor
     started_at_ms: Millis | None = None  #: start of the first task
     ended_at_ms: Millis | None = None  #: end of the last task
     duration_ms: float | None = None  #: run time per task
     cpu_s: float | None = None  #: CPU time per task
-    memory_bytes: int | None = None  #: highest resident memory
+    memory_bytes: int | None = None  #: peak resident memory
     exit_code: int | None = None  #: exit code of a command; -N if signal N killed it
     reason: str = ""  #: why the attempt did not succeed
     gpus: str = ""  #: GPUs that an ended attempt used, as in CUDA_VISIBLE_DEVICES; "" if it used no GPUs
@@ -64,7 +65,8 @@ class ErrorGroup(Struct, frozen=True):
 class JobErrors(Struct, frozen=True):
     """The tasks of a job that failed after their last retry."""
 
-    errors: tuple[ErrorGroup, ...]  #: errors, most frequent first; an error that broke a gang comes before all others
+    #: the errors, most frequent first. An error that caused a gang to fail comes before all others
+    errors: tuple[ErrorGroup, ...]
     omitted: int  #: number of failed tasks that `errors` does not cover
 
 
@@ -83,9 +85,11 @@ class JobHistory(Struct, frozen=True):
     tasks: tuple[TaskStep, ...]  #: placements, starts and ends of the job's tasks, oldest first
     omitted: int = 0  #: number of older entries of `tasks` that are no longer kept
     attempts: tuple[Attempt, ...] = ()  #: measured attempts, ordered by start time; only if requested
-    attempts_omitted: int = 0  #: number of attempts that were left out, as in `Timeline.omitted`
+    #: number of attempts that were left out because there were too many, and they could not be merged
+    attempts_omitted: int = 0
     missing: dict[str, str] = {}  #: why measurements are missing, by executor name
-    ends: tuple[Ended, ...] = ()  #: ends of tasks with a result or an error, oldest first, if requested
+    #: the recorded completions of tasks with a result or an error, oldest first; only if requested
+    ends: tuple[Ended, ...] = ()
 
     def __iter__(self) -> Iterator[JobEvent]:
         return iter(self.events)
@@ -98,7 +102,7 @@ class PlacedTask(Struct, frozen=True):
     group: str  #: name of the group
     index: int  #: index of the task in its group
     attempt: int  #: number of the attempt
-    state: str  #: placed or running
+    state: str  #: either "placed" or "running"
     placed_at_ms: Millis  #: time of the placement
     placement: int  #: number of the placement, which the tasks of a batch share
     work: str = ""  #: the task's function, or the start of its command with secrets masked

@@ -38,13 +38,14 @@ class HostInfo(Struct, frozen=True, omit_defaults=True):
 
 
 class Finding(Struct, frozen=True):
-    """The result of one check, for all processes that have the same result."""
+    """The result of one diagnostic check. Processes with the same result share one finding."""
 
-    #: connection, credentials, quorum, peers, executors, metadata, backup, versions, security, clock, disk, fsync,
-    #: certificate, open-files, cgroups, set-aside, ports or machines
+    #: name of the check: "connection", "credentials", "quorum", "peers", "executors", "metadata", "backup",
+    #: "versions", "security", "clock", "disk", "fsync", "certificate", "open-files", "cgroups", "set-aside", "ports"
+    #: or "machines"
     check: str
-    status: str  #: ok, warn, fail or unknown
-    kind: str  #: cluster, master, executor, client, or machine (the one on which the check runs)
+    status: str  #: one of "ok", "warn", "fail" or "unknown"
+    kind: str  #: what was checked: "cluster", "master", "executor", "client", or "machine" for the local machine
     names: tuple[str, ...]  #: names of the affected masters or executors, worst first
     message: str  #: what was found; for measurements, the worst value
     remedy: str = ""  #: what to do; "" if there is nothing to do

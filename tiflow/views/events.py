@@ -12,15 +12,15 @@ class ClusterEvent(Struct, frozen=True):
 
     at_ms: Millis  #: time of the change
     kind: str  #: what has changed: job, executor, schedule, leader, or the stream of events itself
-    name: str  #: id of the job; name of the executor, the schedule or the leader; "" for the stream
+    name: str  #: id of the job, or name of the executor, schedule or leader; "" for an event about the stream
     #: What happened. For a job: submitted, started, succeeded, failed, canceled, or another `JobEvent.kind`. For an
     #: executor: joined, stopped, lost, drained or undrained. For a schedule: blocked. For the leader: elected or
     #: lost. For the stream: disconnected, connected, or reset if events may be missing.
     change: str
-    message: str = ""  #: details
+    message: str = ""  #: details of the event
     project: str = ""  #: project of the job or the schedule
     by: str = ""  #: caller of the command that caused the event; "" if unknown, or if tiflow itself caused it
-    revision: int | None = None  #: revision of the change; None for the leader and the stream
+    revision: int | None = None  #: revision of the change; None for events about the leader or the stream
 
 
 class EventBatch(Struct, frozen=True):

@@ -9,14 +9,14 @@ from tiflow.views.records import Acknowledged, Explanation, HoldInfo, MasterInfo
 class Problem(Struct, frozen=True):
     """A job, an executor, a schedule or the data of a project that needs attention."""
 
-    kind: str  #: job, executor, schedule or data
+    kind: str  #: one of "job", "executor", "schedule" or "data"
     name: str  #: id of the job, or name of the executor, the schedule or the project
     #: One of failed, failing, waiting, unhealthy, gone, stopped, blocked, degraded, lost or undelivered. A job is
     #: stopped if it cannot continue after a restore from the metadata database. A schedule is blocked if it could not
     #: start a run. Data is degraded if it has too few copies, and lost if no copy is left. A job or a schedule is
     #: undelivered if its notification failed, even while the delivery is still being retried.
     state: str
-    reason: str  #: details
+    reason: str  #: description of the problem
     #: when a failed job ended or an executor went away; for other jobs, the time of the submission or of the newest
     #: step; for a schedule, the time of the run
     at_ms: Millis | None = None
@@ -24,7 +24,7 @@ class Problem(Struct, frozen=True):
     #: revision of the newest failure. 0 for a condition that lasts until its cause is removed, and so cannot be
     #: acknowledged
     revision: int = 0
-    notification: str = ""  #: for the state undelivered, id of the job whose log records the delivery
+    notification: str = ""  #: if `state` is "undelivered", the id of the job whose log records the delivery
     acknowledged: Acknowledged | None = None  #: who acknowledged the problem, and when; None while it needs attention
 
 
@@ -57,40 +57,42 @@ class ExpiringToken(Struct, frozen=True):
 class Overview(Struct, frozen=True):
     """A summary of whether work is progressing, and of what needs attention."""
 
-    now_ms: Millis
-    #: a few problems of each state; only the last failed run of each schedule is included
+    now_ms: Millis  #: time at which the overview was created, in milliseconds since 1970
+    #: a few problems for each `Problem.state`. Only the last failed run of each schedule is included
     problems: tuple[Problem, ...]
     more: tuple[str, ...]  #: states that have more problems than `problems` lists
-    throughput: Throughput
+    throughput: Throughput  #: numbers of attempts that succeeded and failed in recent periods
     jobs: dict[str, int]  #: number of jobs by state
     executors: dict[str, int]  #: number of executors by state
     slots: dict[str, int]  #: number of slots that are used, free, drained and unavailable
-    tasks_waiting: int
-    metadata: MetadataInfo
-    warning: str  #: why problems may be missing; "" if none are
+    tasks_waiting: int  #: number of tasks that are waiting to run, in the projects that you can see
+    metadata: MetadataInfo  #: state of the archive, the metadata database and backups
+    warning: str  #: why `problems` may be incomplete; "" if it is complete
     cluster_id: str = ""  #: unique id of the cluster
-    archived: int = 0  #: number of jobs in the archive, of all projects
+    archived: int = 0  #: number of jobs in the archive, across all projects
     pruned: int = 0  #: number of times that a job was moved to the archive
     revision: int | None = None  #: revision of the replicated state
-    changed_at_ms: Millis | None = None  #: time of the last change of the state
+    changed_at_ms: Millis | None = None  #: time at which the replicated state last changed
     format: int | None = None  #: format version of the log
-    versions: dict[str, int] = {}  #: number of executors by release, without those that are gone
-    hold: HoldInfo | None = None  #: the current hold
-    open_join: OpenJoinInfo | None = None  #: None if joining without a token was never open
+    versions: dict[str, int] = {}  #: number of executors by tiflow release, excluding executors that are gone
+    hold: HoldInfo | None = None  #: the current hold, if any; see `client.admin.hold`
+    #: state of the period in which machines may join without a token; None if there was no such period
+    open_join: OpenJoinInfo | None = None
     #: a few tokens that expire soon, earliest first. Only administrators see other users' tokens
     expiring_tokens: tuple[ExpiringToken, ...] = ()
     acknowledged: tuple[Problem, ...] = ()  #: the most recently acknowledged problems
 
 
 class Alert(Struct, frozen=True):
-    """A line of `tiflow status`: what is wrong, and which command to run next."""
+    """An alert in `tiflow status`, which says what is wrong and which command to run next."""
 
-    level: str  #: critical (the cluster cannot schedule), warning or info
-    #: masters, executors, archive, metadata, backup, joining, hold, upgrade, versions, tokens, or a `Problem.state`
+    level: str  #: one of "critical" (the cluster cannot schedule tasks), "warning" or "info"
+    #: what the alert is about: a `Problem.state`, or one of "masters", "executors", "archive", "metadata", "backup",
+    #: "joining", "hold", "upgrade", "versions" or "tokens"
     topic: str
     text: str  #: what is wrong
     command: str  #: a command that shows details or fixes the problem
-    at_ms: Millis | None = None  #: as in `Problem`
+    at_ms: Millis | None = None  #: time of the problem, as in `Problem.at_ms`
 
 
 class ClusterOverview(Overview, frozen=True, kw_only=True):
@@ -100,10 +102,13 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
     are unhealthy, and which slots are free. Free slots then count as unavailable.
     """
 
-    masters: tuple[MasterInfo, ...]  #: all masters, as they are now
+    masters: tuple[MasterInfo, ...]  #: current state of each master
     answered_by: str  #: name of the master that answered
-    stale: bool  #: whether no leader answered, so that everything except `masters` comes from `answered_by`'s copy
-    #: time since that master heard from a leader; 0 if not stale, None if it has not since it started
+    #: whether no leader answered. If so, everything except `masters` comes from the answering master's own copy of
+    #: the state
+    stale: bool
+    #: time since the answering master heard from a leader. It is 0 if the overview is not stale, and None if that
+    #: master has not heard from a leader since it started
     age_ms: Millis | None
     alerts: tuple[Alert, ...] = ()  #: everything that needs attention, including `problems`, most severe first
 
@@ -121,6 +126,6 @@ class Dashboard(Struct, frozen=True):
     """The address of the dashboard."""
 
     master: str  #: name of the master that serves the dashboard
-    url: str  #: address without a secret
+    url: str  #: URL of the dashboard, without a token
     #: URL that includes the token and logs you in; "" if it was not requested, or there is no token
     login_url: str = ""

@@ -22,15 +22,15 @@ class Progress(Struct, frozen=True):
     """The progress of a piece of work, as reported by a task or by the job master of a long-running job."""
 
     done: _Amount  #: amount of work that is done
-    total: _Amount | None  #: whole amount, which may be an estimate; None if it is unknown
-    unit: str = ""  #: unit of the amounts, for example "rows"; only from job masters
-    label: str = ""  #: name of the work, for example "copying"; only from job masters
-    left_s: _Amount | None = None  #: estimated time until the end; only from job masters
+    total: _Amount | None  #: total amount of work, which may be an estimate; None if it is unknown
+    unit: str = ""  #: unit of the amounts, such as "rows". Only job masters report it
+    label: str = ""  #: name of the work, such as "copying". Only job masters report it
+    left_s: _Amount | None = None  #: estimated time remaining. Only job masters report it
     message: str = ""  #: what a task is doing
 
     @property
     def percent(self) -> int | None:
-        """The share that is done, rounded down, from 0 to 100; None without a total."""
+        """The percentage that is done, rounded down; None if there is no total."""
         if not self.total:
             return None
         return int(100 * self.done / max(self.total, self.done))
@@ -60,22 +60,23 @@ class GroupProgress(Struct, frozen=True):
     """The number of tasks of a group in each state."""
 
     name: str = ""  #: name of the group
-    total: int = 0  #: all tasks of the group
+    total: int = 0  #: total number of tasks in the group
     succeeded: int = 0  #: tasks that succeeded
     failed: int = 0  #: tasks that failed after their last retry
     canceled: int = 0  #: tasks that were canceled
     running: int = 0  #: tasks that are placed on an executor or running
     waiting: int = 0  #: tasks that wait for an executor, for a retry, or for other groups
-    skipped: int = 0  #: tasks that never run, because the groups or the steps that they need did not end as required
+    #: tasks that will never run, because the groups or steps that they depend on did not end as required
+    skipped: int = 0
     cpu_s: float = 0.0  #: CPU time of all attempts that have ended
-    memory_bytes: int = 0  #: highest resident memory of a single attempt; 0 if unknown
+    memory_bytes: int = 0  #: peak resident memory of a single attempt; 0 if unknown
 
 
 class MemberInfo(Struct, frozen=True):
     """The state of the job master or of a worker of a long-running job."""
 
-    name: str  #: "master" or the name of the worker
-    state: str  #: waiting, placed, running, stuck, succeeded, failed or canceled
+    name: str  #: name of the worker, or "master" for the job master
+    state: str  #: one of "waiting", "placed", "running", "stuck", "succeeded", "failed" or "canceled"
     attempt: int  #: number of the current or next attempt; 0 if the member has ended
     executor: str = ""  #: name of the executor that runs the member; "" if none does
     status: dict[str, Any] = {}  #: status that the member reported last
@@ -96,8 +97,8 @@ class JobChange(Struct, frozen=True):
     id: str  #: job id
     state: str  #: state of the job
     changed: tuple[str, ...] = ()  #: keys of the job file that have changed, for example "config.workers"
-    #: Whether the job master has not checked the new [config] yet, because it is not running or `path` has changed.
-    #: The job master checks the config when it starts, and the job fails if the config is rejected.
+    #: whether the job master has yet to check the new `[config]`, because it is not running or `path` has changed.
+    #: The job master checks the config when it starts, and the job fails if the config is rejected
     unchecked: bool = False
 
 
@@ -115,8 +116,8 @@ def decode_status(report: bytes) -> dict[str, Any]:
 class FollowUpInfo(Struct, frozen=True):
     """The job that `on_failure` or `on_success` started. A notification has been delivered once this job succeeds."""
 
-    id: str  #: job id; "" if it could not be started
-    state: str  #: as in `JobInfo.state`; not-started; or unknown, for example because it was deleted
+    id: str  #: id of the job; "" if the job could not be started
+    state: str  #: a `JobInfo.state`, "not-started", or "unknown", for example if the job was deleted
     reason: str = ""  #: why the follow-up has not finished: its latest error, and what it is waiting for
     is_notification: bool = False  #: whether the job delivers the event to a URL; lists of jobs omit notifications
     attempts: int = 0  #: for a notification, the number of attempts that have started
@@ -143,23 +144,24 @@ class Explanation(Struct, frozen=True):
     """Why the tasks of a group are waiting. If `waiting` is 0, it explains what a running task or job waits for."""
 
     group: str  #: name of the group
-    waiting: int  #: waiting tasks
-    total: int  #: all tasks of the group
-    held: str  #: reason that does not depend on executors, for example a paused job; "" if there is none
-    executors: int  #: executors that are alive
-    filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
-    candidates: int  #: executors that could run a task now
+    waiting: int  #: number of waiting tasks
+    total: int  #: total number of tasks in the group
+    held: str  #: a reason for waiting that does not depend on executors, such as a paused job; "" if there is none
+    executors: int  #: number of executors that are alive
+    filters: tuple[Filter, ...]  #: conditions that an executor must meet, in the order in which they are applied
+    candidates: int  #: number of executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: If `held` is set: paused, delay, dependency, quota (of slots), limit, room, backoff, secret, step (of a
-    #: workflow) or job-master. Otherwise "executors" if no executor can run a task now, or "placement" if tasks are
-    #: about to be placed.
+    #: category of the reason. If `held` is set, this is "paused", "delay", "dependency", "quota" (the project's slot
+    #: quota), "limit", "room" (the project has no space for more values), "backoff", "secret", "step" (of a workflow)
+    #: or "job-master". Otherwise it is "executors" if no executor can run a task now, or "placement" if tasks are
+    #: about to be placed
     cause: str = ""
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
     signal: str = ""  #: name of the signal for which a workflow waits; "" if it waits for something else
-    has_timer: bool = False  #: whether a sleep or a timeout of the workflow is running, which will wake it
+    has_timer: bool = False  #: whether the workflow has a pending sleep or timeout that will wake it
     reserved: tuple[str, ...] = ()  #: names of the executors that are reserving capacity for these tasks
-    limit: str = ""  #: name of the limit that holds the tasks back, if `cause` is limit
+    limit: str = ""  #: name of the limit that holds the tasks back, if `cause` is "limit"
 
     @property
     def awaits_step(self) -> bool:
@@ -173,7 +175,7 @@ class Repair(Struct, frozen=True):
     version: str = ""  #: version of the app in which the workflow continues; "" if it is not deployed
     #: version that the workflow used before; "" if it is not deployed, or if the request was a repeat
     previous: str = ""
-    from_step: int = 0  #: number of the step from which all steps are repeated; 0 if none was given
+    from_step: int = 0  #: number of the first step that is repeated; 0 if no step was given
     new_keys: int = 0  #: number of repeated steps that get new idempotency keys
     signals: tuple[str, ...] = ()  #: names of the signals that the repeated steps had received and now wait for again
     #: by step name, the number of recorded steps that a retry repeats, for up to 50 names
@@ -185,13 +187,15 @@ class JobInfo(Struct, frozen=True):
 
     id: str = ""  #: id that the user chose, or a generated one
     uid: int = 0  #: unique number of the submission; a later job with the same id gets a different uid
-    state: str = ""  #: waiting, running, pausing, paused, canceling, canceled, succeeded or failed
-    type: str = ""  #: command, python, calls, workflow, notification, or the job type of a long-running job
+    #: one of "waiting", "running", "pausing", "paused", "canceling", "canceled", "succeeded" or "failed"
+    state: str = ""
+    #: one of "command", "python", "calls", "workflow" or "notification", or the job type of a long-running job
+    type: str = ""
     project: str = ""  #: project whose quotas the job uses
     groups: tuple[GroupProgress, ...] = ()  #: progress of each group of tasks
-    submitted_at_ms: Millis = 0  #: time of the submission
-    started_at_ms: Millis | None = None  #: time of the first placement of a task; None before that
-    ended_at_ms: Millis | None = None  #: end of the job; None before that
+    submitted_at_ms: Millis = 0  #: time at which the job was submitted
+    started_at_ms: Millis | None = None  #: time at which the first task was placed on an executor; None until then
+    ended_at_ms: Millis | None = None  #: time at which the job ended; None until then
     #: reasons why tasks are waiting. Lists of jobs give at most one reason, and only if no task is running
     waiting: tuple[str, ...] = ()
     error: str = ""  #: why the job failed early. `Job.info` also reports the error of the first failed task here
@@ -210,22 +214,26 @@ class JobInfo(Struct, frozen=True):
     #: what executors are preparing before tasks can start; `waiting` includes these lines
     preparing: tuple[str, ...] = ()
     is_map: bool = False  #: whether `Job.result` returns a list: the job has items, or several tasks
-    #: APP/FUNCTION for a call by name, MODULE:FUNCTION for other Python jobs with one function, the label `function`
-    #: for the calls of a script, and otherwise ""
+    #: what the job calls. This is `APP/FUNCTION` for a deployed function that is called by name, `MODULE:FUNCTION`
+    #: for other Python jobs with one function, the value of the label `function` for the calls of a script, and ""
+    #: otherwise
     function: str = ""
     version: str = ""  #: for a call by name, the app version that the last attempt used; "" before the first attempt
     #: the newest report of the running task, workflow or job master. None if there is none, and for jobs with several
     #: tasks, whose reports are in `TaskInfo.progress`
     progress: Progress | None = None
     start_at_ms: Millis | None = None  #: time at which the job's `delay` ends; None if the job has no delay
-    unique: str = ""  #: the option `unique` of the job
+    unique: str = ""  #: value of the job's `unique` option
     repair: Repair | None = None  #: how the workflow continues; only set by `Job.retry` and `Job.upgrade`
     #: for a workflow, warnings about values that a replay cannot compare, and about signals that it never received
     warnings: tuple[str, ...] = ()
-    scheduled_at: str = ""  #: the time that a run of a schedule is for, in ISO 8601 with the schedule's offset
+    #: for a run of a schedule, its scheduled time in ISO 8601, with the UTC offset of the schedule
+    scheduled_at: str = ""
     #: total usage of the running tasks that were measured; None if there are none. Only from `Job.info`
     usage: Usage | None = None
-    follows: str = ""  #: for a follow-up, id of the job whose end started it; "" if a schedule started it
+    #: for a job started by `on_failure` or `on_success`, the id of the job that triggered it; "" if a schedule
+    #: triggered it
+    follows: str = ""
     failed_revision: int = 0  #: revision of the latest failure of a task or of the whole job; 0 if nothing has failed
     acknowledged: Acknowledged | None = None  #: acknowledgement of the job's latest failure; only from `Job.info`
     command: str = ""  #: the command line of a job that runs one command, shortened and with secrets masked
@@ -356,16 +364,18 @@ class PoolInfo(Struct, frozen=True):
 
 
 class ProjectInfo(Struct, frozen=True):
-    """The quotas of a project and their usage. A quota of tasks or jobs of 0 means unlimited."""
+    """The quotas of a project and their usage. For `slots_max`, `tasks_max` and `jobs_max`, 0 means unlimited."""
 
     name: str  #: name of the project
-    slots_max: int  #: quota of tasks that run at the same time
-    tasks_max: int  #: quota of waiting tasks
-    jobs_max: int  #: quota of jobs that have not ended
+    slots_max: int  #: maximum number of tasks that run at the same time
+    tasks_max: int  #: maximum number of waiting tasks
+    jobs_max: int  #: maximum number of unfinished jobs
     weight: int  #: share of the slots relative to other projects
-    running: int  #: tasks that are placed on an executor or running
-    waiting: int  #: waiting tasks
-    jobs: int  #: jobs that have not ended, without follow-ups, which do not count for the quota
+    running: int  #: number of tasks that are placed on an executor or running
+    waiting: int  #: number of waiting tasks
+    #: number of unfinished jobs. Jobs started by `on_failure` or `on_success` do not count toward the quota, and are
+    #: excluded
+    jobs: int
     data_bytes_max: int = 0  #: data quota that is set for this project; 0 if it uses the masters' ``data.quota``
     data_quota_bytes: int = 0  #: data quota in effect
     #: size of the data that the project's unfinished jobs, schedules and clients need, not counting replicas; None if
@@ -381,18 +391,18 @@ class RunInfo(Struct, frozen=True):
 
     id: str  #: job id
     state: str  #: state of the job, as in `JobInfo.state`
-    submitted_at_ms: Millis  #: time of the submission
-    ended_at_ms: Millis | None  #: end of the job; None before that
+    submitted_at_ms: Millis  #: time at which the job was submitted
+    ended_at_ms: Millis | None  #: time at which the job ended; None until then
 
 
 class BackfillInfo(Struct, frozen=True):
     """The progress of the newest backfill of a schedule."""
 
-    state: str  #: running, ended or stopped; `ScheduleInfo.history` shows which times have failed
+    state: str  #: one of "running", "ended" or "stopped". `ScheduleInfo.history` shows which runs have failed
     total: int  #: number of scheduled times that the backfill covers
     started: int  #: number of runs that the backfill has started
     running: int  #: number of the backfill's runs that have not ended
-    concurrency: int  #: maximum of `running`
+    concurrency: int  #: maximum number of runs at a time
     next_at_ms: Millis | None  #: scheduled time of the next run; None if no runs are left
     error: str = ""  #: why the next run cannot start, or why a deploy has stopped the backfill
 
@@ -402,7 +412,7 @@ class PeriodInfo(Struct, frozen=True):
 
     start_at_ms: Millis  #: first scheduled time of the period
     stop_at_ms: Millis  #: first scheduled time after the period
-    state: str  #: succeeded, failed (which includes canceled), or unknown for the oldest times
+    state: str  #: one of "succeeded", "failed" (which includes canceled runs), or "unknown" for the oldest times
 
 
 class ScheduleInfo(Struct, frozen=True):
@@ -417,7 +427,7 @@ class ScheduleInfo(Struct, frozen=True):
     next_at_ms: Millis | None  #: time of the next run; None if the schedule is paused or never fires again
     last_at_ms: Millis | None  #: latest time at which the schedule fired; None if it never did
     note: str  #: what happened at `last_at_ms`, for example why no run was started
-    created_at_ms: Millis  #: time of the creation
+    created_at_ms: Millis  #: time at which the schedule was created
     runs: tuple[RunInfo, ...] = ()  #: the latest runs, newest first
     times_ms: tuple[Millis, ...] = ()  #: times of the next runs, if requested
     project: str = ""  #: project in which the runs are started
@@ -430,7 +440,8 @@ class ScheduleInfo(Struct, frozen=True):
     #: outcomes of past scheduled times, oldest first; omitted in lists of schedules
     history: tuple[PeriodInfo, ...] = ()
     function: str = ""  #: function that the runs call, as in `JobInfo.function`
-    grid: ScheduleGrid | None = None  #: only from `tiflow schedule get`; see `Schedules.grid`
+    #: states of the steps of recent runs. Only `tiflow schedule get` sets it; in Python, call `client.schedules.grid`
+    grid: ScheduleGrid | None = None
 
 
 class TaskInfo(Struct, frozen=True):
@@ -438,7 +449,7 @@ class TaskInfo(Struct, frozen=True):
 
     group: str  #: name of the group
     index: int  #: index of the task in its group
-    state: str  #: waiting, placed, running, succeeded, failed, canceled or skipped
+    state: str  #: one of "waiting", "placed", "running", "succeeded", "failed", "canceled" or "skipped"
     attempt: int = 0  #: number of the latest or next attempt; 0 if unknown
     executor: str = ""  #: name of the executor of that attempt; "" if there is none
     address: str = ""  #: address of the executor; "" if there is none
@@ -446,13 +457,14 @@ class TaskInfo(Struct, frozen=True):
     #: CPU time of the last attempt; None if unknown. Short tasks in a batch are each given a share of the batch's
     #: total
     cpu_s: float | None = None
-    memory_bytes: int | None = None  #: highest resident memory of that attempt or batch; None if unknown
+    memory_bytes: int | None = None  #: peak resident memory of that attempt or batch; None if unknown
     item: str = ""  #: the arguments of a call or the item of a command, as a short text with secrets masked
     duration_ms: float | None = None  #: run time of an ended task, or the average of its batch; None if unknown
     exit_code: int | None = None  #: exit code of an ended command; -N if signal N killed it; None if unknown
     missing: str = ""  #: why `duration_ms` and `exit_code` are unknown, for example because the executor is gone
     progress: Progress | None = None  #: the newest report of the running attempt; None if there is none
-    usage: Usage | None = None  #: what the running attempt uses; None in its first seconds, and after its end
+    #: resource usage of the running attempt; None in its first seconds, and after it has ended
+    usage: Usage | None = None
     result: str = ""  #: the result of a call that has succeeded, as a short text with secrets masked
 
 
@@ -461,10 +473,10 @@ class JobEvent(Struct, frozen=True):
 
     revision: int  #: revision of the change
     at_ms: Millis  #: time of the event
-    #: submitted, warning, started, building, paused, resumed, canceling, failing, failures, rerun, restored,
-    #: retried, ended, follow-up or omitted
+    #: one of "submitted", "warning", "started", "building", "paused", "resumed", "canceling", "failing", "failures",
+    #: "rerun", "restored", "retried", "ended", "follow-up" or "omitted"
     kind: str
-    message: str  #: details
+    message: str  #: details of the event
     by: str = ""  #: caller of the command that caused the event; "" if it was tiflow itself
     seq: int = 0  #: position among the events of the same revision
 
@@ -477,20 +489,22 @@ class EventPage(Struct, frozen=True):
 
 
 class TaskStep(Struct, frozen=True):
-    """A step in the history of tasks [start, stop) of a group.
+    """An event in the history of a group's tasks, from index `start` up to but excluding `stop`.
 
-    Equal steps of neighboring tasks within a second are merged, with the revision and the time of the first.
+    Identical events of adjacent tasks are merged if they occur within a second. The merged event has the revision and
+    the time of the first one.
     """
 
     revision: int  #: revision of the change
     at_ms: Millis  #: time of the step
-    kind: str  #: placed, started, succeeded, failed, lost, released, preempted, canceled or result-lost
+    #: one of "placed", "started", "succeeded", "failed", "lost", "released", "preempted", "canceled" or "result-lost"
+    kind: str
     group: str  #: name of the group
     start: int  #: index of the first task
     stop: int  #: index after the last task
     attempt: int  #: number of the attempt
     executor: str  #: name of the executor; "" if there is none
-    reason: str  #: details; "" if there are none
+    reason: str  #: details of the event; "" if there are none
     again: bool  #: whether the attempt has ended and another one follows
 
 
@@ -517,22 +531,24 @@ class ExecutorInfo(Struct, frozen=True):
     uid: str  #: unique id, which the executor keeps in its data directory
     name: str  #: name of the executor
     address: str  #: address, as ``host:port``
-    state: str  #: alive, draining, drained (it has no tasks, and its data is safe elsewhere) or gone
+    state: str  #: one of "alive", "draining", "drained" (it has no tasks, and its data is safe elsewhere) or "gone"
     connected: bool = True  #: whether the executor has a session with the leader
     slots: int = 1  #: number of tasks that can run at the same time
     running: int = 0  #: number of tasks that are placed on the executor
-    labels: dict[str, str] = {}  #: labels for the selectors of jobs
+    labels: dict[str, str] = {}  #: labels by which jobs can select the executor
     incarnation: int = 0  #: revision of the latest registration; a restarted executor registers again
     registered_at_ms: Millis = 0  #: time of the registration
-    version: str = ""  #: release of tiflow
-    capacity: dict[str, int] = {}  #: resources, with cpu and gpu in thousandths and memory in bytes
+    version: str = ""  #: the tiflow release that the executor runs
+    #: total resources of the executor, with `cpu` and `gpu` in thousandths and `memory` in bytes
+    capacity: dict[str, int] = {}
     drain: bool = False  #: whether a drain was requested; this stays set after the executor is gone
     #: time until the drain deadline, when running tasks are stopped and moved; None without a deadline
     drain_left_ms: Millis | None = None
     unhealthy: str = ""  #: why the executor accepts no tasks at the moment; "" if it is healthy
-    stuck: str = ""  #: processes that cannot be killed and keep their slots; "" if there are none
-    failures: int = 0  #: recent crashes and lost leases
-    failure: str = ""  #: reason of the latest failure; "" if there was none
+    #: description of the processes that cannot be killed and still occupy slots; "" if there are none
+    stuck: str = ""
+    failures: int = 0  #: number of recent crashes and lost leases
+    failure: str = ""  #: reason for the latest failure; "" if there was none
     #: remaining time during which the executor is excluded from placement because of repeated failures; 0 if it is
     #: not excluded
     excluded_ms: Millis = 0
@@ -547,7 +563,8 @@ class ExecutorInfo(Struct, frozen=True):
     #: unknown
     failed_last_hour: int | None = None
     data_bytes: int | None = None  #: size of the job and client data in the executor's store; None if unknown
-    blobs_left: int = 0  #: during a drain, the number of blobs that still have to be copied to other machines
+    #: during a drain, the number of stored data objects that still have to be copied to other machines
+    blobs_left: int = 0
     usage: Usage | None = None  #: resource usage of the tasks and warm worker processes; None if unknown
     gpus: tuple[GpuUsage, ...] | None = None  #: usage of each of the executor's GPUs; None if unknown
     #: capacity reserved for waiting tasks, most urgent first; None if unknown
@@ -570,8 +587,8 @@ class MasterInfo(Struct, frozen=True):
     name: str = ""  #: name of the master
     address: str = ""  #: address for clients and executors, as ``host:port``
     cluster_id: str = ""  #: unique id of the cluster
-    role: str = ""  #: leader, follower, candidate, forming or unreachable
-    term: int = 0  #: current term of Raft
+    role: str = ""  #: one of "leader", "follower", "candidate", "forming" or "unreachable"
+    term: int = 0  #: current Raft term
     leader: str = ""  #: name of the leader; "" if unknown
     commit_index: int = 0  #: last entry of the log that is committed
     applied_index: int = 0  #: last entry that is applied to the state
@@ -583,15 +600,16 @@ class MasterInfo(Struct, frozen=True):
     snapshot_age_s: float | None = None  #: age of the snapshot; None if there is none
     peers: tuple[PeerInfo, ...] = ()  #: followers, if this master is the leader
     error: str = ""  #: why the master cannot be reached; "" if it can
-    version: str = ""  #: release of tiflow
+    version: str = ""  #: the tiflow release that the master runs
     http_address: str = ""  #: address of the HTTP port; "" if there is none
     pid: int = 0  #: process id
     learner: bool = False  #: whether the master lost its disk and does not vote until it has caught up
-    disk: str = "ok"  #: ok, low (less than the reserve is free) or full (writes wait for free space)
+    disk: str = "ok"  #: one of "ok", "low" (free space is below the reserve) or "full" (writes wait for free space)
     disk_free_bytes: int = 0  #: free disk space
     disk_reserve_bytes: int = 0  #: free space below which the master accepts no new work
     differs: str = ""  #: how this master's state differs from the other masters' state; "" if it does not
-    marks: tuple[tuple[int, int], ...] = ()  #: (revision, digest of the state), oldest first, for comparing masters
+    #: pairs of a revision and a digest of the state at that revision, oldest first. They are used to compare masters
+    marks: tuple[tuple[int, int], ...] = ()
     missing: int = 0  #: number of archived jobs and large checkpoints that are not on this master's disk yet
     #: whether this leader is still searching the metadata database for the jobs of a lost cluster
     restoring: bool = False
@@ -603,10 +621,9 @@ class MasterInfo(Struct, frozen=True):
     format: int = 0  #: newest log format that the master's release supports; 0 if the master is unreachable
     #: during an upgrade, the time left until ``finalize-after`` expires; None means never
     finalize_in_ms: int | None = None
-    #: "required" if callers need a token or a certificate, or "insecure"
-    auth: str = ""
+    auth: str = ""  #: either "required", if callers need a token or a certificate, or "insecure"
     data_bytes: int | None = None  #: size of the job and client data in the master's store; None if unknown
-    #: (term, name, time) of the last leaders that the master followed
+    #: the most recent leaders that the master has seen, as tuples of term, name and time
     leaders: tuple[tuple[int, str, Millis], ...] = ()
     leader_contact_ms: Millis | None = None  #: time since the master heard from a leader; None if unknown
 
@@ -651,7 +668,7 @@ class UpgradeInfo(Struct, frozen=True):
 
 
 class HoldInfo(Struct, frozen=True):
-    """A hold: executors keep their tasks even if all masters stop."""
+    """A hold, during which executors keep running their tasks even if all masters stop."""
 
     left_s: float = 0.0  #: time for which executors keep their tasks if the masters stop now
     new_masters: tuple[str, ...] = ()  #: additional addresses at which executors look for masters
@@ -660,10 +677,12 @@ class HoldInfo(Struct, frozen=True):
 
 
 class CheckpointInfo(Struct, frozen=True):
-    key: str
-    size_bytes: int
-    attempt: int
-    updated_at_ms: int
+    """A checkpoint of a long-running job, without its value."""
+
+    key: str  #: key under which the checkpoint was saved
+    size_bytes: int  #: size of the saved value
+    attempt: int  #: number of the attempt that saved the checkpoint
+    updated_at_ms: int  #: time at which the checkpoint was last saved
 
 
 class Checkpoint(Struct, frozen=True):
@@ -683,12 +702,12 @@ class Checkpoint(Struct, frozen=True):
 class LimitKey(Struct, frozen=True):
     """The counter of one key of a limit."""
 
-    #: the value of the argument as text, masked if the argument is. A long or unprintable value is shortened and
-    #: ends with a digest
+    #: the value of the argument as text, masked if the argument is masked. A long or unprintable value is shortened
+    #: and ends with a digest
     key: str
-    running: int  #: attempts and workflows that hold the limit for this key
-    recent_starts: int  #: starts with this key within the window of the rate
-    queued: int  #: calls with this key that are queued, as in `LimitInfo.queued`
+    running: int  #: number of attempts and workflows that hold the limit for this key
+    recent_starts: int  #: number of starts with this key within the rate's time window
+    queued: int  #: number of queued calls with this key, as in `LimitInfo.queued`
     held_by: str  #: what holds back these calls, as in `LimitInfo.held_by`
 
 
@@ -706,21 +725,22 @@ class LimitInfo(Struct, frozen=True):
 
     name: str  #: name of the limit
     project: str  #: project that the limit belongs to
-    concurrency: int  #: attempts that may run at the same time, per key; 0 means unlimited
-    rate: str  #: starts per window and key, such as "10/1s"; "" means unlimited
+    concurrency: int  #: maximum number of attempts that run at the same time, per key; 0 means unlimited
+    rate: str  #: maximum number of starts per time window and key, such as "10/1s"; "" means unlimited
     key: str  #: name of the parameter whose values are counted separately; "" if there is none
     paused: bool  #: whether the limit is paused, so that no attempts start
     declared_concurrency: int  #: concurrency that applies after a reset
     declared_rate: str  #: rate that applies after a reset
-    running: int  #: attempts and workflows that hold the limit
-    waiting: int  #: calls that need the limit and have not started, for whatever reason
-    recent_starts: int  #: starts within the window of the rate; 0 without a rate
-    queued: int = 0  #: `waiting`, without the calls of jobs that are paused, delayed, or wait for earlier groups
+    running: int  #: number of attempts and workflows that hold the limit
+    waiting: int  #: number of calls that need the limit and have not started, for whatever reason
+    recent_starts: int  #: number of starts within the rate's time window; 0 if the limit has no rate
+    #: like `waiting`, but excluding the calls of jobs that are paused, delayed, or waiting for earlier groups
+    queued: int = 0
     #: What holds back the queue, or the queue of one of `keys`: pause, concurrency or rate. It is "" if the limit has
     #: spare capacity, in which case queued calls are waiting for executors or for other limits.
     held_by: str = ""
-    #: when the oldest queued call began to wait; None if unknown. The cluster does not record this time for the
-    #: first attempts of a script's `submit` and `map`, and of groups with `after`
+    #: when the oldest queued call began to wait; None if unknown. The cluster does not record this time for the first
+    #: attempts of a script's `submit` and `map` calls, or for the first attempts in groups that set `after`
     oldest_at_ms: Millis | None = None
     #: shortest time in which the rate lets all queued calls start; None if unknown
     clears_in_ms: Millis | None = None
@@ -734,7 +754,7 @@ class LimitInfo(Struct, frozen=True):
 class SecretInfo(Struct, frozen=True):
     """A secret, without its value."""
 
-    name: str  #: PROJECT/NAME
+    name: str  #: name of the secret, as `PROJECT/NAME`
     by: str  #: name of the user who set the secret
     changed_at_ms: int  #: time at which the secret was set
     has_key: bool = True  #: whether the leader can decrypt the secret; false after a restore without `secret-keys`

@@ -10,41 +10,44 @@ WORST_FIRST = ("failed", "running", "waiting", "canceled", "skipped", "succeeded
 
 
 class GridCell(Struct, frozen=True):
-    """The steps of a run that have the same name, or the tasks of one of its groups."""
+    """A cell of a `ScheduleGrid`. It covers the steps of a run that share a name, or the tasks of one group."""
 
-    state: str  #: the worst of their states: failed, running, waiting, canceled, skipped or succeeded
+    #: the worst state of these steps or tasks. From worst to best, the states are "failed", "running", "waiting",
+    #: "canceled", "skipped" and "succeeded"
+    state: str
     counts: dict[str, int]  #: number of these steps or tasks in each state, worst state first
-    step: int = 0  #: number of the first step that has `state`; 0 for a group
+    step: int = 0  #: number of the first step that is in this state; 0 for a group
 
 
 class GridColumn(Struct, frozen=True):
     """A scheduled time, and the newest run for that time."""
 
-    at_ms: Millis  #: the time that the run is for
+    at_ms: Millis  #: scheduled time of the run
     local: str  #: the same time in ISO 8601, in the time zone of the schedule
-    #: State of the run, as in `JobInfo.state`, or one of the following: missing if the time was missed or skipped,
-    #: planned if a backfill has not started the run yet, unknown if the schedule no longer records the outcome, or
-    #: loading (see `ScheduleGrid.is_partial`).
+    #: state of the run, as in `JobInfo.state`, or one of the following: "missing" if the time was missed or skipped,
+    #: "planned" if a backfill has not started the run yet, "unknown" if the schedule no longer records the outcome,
+    #: or "loading" (see `ScheduleGrid.is_partial`)
     state: str
     id: str = ""  #: job id; "" if there was no run, or if the run has expired or was deleted
-    type: str = ""  #: as in `JobInfo.type`
-    submitted_at_ms: Millis | None = None  #: time of the submission; None without a job
-    ended_at_ms: Millis | None = None  #: end of the job; None before that
+    type: str = ""  #: type of the job, as in `JobInfo.type`
+    submitted_at_ms: Millis | None = None  #: time at which the job was submitted; None if there is no job
+    ended_at_ms: Millis | None = None  #: time at which the job ended; None until then
     error: str = ""  #: why the run failed, or why no job was started for this time
     cells: dict[str, GridCell] = {}  #: cells of the column, by row name
-    runs: int = 0  #: number of the runs for this time; a backfill can repeat a time
+    runs: int = 0  #: number of runs for this time, which a backfill can repeat
     until_ms: Millis | None = None  #: if the column represents several times without a run, the last of these times
     is_triggered: bool = False  #: whether the run was started manually, so that `at_ms` is not a scheduled time
 
 
 class ScheduleGrid(Struct, frozen=True):
-    """A page of the times of a schedule, with the states of the steps of their runs."""
+    """A page of a schedule's run times, with the state of each step in each run."""
 
     rows: tuple[str, ...]  #: up to 50 names of steps or groups, in the order in which the runs begin them
     columns: tuple[GridColumn, ...]  #: one column per scheduled time, oldest first
-    next_before_ms: Millis | None  #: `before_ms` of the page with older times; None on the last page
+    #: value to pass as `before_ms` to get the page of older times; None on the last page
+    next_before_ms: Millis | None
     has_more_rows: bool = False  #: whether rows were left out; rows with failures are left out last
-    #: whether large runs are still being read. Their columns are in the state loading; repeat the request to get them
+    #: whether large runs are still being read. Their columns have the state "loading"; repeat the request to get them
     is_partial: bool = False
 
 

@@ -9,14 +9,14 @@ class StackFrame(Struct, frozen=True):
     """A call of a function that has not returned."""
 
     file: str  #: path of the source file
-    line: int  #: number of the line that runs; 0 if unknown
+    line: int  #: number of the line that is being executed; 0 if unknown
     function: str  #: name of the function
 
 
 class Stack(Struct, frozen=True):
     """The call stack of a thread, or of a suspended coroutine."""
 
-    kind: str  #: thread or coroutine
+    kind: str  #: either "thread" or "coroutine"
     name: str  #: name of the thread or of the asyncio task; otherwise a number
     frames: tuple[StackFrame, ...]  #: frames with the most recent call last, as in a traceback
 
@@ -30,7 +30,7 @@ class TaskStack(Struct, frozen=True):
     executor: str = ""  #: name of the executor that runs the task
     #: the stacks, without tiflow's own frames and without threads that run only tiflow's code
     stacks: tuple[Stack, ...] = ()
-    notes: tuple[str, ...] = ()  #: what is missing or may be misleading
+    notes: tuple[str, ...] = ()  #: notes on what is missing from the stacks, or may be misleading
 
     def __str__(self) -> str:
         parts = []

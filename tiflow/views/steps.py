@@ -12,15 +12,16 @@ NEEDS_SHOWN_MAX = 1_000
 
 
 class StepInfo(Struct, frozen=True):
-    """A step of a workflow. A call that runs in the process of the job is recorded when it has ended."""
+    """A step of a workflow. A call that runs in the workflow's own process is recorded only after it ends."""
 
     number: int  #: number of the step, counted from 1 in the order in which the workflow began its steps
-    #: call, job, start, sleep, signal, cancel (of a future), canceled (where `Canceled` was raised), continue (as
-    #: new), or end for the outcome of the function itself
+    #: one of "call", "job" (a child workflow), "start" (an independent job), "sleep", "signal", "cancel" (the
+    #: workflow canceled a future), "canceled" (`Canceled` was raised here), "continue" (`continue_as_new`) or "end"
+    #: (the outcome of the function itself)
     kind: str
     name: str  #: name of the task, the job or the signal; "" for other steps
-    state: str  #: waiting, running, succeeded, failed, canceled, or skipped because an input has failed
-    line: str  #: FILE:LINE at which the workflow began the step
+    state: str  #: one of "waiting", "running", "succeeded", "failed", "canceled", or "skipped" if an input has failed
+    line: str  #: source location at which the workflow began the step, as `FILE:LINE`
     began_at_ms: Millis  #: time at which the step was recorded
     ended_at_ms: Millis | None = None  #: time at which the step ended; None until then
     due_at_ms: Millis | None = None  #: end of the sleep or timeout, while the job waits for it
@@ -43,7 +44,8 @@ class StepInfo(Struct, frozen=True):
     #: time so far that the step spent waiting: for its inputs, an executor, a retry, the end of a sleep, or a signal
     waited_ms: Millis = 0
     ran_ms: Millis = 0  #: total run time of the step's attempts so far
-    fold: Fold | None = None  #: in a folded list, the series of steps that this step represents
+    #: if the REST API was asked to fold series of steps into one entry, the series that this step represents
+    fold: Fold | None = None
 
 
 class JobSteps(Struct, frozen=True):
@@ -51,8 +53,8 @@ class JobSteps(Struct, frozen=True):
 
     steps: tuple[StepInfo, ...]  #: steps of the page, ordered by number
     total: int  #: total number of steps in the job
-    next: int  #: `start` of the next page; 0 on the last page
-    #: by name, the number of signals that have arrived but that the workflow has not received yet
+    next: int  #: value to pass as `steps_from` to `Job.info` to get the next page; 0 on the last page
+    #: number of signals, by name, that have arrived but that the workflow has not received yet
     signals: dict[str, int]
     counts: dict[str, int] = {}  #: the number of steps in each state
 

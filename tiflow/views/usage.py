@@ -13,10 +13,10 @@ class Usage(Struct, frozen=True):
     """
 
     cpu_cores: float = 0.0  #: cores in use, on average over the last few seconds
-    memory_bytes: int = 0  #: resident memory; a page that n processes share counts 1/n in each
+    memory_bytes: int = 0  #: resident memory. Shared memory is divided equally among the processes that share it
     requested_cpu_cores: float = 0.0  #: value of the option `cpu`; 0 if it is not set
     requested_memory_bytes: int = 0  #: value of the option `memory`; 0 if it is not set
-    tasks: int = 0  #: number of tasks that the amounts are for
+    tasks: int = 0  #: number of tasks that these amounts cover
     gpus: tuple[str, ...] = ()  #: the devices of a single task, as in `GpuUsage.device`; empty in sums
 
     def __add__(self, other: "Usage") -> "Usage":
@@ -37,4 +37,4 @@ class GpuUsage(Struct, frozen=True):
     model: str = ""  #: model name of the device; "" if unknown
     busy_percent: int | None = None  #: percentage of the last second during which the device was busy
     memory_bytes: int | None = None  #: memory of the device that is in use
-    memory_total_bytes: int | None = None  #: all memory of the device
+    memory_total_bytes: int | None = None  #: total memory of the device

@@ -73,7 +73,7 @@ def ca(directory: Path, days: int) -> None:
     "--after-revocation",
     type=click.IntRange(1, 2**47),
     metavar="N",
-    help="To reissue a revoked certificate: the number printed by `tiflow cert revoke`.",
+    help="The number printed by `tiflow cert revoke`; needed to reissue a revoked certificate.",
 )
 def issue(
     directory: Path,

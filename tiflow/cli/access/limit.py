@@ -7,7 +7,7 @@ import click
 
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.job_file import project_option
+from tiflow.cli.common.names import PROJECT
 from tiflow.cli.common.output import echo, note, print_data, print_table, shows_live_values, span, when
 from tiflow.errors import NotFound
 
@@ -62,7 +62,13 @@ def list_(name: str) -> None:
 @click.option("--rate", metavar="RATE", help="Maximum start rate, such as 10/s or 5/10m; '' means unlimited.")
 @click.option("--pause/--resume", "paused", default=None, help="Stop or resume starting new attempts.")
 @click.option("--reset", is_flag=True, help="Restore the concurrency and rate declared in the code.")
-@project_option
+@click.option(
+    "--project",
+    default="",
+    type=PROJECT,
+    metavar="NAME",
+    help="Project of the limit. Default: from the context or token.",
+)
 def set_(
     name: str, concurrency: int | None, rate: str | None, paused: bool | None, reset: bool, project: str
 ) -> None:

@@ -30,20 +30,20 @@ def project() -> None:
 @project.command(name="set")
 @click.argument("name", type=PROJECT)
 @click.option(
-    "--slots", type=QUOTA, metavar="N", help="Maximum number of running tasks; the rest wait. 0: unlimited."
+    "--slots", type=QUOTA, metavar="N", help="Maximum number of running tasks; the rest wait. 0 means unlimited."
 )
-@click.option("--tasks", type=QUOTA, metavar="N", help="Maximum number of waiting tasks. 0: unlimited.")
-@click.option("--jobs", type=QUOTA, metavar="N", help="Maximum number of unfinished jobs. 0: unlimited.")
+@click.option("--tasks", type=QUOTA, metavar="N", help="Maximum number of waiting tasks. 0 means unlimited.")
+@click.option("--jobs", type=QUOTA, metavar="N", help="Maximum number of unfinished jobs. 0 means unlimited.")
 @click.option("--weight", type=click.IntRange(1, 1_000), metavar="W", help="Relative share of the slots. Default: 1.")
 @click.option(
     "--data-max",
     metavar="SIZE",
-    help="Maximum size of its large values, items and files, such as 100GiB. 0: use the masters' data.quota.",
+    help="Maximum size of its large values, items and files, such as 100GiB. 0 means the masters' data.quota.",
 )
 @click.option(
     "--memory-max",
     metavar="SIZE",
-    help="Maximum master memory for its jobs, results and steps, such as 1GiB. 0: use the default.",
+    help="Maximum master memory for its jobs, results and steps, such as 1GiB. 0 means the default.",
 )
 def set_(
     name: str,

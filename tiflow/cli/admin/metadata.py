@@ -38,11 +38,11 @@ def metadata() -> None:
     default="head",
     show_default=True,
     metavar="VERSION",
-    help="Version to migrate to; base removes all tables.",
+    help="Version to migrate to: head is the newest, and base removes all tables.",
 )
 @click.option("--sql", is_flag=True, help="Print the SQL statements without executing them.")
 def migrate(config: str | None, url: str | None, to: str, *, sql: bool, check: bool) -> int:
-    """Migrate the tables to a version.
+    """Migrate the tables to the newest or a given version.
 
     \b
     Example, before a downgrade of tiflow:

@@ -119,7 +119,7 @@ class Command(click.Command):
 
 
 class Group(click.Group):
-    """A group of `Command`s."""
+    """A `click.Group` whose subcommands accept the shared options for the output and the connection."""
 
     command_class = Command
 
@@ -195,7 +195,8 @@ class LazyGroup(Group):
 def command(name: str | None = None, **settings: Any) -> Callable[[Callable[..., Any]], Command]:
     """Like `click.command`, but add the options for the output and the connection.
 
-    With `reads=True`, the command changes nothing and also has --watch. With `local=True`, it needs no cluster.
+    Pass `reads=True` for a command that changes nothing; it then also accepts `--watch`. Pass `local=True` for a
+    command that needs no cluster.
     """
     return click.command(name, Command, **settings)
 

@@ -19,7 +19,7 @@ WATCH_S = 4.0  #: after this time, --watch reports an outage instead of showing 
 
 
 def connect(timeout_s: float | None = None) -> "Client":
-    """Return a client for the cluster that the options name. It is closed when the command ends."""
+    """Return a client for the cluster that the connection options select. It is closed when the command ends."""
     context = click.get_current_context()
     root = context.find_root()
     key = f"{__name__}.{timeout_s}"

@@ -42,7 +42,7 @@ def set_options(command: Callable[..., Any]) -> Any:
         metavar="TARGET",
         help="If the job fails, notify a URL or secret:PROJECT/NAME, or run a job file or '[\"COMMAND\"]'.",
     )
-    @click.option("--on-success", metavar="TARGET", help="Like --on-failure, but for when the job succeeds.")
+    @click.option("--on-success", metavar="TARGET", help="Like --on-failure, but used when the job succeeds.")
     @_set_option
     @wraps(command)
     def wrapper(sets: tuple[str, ...], on_failure: str | None, on_success: str | None, **others: Any) -> Any:

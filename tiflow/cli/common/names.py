@@ -62,5 +62,6 @@ def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
 
 
 APP = Name("app")
-JOB, SCHEDULE, PROJECT, EXECUTOR = Name("job"), Name("schedule"), Name("project"), Name("executor")
+JOB = Name("job")  #: the click parameter type for a job id, with shell completion
+SCHEDULE, PROJECT, EXECUTOR = Name("schedule"), Name("project"), Name("executor")
 MASTER, TOKEN, SECRET = Name("master"), Name("token"), Name("secret")

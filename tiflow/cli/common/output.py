@@ -57,7 +57,7 @@ def mark(level: str) -> tuple[str, str]:
 
 
 def note(text: str) -> None:
-    """Print a hint or a sign of progress on stderr, except with --quiet."""
+    """Print a hint or a progress message on stderr, unless the user passed `--quiet`."""
     if not given().quiet:
         echo(text, err=True)
 
@@ -111,7 +111,8 @@ def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
 
     Return False if no such format was requested. The caller then prints text instead.
 
-    `names` are the lines of `-o name`. Default: the `id` or the `name` of the value, or of each of its elements.
+    `names` are the lines that `-o name` prints. Default: the `id` or the `name` of the value, or of each of
+    its elements.
     """
     if given().is_stale:
         from tiflow.views.stale import without_leader
@@ -194,7 +195,7 @@ def byte_printer(stream: TextIO) -> Callable[[bytes], None]:
 
 
 def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]], wide: Collection[str] = ()) -> None:
-    """Print aligned columns, with numbers on the right. There are no frames, so that `grep` and `awk` work.
+    """Print aligned columns, with numbers right-aligned. There are no borders, so `grep` and `awk` work.
 
     `wide` names the columns that only `-o wide` shows. Without `-o wide`, a table is fitted to the terminal.
     """

@@ -35,7 +35,7 @@ DRAWN_MAX = 100
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Show the attempts of this task or member, with their resources.")
 @click.option(
-    "--chart", is_flag=True, help="Chart when the attempts ran. Prints a table if stdout is not a terminal."
+    "--chart", is_flag=True, help="Draw a timeline of the attempts. Prints a table if stdout is not a terminal."
 )
 @click.option("--from", "from_s", type=Duration(), help="Begin the chart this long after the job was submitted.")
 @click.option("--to", "to_s", type=Duration(1), help="End the chart this long after the job was submitted.")

@@ -25,7 +25,7 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 
 @command(follows=True)
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--task", type=TaskType(), help="Task, or member of a long-running job.")
+@click.option("--task", type=TaskType(), help="Only this task, or member of a long-running job.")
 @click.option(
     "--step", type=click.IntRange(1, 1 << 32), metavar="N", help="Print the output of this step of a workflow."
 )
@@ -37,7 +37,7 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 @click.option(
     "-f", "--follow", is_flag=True, help="Keep printing until the attempt ends, or with --all until the job ends."
 )
-@click.option("--tail", type=_NUMBER, metavar="N", help="Only the last N lines of stdout, and of stderr.")
+@click.option("--tail", type=_NUMBER, metavar="N", help="Only the last N lines of each stream.")
 @click.option(
     "--since", "since_s", type=Duration(1, 366 * 86_400_000), help="Only recent output, for example the last 10m."
 )

@@ -38,7 +38,9 @@ from tiflow.views.records import ScheduleInfo
     help="What to do if the previous run has not ended: skip (default), allow or replace.",
 )
 @click.option(
-    "--missed", metavar="RULE", help="What to do about runs missed without a leader: skip (default) or run-once."
+    "--missed",
+    metavar="RULE",
+    help="What to do about runs that were due while there was no leader: skip (default) or run-once.",
 )
 @click.option("--function", metavar="APP/FUNCTION", help="Add a schedule for this deployed function.")
 @click.option("--kwargs", metavar="JSON", help="Arguments for --function, as a JSON object.")

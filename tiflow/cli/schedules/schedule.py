@@ -105,7 +105,7 @@ def resume(names: tuple[str, ...]) -> int:
 @schedule.command()
 @names_argument
 def delete(names: tuple[str, ...]) -> int:
-    """Delete schedules. Their jobs are kept and continue.
+    """Delete schedules. Their jobs are kept, and running jobs continue.
 
     \b
     Example: tiflow schedule delete nightly

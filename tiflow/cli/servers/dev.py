@@ -65,7 +65,7 @@ _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary 
     "--port-base",
     type=click.IntRange(0, 65_000),
     metavar="PORT",
-    help="First port to use, or 0 for any free ports. Default: 10240 and others; ports in use are replaced.",
+    help="First port to use, or 0 for any free ports. Default: 10240, with free ports replacing any in use.",
 )
 @click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
 @click.option(

@@ -36,7 +36,7 @@ class Audit:
             since: Only include lines that are at most this old, in seconds or as a string such as "2h".
             by: Only include calls made by the caller with this name.
             project: Only include calls that concern this project.
-            refused: Only include calls that were refused because of who made them.
+            refused: Only include calls that were refused because the caller was not authenticated or not allowed.
             limit: Maximum number of lines; 0 means unlimited.
         """
         since_s = duration_ms(since, "since", 0, 1 << 53) / 1_000

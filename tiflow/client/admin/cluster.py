@@ -30,7 +30,7 @@ TASKS_PER_PAGE = 1_000
 
 
 class Admin:
-    """The masters, the executors and the audit log of a cluster: `client.admin`."""
+    """Inspects and manages the masters, the executors and the audit log of a cluster."""
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
@@ -49,7 +49,7 @@ class Admin:
         return self._masters.call(api.RevokeCertificates(name))
 
     def close_joining(self) -> None:
-        """Stop executors from joining without a token, which a new cluster allows for an hour. This is permanent."""
+        """Permanently end the first hour in which `open-join` lets executors join without a token."""
         self._masters.call(api.CloseJoining())
 
     def executors(

@@ -22,7 +22,7 @@ class Limits:
         """List the limits in all projects that you can see, with their usage and queues, sorted by project and name.
 
         Args:
-            name: Only list the limits with this name. Their queues are then listed with more keys.
+            name: Only list the limits with this name. The result then includes more of their keys.
         """
         check_type("name", name, str)
         return self._client._masters.call(api.ListLimits(name))
@@ -47,7 +47,7 @@ class Limits:
             rate: Starts per window, such as ``"10/s"``. ``""`` means unlimited.
             paused: Whether the limit is paused. No attempts start while it is paused.
             reset: Restore the concurrency and rate that the code declares. This does not resume a paused limit.
-            project: Default: the current project.
+            project: Project of the limit. Default: the current project.
 
         Raises:
             InvalidArgument: An argument is invalid.

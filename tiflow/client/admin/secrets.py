@@ -24,7 +24,7 @@ class Secrets:
         """Create or replace a secret. Tasks that are already placed keep the old value.
 
         Args:
-            name: PROJECT/NAME. Only the jobs of that project can use the secret.
+            name: Name of the secret, as `PROJECT/NAME`. Only the jobs of that project can use the secret.
             value: Text of at most 32 KiB.
 
         Raises:

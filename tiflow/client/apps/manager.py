@@ -43,7 +43,7 @@ class Apps:
 
         Args:
             directory: The directory whose pyproject.toml contains ``[tool.tiflow]``, or a subdirectory of it.
-            project: Default: the project in ``[tool.tiflow]``, or the current project.
+            project: Project of the app. Default: the project in ``[tool.tiflow]``, or the current project.
             dry_run: Upload and import the version, and return what would change, without making it current.
             timeout: How long to wait for the import, which includes the installation of packages.
 
@@ -84,7 +84,7 @@ class Apps:
         """Return a function with its parameters, its recent calls, and its failures grouped by error.
 
         Args:
-            name: APP/FUNCTION.
+            name: Name of the function, as `APP/FUNCTION`.
             minutes: How many minutes of history the statistics cover, from 1 to 60.
 
         Raises:

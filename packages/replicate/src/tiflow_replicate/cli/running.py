@@ -88,7 +88,7 @@ def cutover(job_id: str, dry_run: bool, accept: tuple[str, ...], without_objects
 
     Make the sources read-only first. This waits for their last changes, checks the tables that are not yet
     verified, raises AUTO_INCREMENT, copies views, routines and triggers, and ends the job. If anything differs,
-    the exit code is nonzero and replication continues. Ctrl-C does not stop a cut-over.
+    the exit code is nonzero and replication continues. Ctrl-C does not interrupt this operation.
 
     \b
     Examples:
