@@ -79,7 +79,6 @@ INVALID = {
     "executor.containerSecurityContext.runAsUser=1000": 'set executor.taskUser: ""',
     f"{GROUP}.podSecurityContext.runAsNonRoot=true": f'set {GROUP}.taskUser: ""',
     f"{ACCOUNT},{GROUP}.serviceAccount.annotations.role=other": "give each component its own serviceAccount.name",
-    "tls.enabled=false": "tls: was replaced by security",
     f"{GROUP}.replica=1": "replica",
     f"{GROUP}.env[0].name=A": f"use {GROUP}.extraEnv",
     f"{GROUP}.labels.group=h": "this label is reserved for the group name",

@@ -1,7 +1,4 @@
 {{- /* Renders nothing. Rejects invalid values that the schema cannot detect or cannot explain well. Helm renders templates from z to a. */}}
-{{- if hasKey .Values "tls" }}
-{{- fail "tls: was replaced by security, and TLS is now the default; remove tls from your values, and do not use --reuse-values (docs/operate/kubernetes.md)" }}
-{{- end }}
 {{- if not (hasKey .Values "secretsJob") }}
 {{- fail "--reuse-values hides the defaults of this version of the chart; use --reset-then-reuse-values" }}
 {{- end }}
