@@ -492,7 +492,11 @@ class Job(HasFuture[R_co]):
             if info.repair or not info.durable:
                 return info
             if progress:
-                print(f"checking job {self.id} with a replay in job {info.id}", file=sys.stderr, flush=True)
+                print(
+                    f"checking that the new code can continue job {self.id}, in job {info.id}",
+                    file=sys.stderr,
+                    flush=True,
+                )
             with suppress(NotFound):  # another caller has used the same check
                 Job(self._client, info.id, info.uid).wait(progress=progress)
 

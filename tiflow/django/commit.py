@@ -1,14 +1,17 @@
 """`start_on_commit`, which starts a call once a database transaction has committed."""
 
+import logging
+import os
 import pickle
 import uuid
 from typing import Any
 
 from django.db import transaction
 
+from tiflow.client import connect
 from tiflow.errors import InvalidArgument
 from tiflow.python.pickling import pickler
-from tiflow.python.runner import Function
+from tiflow.python.runner import APP_VARIABLE, Function
 from tiflow.python.signatures import check_arguments
 from tiflow.spec.failures import describe
 
@@ -38,6 +41,12 @@ def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
         raise TypeError(
             f"start_on_commit needs a task, or a Django task with tiflow's backend, got {task!r:.80}; write "
             "start_on_commit(send_invoice, order.id)"
+        )
+    if not (os.environ.get(APP_VARIABLE) or connect.substitute or task.explicit_options.get("setup")):
+        logging.getLogger("tiflow.django").warning(
+            "%s is not set, so the task runs without Django's settings and cannot use models; set the variable to "
+            "the `app` in pyproject.toml",
+            APP_VARIABLE,
         )
     check_arguments(task, args, kwargs)
     try:

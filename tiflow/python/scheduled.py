@@ -4,7 +4,7 @@ import inspect
 import re
 from collections.abc import Callable
 from datetime import date, datetime
-from typing import Any
+from typing import Any, NoReturn
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
@@ -22,6 +22,11 @@ class _Scheduled:
 
     def __format__(self, spec: str) -> str:
         raise TypeError("tiflow.SCHEDULED must be a default in a task or workflow; use tiflow.current().scheduled_at")
+
+    def __add__(self, other: object) -> NoReturn:
+        raise TypeError("tiflow.SCHEDULED is only a placeholder; add or subtract inside the function instead")
+
+    __sub__ = __add__
 
     def __reduce__(self) -> str:
         return "SCHEDULED"

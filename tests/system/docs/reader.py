@@ -32,7 +32,8 @@ QUERIES = re.compile(
     r"|(cat|grep|ls|wc|sort) [^>]*$"
     r"|curl (?!.*(-X|-d|--json) )"
 )
-PORTS = re.compile(r"(?:(?<=:)|(?<=server )|(?<=port ))(8000|102\d\d)\b")
+NOT_RUN = {"shell", "text", "sql", "yaml", "ini", "js"}  #: kinds of blocks
+PORTS = re.compile(r"(?:(?<=:)|(?<=server )|(?<=port )|(?<=port = ))(8000|102\d\d)\b")
 
 #: What differs from run to run, and the placeholder that is compared instead.
 VARYING = {
@@ -56,6 +57,7 @@ class Block(NamedTuple):
 
 def blocks(page: Path) -> list[Block]:
     text = page.read_text()
+    assert not re.search(r"^ +```", text, re.MULTILINE), f"{page} has an indented block, which would not be run"
     found = []
     for match in re.finditer(r"^```(\S[^\n]*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
         before = text[: match.start()]
@@ -83,7 +85,8 @@ def missing_lines(shown: str, printed: str) -> list[str]:
     """Return the shown lines that were not printed. Each printed line counts once, and `...` matches any text."""
     unused = [normalized(line) for line in printed.splitlines()]
     missing = []
-    for line in shown.splitlines():
+    # Lines with `...` come last, so that they do not use up what a more specific line needs.
+    for line in sorted(shown.splitlines(), key=lambda line: "..." in line):
         if line.strip() in ("", "..."):
             continue
         pattern = ".*".join(re.escape(part.strip()) for part in normalized(line).split("..."))
@@ -127,7 +130,7 @@ class Reader:
 
     def type(self, command: str, shown: str = "") -> None:
         """Run a command, and check that it prints the lines that are `shown`."""
-        if INSTALLS.match(command):
+        if INSTALLS.match(command) and "&&" not in command:
             return
         if command.startswith("kill -9 "):
             self.kill(command.partition("# ")[2])
@@ -154,17 +157,21 @@ class Reader:
     def kill(self, name: str) -> None:
         """Kill "the leader", or the master or executor with this name."""
         if name == "the leader":
-            _, table = self.run("tiflow raft status")
-            (name,) = re.findall(r"^(\S+) +\S+ +leader ", table, re.MULTILINE)
+            name = eventually(self._leader, within_s=self._wait_s)
         os.kill(self._pids[name], signal.SIGKILL)
 
     def close(self) -> None:
         for server in reversed(self._servers):
             server.terminate()
-            try:
+            with suppress(subprocess.TimeoutExpired):
                 server.wait(self._wait_s * SLOWDOWN)
-            finally:
-                _kill_group(server)
+            _kill_group(server)
+
+    def _leader(self) -> str:
+        _, table = self.run("tiflow raft status")
+        leaders = re.findall(r"^(\S+) +\S+ +leader ", table, re.MULTILINE)
+        assert len(leaders) == 1, table
+        return leaders[0]
 
     def _follow_block(self, block: Block) -> None:
         text = self._with_free_ports(block.text)
@@ -195,12 +202,14 @@ class Reader:
             compile(text, "fragment", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
         elif block.kind == "toml fragment":
             tomllib.loads(text)
+        else:
+            assert block.kind in NOT_RUN, f"unknown kind of block: {block.kind}"
 
     def _check(self, command: str, shown: str) -> bool:
         code, printed = self.run(command)
         report = f"$ {command}\n{printed}"
         may_fail = re.search(r"\b(error|failed)\b", shown)
-        assert code == 0 or may_fail, f"{report}\nexited with {code}"
+        assert code == 0 or (may_fail and code < 126), f"{report}\nexited with {code}"
         assert not (missing := missing_lines(shown, printed)), f"{report}\ndid not print: {missing}"
         return True
 

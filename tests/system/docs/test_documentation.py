@@ -69,7 +69,7 @@ def test_all_commands_of_a_page_exist(page: Path):
                 _, rest, _ = command.make_parser(context).parse_args(list(rest))
                 found = command.get_command(context, rest[0]) if rest else None
                 if found is None:
-                    assert command.invoke_without_command, line
+                    assert command.invoke_without_command or "--version" in words, line
                     break
                 command, context, rest = found, click.Context(found, info_name=rest[0], parent=context), rest[1:]
             else:

@@ -163,7 +163,7 @@ def test_a_retry_uses_the_fix_unless_the_code_does_not_fit(app: App, cluster: Cl
     tiflow.testing.replay(app.local("nightly"), job)
     assert job.retry(dry_run=True).state == "failed"
     done = cluster.cli("job", "retry", job.id, "--wait", check=True)
-    assert re.search(f"(?s)checking job {job.id}.*continues with version {version}", done.stderr)
+    assert re.search(f"(?s)can continue job {job.id}.*continues with version {version}", done.stderr)
     assert job.result() == 12.5
     names, keys = app.effects()
     assert (names, len(set(keys))) == (["extract", "transform", "transform", "transform", "load"], 3)
@@ -350,7 +350,7 @@ def replacing():
     old = app.client.schedules.trigger(f"{app.name}.replacing")
     wait_for_steps(old, 2)
     skipped, new = [app.client.schedules.trigger(f"{app.name}.replacing") for _ in range(2)]
-    assert new.info().start_at_ms
+    assert "which it replaces" in new.info().explanations[0].reason
     with pytest.raises(FailedPrecondition, match="overlap"):
         skipped.retry(dry_run=True)
     old.signal("undo")

@@ -1,10 +1,9 @@
-"""Runs the quickstart of a README with the `tiflow` and `python` in PATH. Uses only the standard library.
+"""Runs the README's example and `tiflow dev` with the programs in PATH. Uses only the standard library.
 
 python3 quickstart.py README VERSION
 """
 
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -23,10 +22,6 @@ def main(readme: str, version: str) -> None:
     os.environ.pop("XDG_DATA_HOME", None)  # `tiflow dev` would keep its cluster there
     os.chdir(os.environ["HOME"])
     assert shell("tiflow --version").strip() == version
-    for name, content in re.findall(r"Save this as `(.+?)`:\n\n```\w+\n(.*?)```", readme, re.DOTALL):
-        Path(name).write_text(content)
-    section = readme.partition("## Run a local cluster")[2].partition("\n## ")[0]
-    commands = re.findall(r"^tiflow (?!dev).*", section, re.MULTILINE)
     Path("tasks.py").write_text(readme.partition("```python\n")[2].partition("```")[0])
     total = str(sum(x * x for x in range(100)))
     assert shell("python tasks.py").strip() == total  # it starts a cluster
@@ -36,10 +31,9 @@ def main(readme: str, version: str) -> None:
             assert cluster.stdout is not None
             assert any("The cluster is ready" in line for line in cluster.stdout), "`tiflow dev` has ended"
             assert shell("python tasks.py 2>&1").strip() == total  # it finds this one
-            sizes, jobs, status = map(shell, commands)
-            assert re.search(r"\d[KMG]\s+/usr/lib/python3", sizes), sizes
-            assert "succeeded" in jobs, jobs
-            assert "2 alive" in status, status
+            assert shell("tiflow job run -- echo hello") == "hello\n"
+            assert "succeeded" in shell("tiflow job list")
+            assert "2 alive" in shell("tiflow status")
             with urlopen("http://127.0.0.1:10250/") as dashboard:
                 assert b"<html" in dashboard.read()
         finally:

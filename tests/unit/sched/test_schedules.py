@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, ResourceExhausted
+from tiflow.sched.apply.jobs import check_may_run_again
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.release import releases
 from tiflow.sched.state.commands import (
@@ -23,7 +24,7 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     TriggerSchedule,
 )
-from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX, Job, JobState, Schedule
+from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX, Job, JobState, Placement, Schedule
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 SPEC = JobSpec("", (GroupSpec("g", Command(("true",))),))
@@ -134,24 +135,41 @@ def test_overlapping_runs_are_skipped_allowed_or_replaced(cluster):
     assert fire(cluster, "skip") is not None
 
 
-def test_a_run_starts_only_when_the_run_that_it_replaces_has_stopped(cluster):
-    def released() -> list[int]:
-        due = releases(cluster.state, cluster.now_ms, cluster.now_ms, {})
-        cluster.apply(ReleaseJobs(tuple(filter(None, due))))
-        return [placement.uid for placement in cluster.schedule()]
+def place_due_jobs(cluster: Cluster) -> list[int]:
+    """Release and place jobs as the leader does, and return their uids."""
+    due = releases(cluster.state, cluster.now_ms, cluster.now_ms, {})
+    cluster.apply(ReleaseJobs(tuple(filter(None, due))))
+    return [placement.uid for placement in cluster.schedule()]
 
+
+def replace_a_running_run(cluster: Cluster) -> tuple[Placement, Job]:
     put(cluster, overlap="replace", spec=replace(SPEC, job_timeout_ms=10 * MINUTE_MS))
     cluster.register(slots=4)
-    fire(cluster, local_time="first")
+    fire(cluster)
     (stopping,) = cluster.schedule()
-    fire(cluster, local_time="second")  # this run is replaced while it waits
-    newest = fire(cluster, local_time="third")
-    assert released() == []
+    return stopping, fire(cluster)
+
+
+def test_a_run_starts_only_when_the_run_that_it_replaces_has_stopped(cluster):
+    stopping, _ = replace_a_running_run(cluster)
+    newest = fire(cluster)  # replaces the run that waits
+    cluster.now_ms += 24 * 60 * MINUTE_MS
+    assert place_due_jobs(cluster) == []
 
     cluster.event(stopping, "failed")
 
-    assert released() == [newest.uid]
+    assert place_due_jobs(cluster) == [newest.uid]
     assert cluster.state.jobs[newest.id].deadline_at_ms == cluster.state.now_ms + 10 * MINUTE_MS
+
+
+def test_deleting_a_schedule_cancels_the_run_that_waits_to_replace_another(cluster):
+    stopping, waiting = replace_a_running_run(cluster)
+
+    cluster.apply(DeleteSchedule("s"))
+    cluster.event(stopping, "failed")
+
+    assert cluster.status(waiting) is JobState.CANCELED
+    check_may_run_again(cluster.state, cluster.state.jobs[waiting.id])
 
 
 def test_a_missed_time_is_noted_and_starts_no_run(cluster):

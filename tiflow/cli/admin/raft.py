@@ -109,7 +109,7 @@ def _cells(master: MasterInfo, masters: Sequence[MasterInfo]) -> dict[str, objec
             leader_cell = leader.name
         for peer in leader.peers:
             if peer.name in (master.name, master.address):
-                cells |= {"MATCH": peer.match_index, "LAG": peer.lag, "CONTACT": "not in this term"}
+                cells |= {"MATCH": peer.match_index, "LAG": peer.lag, "CONTACT": "none since the election"}
                 if peer.last_contact_ms is not None:
                     cells["CONTACT"] = f"{span(peer.last_contact_ms / 1_000)} ago"
     if not master.reachable:

@@ -168,7 +168,7 @@ def _note_repair(job: JobInfo, verb: str) -> None:
     if not repair.version:
         text = f"job {job.id} is not a workflow of an app, so it {verb} with its original code"
     elif repair.previous == repair.version:
-        text = f"job {job.id} {verb} with the same version, {repair.version}"
+        text = f"job {job.id} {verb} with the same version, {repair.version} (new code needs `tiflow deploy` first)"
     else:
         text = f"job {job.id} {verb} with version {repair.version}"
     if repair.from_step:

@@ -307,7 +307,7 @@ def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
 
 def _follow_up(info: FollowUpInfo) -> tuple[str, str]:
     if not info.is_notification:
-        return "follow-up", f"{info.id or 'it'} is {info.state}\n{info.reason}".strip()
+        return "follow-up", f"{info.id or 'job'} ({info.state})\n{info.reason}".strip()
     lines = f"{info.state}, {plural(info.attempts, 'attempt')}", info.reason, f"tiflow job logs {info.id}"
     return "notification", "\n".join(filter(None, lines))
 

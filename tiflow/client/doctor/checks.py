@@ -114,7 +114,9 @@ def peers(facts: Facts) -> Iterator[Result]:
             remedy = "check the network and the certificates between the masters"
         elif peer and not peer.connected:
             status, text = FAIL, "answers, but gets no log from the leader"
-            remedy = "open the Raft port ([raft] port) between the masters; see its log"
+            remedy = (
+                "if it has just started, check again; otherwise open the Raft port ([raft] port), and see its log"
+            )
         elif master.learner or (peer and peer.lag > BEHIND_MAX):
             status, text = WARN, "is far behind the leader"
             if master.learner:

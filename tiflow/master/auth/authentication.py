@@ -81,7 +81,7 @@ class Authenticator:
 
     @property
     def is_admin_token_shared(self) -> bool:
-        """Whether the other masters accept this master's admin token, because the token is in the replicated state."""
+        """Whether the other masters accept this master's admin token, because it has been replicated."""
         admin = self._identity.admin
         return self.is_insecure or self.tokens[admin.id] is not admin
 

@@ -112,8 +112,8 @@ class Monitoring:
         return self._storage.status() or {"state": "not leading"}
 
     def readiness(self) -> dict[str, Any]:
-        """A master is ready if it knows a leader, has caught up, and its admin token works on all masters. The reply is
-        public, so it contains no names."""
+        """A master is ready if it knows a leader, has caught up, and its admin token works on all masters. The reply
+        is public, so it contains no names."""
         node, metadata, problem = self._raft.status(), self._metadata(), ""
         if node.leader is None:
             problem = "no leader is known"

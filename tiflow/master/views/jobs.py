@@ -13,7 +13,16 @@ from tiflow.master.views.values import command_of, with_arguments
 from tiflow.meta.records import JobRow
 from tiflow.sched.query.tasks import Tasks, job_function, job_type, task_states
 from tiflow.sched.state.attempt_log import steps_of
-from tiflow.sched.state.model import AttemptLog, Executor, Group, Job, JobState, ResultRow, job_state
+from tiflow.sched.state.model import (
+    AFTER_REPLACED_RUN,
+    AttemptLog,
+    Executor,
+    Group,
+    Job,
+    JobState,
+    ResultRow,
+    job_state,
+)
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import Step, workflow_warnings
@@ -57,7 +66,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         function=job_function(job.spec),
         command=command_of(job.spec),
         version=job.version,
-        start_at_ms=job.start_at_ms or None,
+        start_at_ms=job.start_at_ms if 0 < job.start_at_ms < AFTER_REPLACED_RUN else None,
         unique=job.spec.unique,
         follows=cause.job_id if cause else "",
         failed_revision=job.failed_revision,

@@ -28,6 +28,7 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, JobEventKind
 from tiflow.sched.state.model import (
+    AFTER_REPLACED_RUN,
     JOB_TERMINAL,
     Group,
     Job,
@@ -413,6 +414,8 @@ def close_job(draft: Draft, job: Job) -> None:
         warning = f"the workflow has not finished cleaning up: {job.failure}"
         draft.add_event(job.uid, JobEvent("warning", warning[: draft.state.bounds.error_chars_max]))
         job = replace(job, failure="", cancel_requested=True)
+    if job.start_at_ms == AFTER_REPLACED_RUN:
+        job = replace(job, start_at_ms=0)
     draft.jobs[job.id] = replace(job, paused=False, deadline_at_ms=0, queue_deadline_at_ms=0)
     if job.failure:
         draft.add_event(job.uid, JobEvent("failing", job.failure))

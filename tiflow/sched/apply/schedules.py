@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.follow_ups import follow_schedule
-from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once, with_deadlines
+from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once
 from tiflow.sched.apply.projects import check_not_deleted
 from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
@@ -23,7 +23,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, RunOutcome
-from tiflow.sched.state.model import ArchivedJob, Backfill, Job, JobState, Schedule, job_state
+from tiflow.sched.state.model import AFTER_REPLACED_RUN, ArchivedJob, Backfill, Job, JobState, Schedule, job_state
 from tiflow.sched.state.quota import JOB_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
@@ -37,8 +37,6 @@ HISTORY_MAX = 200  #: periods in `Schedule.history`
 #: a run counts as stuck once it has blocked this many scheduled times, or all times in this span
 STUCK_TIMES, STUCK_MS = 10, 3_600_000
 BACKFILL_RETRY_MS = 10_000
-#: A canceled run outlasts its grace period if its executor is lost. The longest lease then expires within this time.
-LEASE_MARGIN_MS = 60_000
 
 
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
@@ -212,34 +210,38 @@ def _make_room(draft: Draft, schedule: Schedule, job: Job) -> Job:
     if schedule.overlap == "replace":
         for run in active_runs(state, schedule):
             cancel(draft, run)
-        delay_ms = _stopping_ms(draft, schedule)
-        if delay_ms and not job.start_at_ms:
-            job = replace(job, start_at_ms=state.wall_ms + delay_ms)
-            job = draft.jobs[job.id] = with_deadlines(job, state.now_ms + delay_ms)
+        if _has_stopping_run(draft, schedule):
+            job = draft.jobs[job.id] = replace(job, start_at_ms=AFTER_REPLACED_RUN)
     return job
 
 
-def _stopping_ms(draft: Draft, schedule: Schedule) -> Millis:
-    """Return an upper bound for the time until the canceled runs of a schedule have ended, or 0 if all have."""
-    longest_ms = 0
-    for run in filter(None, map(draft.job, schedule.runs)):
-        if job_state(run, draft.groups_of(run)) is JobState.CANCELING:
-            grace_ms = max(group.grace_ms for group in run.spec.groups)
-            longest_ms = max(longest_ms, grace_ms + LEASE_MARGIN_MS)
-    if longest_ms and draft.state.hold:  # no lease expires during a hold
-        longest_ms += draft.state.hold.left_ms
-    return longest_ms
+def _has_stopping_run(draft: Draft, schedule: Schedule) -> bool:
+    runs = filter(None, map(draft.job, schedule.runs))
+    return any(job_state(run, draft.groups_of(run)) is JobState.CANCELING for run in runs)
 
 
-def _end_delays(draft: Draft, schedule: Schedule) -> None:
-    """Start the run that `_make_room` has delayed."""
-    for uid in schedule.runs:
-        run = draft.job(uid) or draft.state.job_of(uid)  # `draft.job` does not find deferred jobs
-        if run is None:
-            continue
-        has_own_delay = run.spec.delay_ms or run.spec.start_at_ms
-        if run.start_at_ms > draft.state.wall_ms and not (has_own_delay or run.closed):
-            draft.jobs[run.id] = with_deadlines(replace(run, start_at_ms=draft.state.wall_ms), draft.state.now_ms)
+def _replacements(draft: Draft, schedule: Schedule) -> list[Job]:
+    """Return the runs that `_make_room` has delayed. `draft.job` alone would miss deferred jobs."""
+    runs = (draft.job(uid) or draft.state.job_of(uid) for uid in schedule.runs)
+    return [run for run in runs if run is not None and run.start_at_ms == AFTER_REPLACED_RUN]
+
+
+def start_replacement(draft: Draft, ended: Job) -> None:
+    """If a job that has ended is a run, start the run that has been waiting to replace it."""
+    name = draft.state.schedule_of.get(ended.uid, "")
+    schedule = draft.schedules.get(name, draft.state.schedules.get(name))
+    if schedule is None or not (ended.closed or ended.cancel_order) or _has_stopping_run(draft, schedule):
+        return
+    for run in _replacements(draft, schedule):
+        draft.jobs[run.id] = replace(run, start_at_ms=draft.state.wall_ms)
+
+
+def cancel_orphaned_replacements(draft: Draft) -> None:
+    """Cancel the waiting runs of the schedules that a command deletes, because nothing would start these runs."""
+    for name, schedule in draft.schedules.items():
+        if schedule is None and name in draft.state.schedules:
+            for run in _replacements(draft, draft.state.schedules[name]):
+                cancel(draft, run, "its schedule was deleted before it could start")
 
 
 def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
@@ -461,8 +463,6 @@ def end_run(draft: Draft, job: Job) -> None:
         return
     if schedule.outcome is not None and schedule.outcome.job_id == job.id:
         schedule = replace(schedule, outcome=replace(schedule.outcome, is_stuck=False))
-    if (job.closed or job.cancel_order) and not _stopping_ms(draft, schedule):
-        _end_delays(draft, schedule)
     if time.at_ms < time.until_ms:
         state = "succeeded" if job_state(job, draft.groups_of(job)) is JobState.SUCCEEDED else "failed"
         schedule = _with_history(schedule, time, state)

@@ -9,7 +9,7 @@ from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
 from tiflow.sched.apply.repairs import end_check
-from tiflow.sched.apply.schedules import end_run
+from tiflow.sched.apply.schedules import cancel_orphaned_replacements, end_run, start_replacement
 from tiflow.sched.apply.steps import begin_round, end_in_parent, stop_steps, take_results, warn_of_unreceived
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -23,6 +23,8 @@ def settle(draft: Draft) -> None:
         end_rounds(draft)
     if draft.results and draft.state.steps.jobs:
         take_results(draft)
+    if draft.schedules:
+        cancel_orphaned_replacements(draft)
     done = 0
     while done < len(draft.touched):  # a follow-up with an empty group is appended during the loop
         for uid in list(draft.touched)[done:]:
@@ -70,6 +72,7 @@ def _settle_job(draft: Draft, uid: int) -> None:
             end_in_parent(draft, job)
         if job.spec.scheduled:
             end_run(draft, job)
+        start_replacement(draft, job)
         if job.spec.on_failure or job.spec.on_success:
             draft.jobs[job.id] = follow_job(draft, job)
 

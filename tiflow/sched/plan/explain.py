@@ -37,7 +37,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.grants import Grants
 from tiflow.sched.state.limit_index import buckets_of, ids_of
-from tiflow.sched.state.model import APART_MS, Bucket, Executor, Group, Job
+from tiflow.sched.state.model import AFTER_REPLACED_RUN, APART_MS, Bucket, Executor, Group, Job
 from tiflow.sched.state.quota import Level, free_slots, shortage, why_held_back, why_stopped
 from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, room_when_idle, show_amount
 from tiflow.spec.model import Millis, Selector
@@ -78,7 +78,7 @@ def explain(
     groups = [group for group in state.groups_of(job) if group.waiting]
     delay_ms = job.start_at_ms - (wall_ms or state.wall_ms)
     if delay_ms > 0 and uid in state.deferred and not job.paused:
-        yield from (_explain_delay(group, delay_ms) for group in groups[:1])
+        yield from (_explain_delay(job, group, delay_ms) for group in groups[:1])
         return
     for_steps = {group.name: group for group in groups if not job.paused and _awaits_step(state, group)}
     others = [group for group in groups if group.name not in for_steps]
@@ -108,9 +108,14 @@ def explain_no_room(group: Group, reason: str) -> Explanation:
     )
 
 
-def _explain_delay(group: Group, delay_ms: Millis) -> Explanation:
-    left = span(delay_ms / 1_000)
-    reason = f"the job is delayed, and starts in {left}"
+def _explain_delay(job: Job, group: Group, delay_ms: Millis) -> Explanation:
+    if job.start_at_ms == AFTER_REPLACED_RUN:
+        reason = "the run starts when the previous run, which it replaces, has stopped"
+        waits_for = "the previous run to stop"
+    else:
+        left = span(delay_ms / 1_000)
+        reason = f"the job is delayed, and starts in {left}"
+        waits_for = f"its delay (starts in {left})"
     return Explanation(
         group.name,
         group.waiting,
@@ -122,7 +127,7 @@ def _explain_delay(group: Group, delay_ms: Millis) -> Explanation:
         summary=reason,
         cause="delay",
         reason=reason,
-        waits_for=f"its delay (starts in {left})",
+        waits_for=waits_for,
     )
 
 

@@ -12,6 +12,7 @@ from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.limit_index import ids_of
 from tiflow.sched.state.model import (
+    AFTER_REPLACED_RUN,
     CHUNK_TASKS,
     JOB_TERMINAL,
     App,
@@ -19,6 +20,7 @@ from tiflow.sched.state.model import (
     Executor,
     Group,
     Job,
+    JobState,
     Placement,
     Schedule,
     group_spec,
@@ -102,6 +104,9 @@ def _check_deferred(state: State, uid: int) -> None:
     assert job is not None
     assert not any((job.started_at_ms, job.ended_at_ms, job.closed, job.parent)), job
     assert job.id not in state.jobs.keys(), job  # noqa: SIM118  without deferred jobs
+    if job.start_at_ms == AFTER_REPLACED_RUN:  # only the end of another run can start it
+        runs = state.schedules[state.schedule_of[uid]].runs
+        assert any(state.job_states.get(run) == JobState.CANCELING for run in runs), job
     for table in (state.events, state.group_names, state.waiting, state.of_job, state.lanes):
         assert uid not in table.keys(), job  # noqa: SIM118
     _check_job(state, job)

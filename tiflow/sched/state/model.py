@@ -64,6 +64,9 @@ class TaskState(StrEnum):
     SKIPPED = "skipped"  #: the groups before it did not end as required, or a step that it needs has failed
 
 
+#: The `start_at_ms` of a run that waits until the run that it replaces has ended. It is later than any real time.
+AFTER_REPLACED_RUN: Millis = 1 << 48
+
 #: Allowed state changes of a job by one command. Tests check them for each command; docs/concepts/jobs.md draws them.
 JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
     JobState.WAITING: frozenset(
