@@ -157,7 +157,7 @@ class Schedules:
         return self._masters.call(api.ResumeSchedule(name=name))
 
     def delete(self, name: str) -> None:
-        """Delete a schedule, but not its runs."""
+        """Delete a schedule. Its runs continue, except for a run that is waiting to replace another run."""
         self._masters.call(api.DeleteSchedule(name=name), done_if=NotFound)
 
     def trigger(self, name: str) -> Job[Any]:

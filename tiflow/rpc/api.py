@@ -655,7 +655,7 @@ class ResumeSchedule(Request[ScheduleInfo], frozen=True):
 
 
 class DeleteSchedule(Request[None], frozen=True):
-    """Delete a schedule, but not its runs."""
+    """Delete a schedule. Its runs continue, except for a run that is waiting to replace another run."""
 
     right = Right(SUBMITTER, schedule="name")
     name: Text

@@ -138,7 +138,7 @@ ROUTES = (
     direct("GET", "schedules/{name}/grid", "Get the step states of a schedule's runs", api.GetScheduleGrid),
     RestRoute("PUT", "schedules/{name}", "Create or replace a schedule, keeping its runs", jobs.put_schedule,
               ScheduleInfo, body=jobs.ScheduleSettings, errors=(409, 429), converts_body=True),
-    direct("DELETE", "schedules/{name}", "Delete a schedule, but not its runs", api.DeleteSchedule),
+    direct("DELETE", "schedules/{name}", "Delete a schedule; runs that have started continue", api.DeleteSchedule),
     direct("POST", "schedules/{name}/pause", "Pause a schedule", api.PauseSchedule),
     direct("POST", "schedules/{name}/resume", "Resume a schedule", api.ResumeSchedule),
     direct("POST", "schedules/{name}/trigger", "Start a run now", api.TriggerSchedule, (409, 429)),

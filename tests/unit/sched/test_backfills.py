@@ -17,7 +17,14 @@ from tiflow.rpc import api
 from tiflow.sched.apply import schedules
 from tiflow.sched.apply.schedules import active_runs, state_at, time_of
 from tiflow.sched.state.bitsets import merged
-from tiflow.sched.state.commands import CancelJob, RetryTasks, StartBackfill, StopBackfill, TriggerSchedule
+from tiflow.sched.state.commands import (
+    CancelJob,
+    DeleteSchedule,
+    RetryTasks,
+    StartBackfill,
+    StopBackfill,
+    TriggerSchedule,
+)
 from tiflow.sched.state.model import Job, Schedule
 from tiflow.spec.cron import iso_local, parse_period, schedule_of
 
@@ -170,6 +177,41 @@ def test_one_backfill_runs_until_it_is_stopped_or_the_times_change():
     assert cluster.apply(late) is None
     put(cluster, cron="0 * * * *", replaces=True, token="new")
     assert not cluster.state.backfills
+
+
+@pytest.mark.parametrize("new_cron", ["* * * * *", "30 * * * * *"], ids=["stopped", "changed"])
+def test_a_postponed_time_runs_once_although_the_backfill_ends_early(new_cron: str):
+    cluster = Scheduled()
+    cluster.backfill(3)
+    first = cluster.next_run()
+    assert cluster.tick() is None
+    postponed_ms = cluster.now_ms
+
+    put(cluster, cron=new_cron, replaces=True, token="new")
+    cluster.apply(StopBackfill("s"))
+    finish(cluster, first)
+
+    last = cluster.next_run()
+    finish(cluster, last)
+    assert time_of(last) == postponed_ms
+    assert not due_backfills(cluster.state, 1 << 60)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_only_refuses_the_times_before_a_schedule_was_changed_or_recreated(is_deleted: bool):
+    cluster = Scheduled(cron="30 2 * * *")
+    run = cluster.tick()
+    finish(cluster, run)
+    cluster.now_ms += 1_000
+    if is_deleted:
+        cluster.apply(DeleteSchedule("s"))
+        put(cluster, cron="30 2 * * *", token="new", runs=(run.uid,))
+    else:
+        put(cluster, cron="0 2 * * *", replaces=True, token="new")
+
+    with pytest.raises(FailedPrecondition, match="cannot tell which earlier times have run"):
+        cluster.times("2029-12-30", "2029-12-31", "failed", "missing")
+    assert len(cluster.times("2029-12-30", "2029-12-31")) == 2
 
 
 def test_succeeded_runs_do_not_displace_a_failed_one():

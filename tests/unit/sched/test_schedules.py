@@ -143,7 +143,7 @@ def place_due_jobs(cluster: Cluster) -> list[int]:
 
 
 def replace_a_running_run(cluster: Cluster) -> tuple[Placement, Job]:
-    put(cluster, overlap="replace", spec=replace(SPEC, job_timeout_ms=10 * MINUTE_MS))
+    put(cluster, overlap="replace", spec=replace(SPEC, job_timeout_ms=10 * MINUTE_MS, queue_timeout_ms=MINUTE_MS))
     cluster.register(slots=4)
     fire(cluster)
     (stopping,) = cluster.schedule()
@@ -155,6 +155,7 @@ def test_a_run_starts_only_when_the_run_that_it_replaces_has_stopped(cluster):
     newest = fire(cluster)  # replaces the run that waits
     cluster.now_ms += 24 * 60 * MINUTE_MS
     assert place_due_jobs(cluster) == []
+    assert not cluster.state.deadlines, "the wait does not count toward `deadline` and `expires`"
 
     cluster.event(stopping, "failed")
 

@@ -24,7 +24,7 @@ POLL_S = 0.5
     "--only", metavar="STATES", help="Only dates in these states: failed, missing, or both. Default: all dates."
 )
 @click.option("-d", "--detach", is_flag=True, help="Do not wait for the runs.")
-@click.option("--stop", is_flag=True, help="Start no more runs. Active runs continue.")
+@click.option("--stop", is_flag=True, help="Start no more runs for past times. Active runs continue.")
 @dry_run_option
 def backfill(
     name: str,

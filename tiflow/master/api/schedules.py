@@ -180,6 +180,12 @@ def backfill_times(schedule: Schedule, request: api.StartBackfill, wall_ms: int)
         raise InvalidArgument(f"schedule {schedule.name} has no past time from {request.start} to {request.end}")
     if not request.only:
         return times
+    if min(times) < schedule.cron_since_ms:
+        since = show_local(schedule.cron_since_ms, schedule.timezone)
+        raise FailedPrecondition(
+            f"only: the schedule was changed or recreated at {since}, so tiflow cannot tell which earlier times have "
+            "run; retry the failed runs with `tiflow job retry`, or backfill the dates that you need without --only"
+        )
     states = {at_ms: state_at(schedule, at_ms) for at_ms in times}
     unknown = [at_ms for at_ms in times if states[at_ms] == "unknown"]
     if unknown:

@@ -37,7 +37,7 @@ class WorkMetrics:
         self._placed = 0
         self._attempts = dict.fromkeys(("succeeded", "failed", "canceled", "released", "preempted", "lost"), 0)
         self._lost = dict.fromkeys(("expired", "restarted", "shutdown"), 0)
-        self._runs = dict.fromkeys(("started", "skipped", "missed", "failed", "rejected"), 0)
+        self._runs = dict.fromkeys(("started", "skipped", "postponed", "missed", "failed", "rejected"), 0)
         self._expired = 0
         self._cpu_us = 0
         self._memory_bytes = 0

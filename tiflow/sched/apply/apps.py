@@ -120,10 +120,17 @@ def _write_schedules(draft: Draft, known: App | None, command: DeployApp) -> int
             spec_bytes=start.spec_bytes,
             runs=start.runs,
         )
-        write_schedule(draft, put, command.name)
+        write_schedule(draft, put, command.name, has_existed=_was_scheduled(known, function_name))
         more_bytes += JOB_BYTES + start.spec_bytes
     _check_schedule_count(draft, names.project_in(command.name))
     return more_bytes
+
+
+def _was_scheduled(app: App | None, function_name: str) -> bool:
+    if app is None:
+        return False
+    functions = (release.version.functions.get(function_name) for release in app.releases)
+    return any(function and function.timing for function in functions)
 
 
 def _check_schedule_count(draft: Draft, project: str) -> None:

@@ -62,8 +62,9 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     return write_schedule(draft, command)
 
 
-def write_schedule(draft: Draft, command: PutSchedule, app: str = "") -> Schedule:
-    """Create a schedule, or replace one and keep its runs. `app`: see `Schedule.app`."""
+def write_schedule(draft: Draft, command: PutSchedule, app: str = "", *, has_existed: bool = False) -> Schedule:
+    """Create a schedule, or replace one and keep its runs. `app`: see `Schedule.app`. `has_existed`: a deleted
+    schedule with this name may have had runs, even if none of them is left."""
     state = draft.state
     known = state.schedules.get(command.name)
     paused = command.paused
@@ -107,8 +108,10 @@ def write_schedule(draft: Draft, command: PutSchedule, app: str = "") -> Schedul
         if is_same:
             schedule = replace(schedule, next_at_ms=known.next_at_ms, handled_ms=known.handled_ms)
         if (known.cron, known.timezone) != (command.cron, command.timezone):
-            schedule = _without_pending_times(schedule, "the times of the schedule were changed")
+            schedule = _with_stopped_backfill(schedule, state.wall_ms, "the times of the schedule were changed")
             schedule = replace(schedule, cron_since_ms=state.wall_ms)
+    elif has_existed or command.runs:
+        schedule = replace(schedule, cron_since_ms=state.wall_ms)
     draft.schedules[command.name] = schedule
     return schedule
 
@@ -210,8 +213,10 @@ def _make_room(draft: Draft, schedule: Schedule, job: Job) -> Job:
     if schedule.overlap == "replace":
         for run in active_runs(state, schedule):
             cancel(draft, run)
-        if _has_stopping_run(draft, schedule):
-            job = draft.jobs[job.id] = replace(job, start_at_ms=AFTER_REPLACED_RUN)
+        if _has_stopping_run(draft, schedule):  # `release_jobs` sets the deadlines again
+            job = draft.jobs[job.id] = replace(
+                job, start_at_ms=AFTER_REPLACED_RUN, deadline_at_ms=0, queue_deadline_at_ms=0
+            )
     return job
 
 
@@ -501,8 +506,8 @@ def start_backfill(draft: Draft, command: StartBackfill) -> Schedule:
         return schedule
     if schedule.backfill and schedule.backfill.pending:
         raise FailedPrecondition(
-            f"schedule {schedule.name} already has a backfill; wait for it, or run `tiflow backfill {schedule.name} "
-            "--stop`"
+            f"schedule {schedule.name} already has a backfill, or still runs the times that a backfill postponed; "
+            f"wait for it, or run `tiflow backfill {schedule.name} --stop`"
         )
     if schedule.uid != command.uid:
         raise FailedPrecondition(f"schedule {schedule.name} was changed in the meantime; run the command again")
@@ -529,14 +534,20 @@ def start_backfill(draft: Draft, command: StartBackfill) -> Schedule:
 
 
 def stop_backfill(draft: Draft, command: StopBackfill) -> Schedule:
-    schedule = draft.schedules[command.name] = _without_pending_times(find_schedule(draft.state, command.name), "")
+    schedule = _with_stopped_backfill(find_schedule(draft.state, command.name), draft.state.wall_ms, "")
+    draft.schedules[command.name] = schedule
     return schedule
 
 
-def _without_pending_times(schedule: Schedule, reason: str) -> Schedule:
-    if schedule.backfill is None or not schedule.backfill.pending:
+def _with_stopped_backfill(schedule: Schedule, wall_ms: Millis, reason: str) -> Schedule:
+    """Drop the requested times that have not started. The regular times that the backfill has postponed still run."""
+    backfill = schedule.backfill
+    if backfill is None or not backfill.pending:
         return schedule
-    return replace(schedule, backfill=replace(schedule.backfill, pending=(), is_stopped=True, error=reason))
+    # Without the limit of `wall_ms`, a period could contain a future time of a new cron line, which would run twice.
+    periods = ((max(start, backfill.until_ms), min(stop, wall_ms + 1)) for start, stop in backfill.pending)
+    postponed = tuple((start, stop) for start, stop in periods if start < stop)
+    return replace(schedule, backfill=replace(backfill, pending=postponed, is_stopped=True, error=reason))
 
 
 def backfill_runs(state: Tables, schedule: Schedule) -> list[Job]:

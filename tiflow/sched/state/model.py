@@ -493,7 +493,9 @@ class Schedule(Record, frozen=True):
     #: "unknown".
     history: tuple[tuple[Millis, Millis, str], ...] = ()
     outcome_revision: int = 0  #: revision at which `outcome` was decided
-    cron_since_ms: Millis = 0  #: when `cron` or `timezone` was last changed; 0: never
+    #: When `cron` or `timezone` was last changed, or when a deleted schedule was created again; 0: never. For earlier
+    #: times of the present `cron`, `history` does not tell whether their work was done.
+    cron_since_ms: Millis = 0
 
     @property
     def note(self) -> str:
