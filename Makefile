@@ -90,7 +90,7 @@ sim: dev-setup  ## Run the simulations with new seeds: N=2000
 	$(PY) -m tests.sim.durable $$((($(N) + 4) / 5)) $(ARGS)
 
 .PHONY: chaos
-chaos: dev-setup  ## Inject faults into a cluster for two minutes (needs root)
+chaos: dev-setup  ## Soak a cluster in faults for 45 minutes (needs root): ARGS="--seconds 120"
 	$(PY) -m tests.system.chaos $(ARGS)
 
 .PHONY: bench

@@ -35,7 +35,7 @@ part_rest() { # generated requests to the REST API, with schemathesis
 
 part_chaos() { # two minutes of partitions, full disks, power failures and wrong clocks
     scripts/test-setup.sh 3
-    $python -m tests.system.chaos "$@"
+    $python -m tests.system.chaos --seconds 120 "$@"
 }
 
 part_long-faults() { # a minute without MariaDB, three minutes of kills for workflows, 100 kills of workers

@@ -1,20 +1,22 @@
-"""Inject faults into a real cluster: `python -m tests.system.chaos --seconds 120 [--seed 7]` (root, iproute2).
+"""The soak: `python -m tests.system.chaos [--seconds 120] [--seed 7]` (root, iproute2).
 
 Three masters and two executors run on separate hosts (network namespaces), and each master has a small disk of its
-own. While jobs are submitted, one fault after the other is injected: kill -9, SIGSTOP, an isolated host, a one-way
-partition, a leader that reaches the executors but no other master, packet loss, a slow link, a disk that is almost or
-completely full, a power cut of all masters, and harmful tasks: one hangs in the kernel, one forks endlessly, one
-leaves a hidden process, one stops and kills the process that started it. Also: a leader that no executor reaches, a
-wrong clock, a copied executor, a crashed host, and a MariaDB that is killed or stopped. Every third time, two faults
-overlap. At the end all faults are healed, and the results are checked:
+own. While all kinds of work run (`workloads`), one fault after the other is injected (`nemesis`): kill -9, SIGSTOP,
+an isolated host, a one-way partition, a leader that reaches the executors but no other master, packet loss, a slow
+link, a disk that is almost or completely full, a power cut of all masters, and harmful tasks: one hangs in the
+kernel, one forks endlessly, one leaves a hidden process, one stops and kills the process that started it. Also: a
+leader that no executor reaches, a wrong clock, a copied executor, a crashed or frozen host, and a MariaDB that is
+killed or stopped. Every third time, two faults overlap. At the end all faults are healed. These are the checks:
 
-- every job whose submission was answered is succeeded, with the right results;
+- every accepted job has succeeded, with the right results;
 - the log has exactly one finish per task;
 - the harmful tasks have ended, too;
-- no two attempts of a task were alive at the same time (the tasks record when they are alive);
+- no two attempts of a task overlapped, no recorded step ran again, no limit was exceeded, and no scheduled time had
+  two runs, according to a record that the tasks write themselves (`record`);
 - the workers of `fake` jobs have counted exactly (`tiflow.chaos`);
 - no term had two leaders;
-- the answers to clients that submit, read, pause and cancel jobs are linearizable.
+- the answers to clients that submit, read, pause and cancel jobs are linearizable (`history`);
+- after retention has passed, the cluster holds about as much as after the warm-up (`leaks`).
 """
 
 import random
@@ -23,299 +25,121 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import threading
 import time
-from collections import Counter
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from itertools import pairwise
+import traceback
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import click
-from rich.console import Console
 
-from tests.support.calls import start_map
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
-from tests.support.hanging import HangingShare
-from tests.support.mysql import Server, new_server
-from tests.support.network import OUTSIDE, Network, can_lose, enter_own_network
+from tests.support.mysql import new_server
+from tests.support.network import OUTSIDE, Network, enter_own_network
 from tests.support.volumes import MIB, PowerCut
-from tests.support.work import marks
+from tests.system.chaos.deployed_app import DeployedApp
 from tests.system.chaos.history import Histories
-from tiflow.client import job as job_module
-from tiflow.client.job import Job
-from tiflow.errors import TiflowError
+from tests.system.chaos.leaks import Leaks
+from tests.system.chaos.nemesis import COPY, EXECUTORS, HOSTS, MASTERS, Nemesis, console
+from tests.system.chaos.patience import PATIENCE_S, delete, patiently
+from tests.system.chaos.workloads import Load
 
-WORK = [str(Path(marks.__file__).parent)]
-MASTERS, EXECUTORS = ["m1", "m2", "m3"], ["e1", "e2"]
-COPY = "copy"  #: an executor with a copied data directory
-HOSTS = MASTERS + EXECUTORS
 CONFIG = {
     "keepalive-ttl": "3s",
     "keepalive-interval": "300ms",
     "raft": {"disk-reserve-bytes": 16 * MIB, "snapshot-entries": 500},
     "metadata": {"retention": "10s"},
+    "archive": {"keep": "40s", "keep-failed": "40s"},
+    "data": {"keep": "20s"},
+    "audit": {"file-bytes-max": 2 * MIB, "file-backups": 2},  # the default would outgrow the disks
 }
 EXECUTOR_CONFIG = {"limits": {"threads": 300}}
 DISK_BYTES = 160 * MIB
-SETTLE_S = 90.0
-
-console = Console(highlight=False, width=118)
-
-
-class Load(threading.Thread):
-    """Submits jobs with quick tasks, and jobs with tasks that record when they are alive, until `stop` is called."""
-
-    def __init__(self, cluster: Cluster, seed: int) -> None:
-        super().__init__(name="load")
-        self._client = cluster.client(timeout=60.0)
-        self._directory = cluster.directory
-        self._random = random.Random(seed)
-        self._stopping = threading.Event()
-        self.quick: dict[str, int] = {}  #: job id → number of tasks
-        self.holding: dict[str, Path] = {}  #: job id → file in which its task records when it is alive
-        self.unanswered = 0
-
-    def run(self) -> None:
-        number = 0
-        while not self._stopping.wait(self._random.uniform(0.2, 0.8)):
-            number += 1
-            try:
-                if number % 3:
-                    count = self._random.randrange(1, 400)
-                    self.quick[start_map(self._client, "marks:echo", range(count), path=WORK).id] = count
-                else:
-                    file = self._directory / f"marks-{number}"
-                    item = [str(file), self._random.uniform(0.1, 3.0)]
-                    self.holding[start_map(self._client, "marks:hold", [item], path=WORK).id] = file
-            except TiflowError as error:
-                self.unanswered += 1
-                console.print(f"          [dim]a submission was not answered: {error}[/dim]")
-
-    def stop(self) -> None:
-        self._stopping.set()
-        self.join()
+SLOTS = 7  #: of each executor; the `fake` jobs occupy up to six slots in total
+PROGRESS_S = 60.0
+#: A restart resets the memory and the descriptors of a process, so the last part of the run has no restarts.
+SHARE_WITH_RESTARTS = 0.8
+SHOWN_MAX = 50  #: number of problems that are printed
 
 
-class Nemesis:
-    """Injects one or two faults at a time, and heals them before the next ones."""
-
-    def __init__(
-        self, cluster: Cluster, network: Network, power: PowerCut, clocks: WrongClocks, database: Server, seed: int
-    ) -> None:
-        self._clocks = clocks
-        self._database = database
+class Soak:
+    def __init__(self, cluster: Cluster, nemesis: Nemesis, seed: int) -> None:
         self._cluster = cluster
-        self._network = network
-        self._power = power
-        self._remaining: list[Callable[[], str]] = []
-        self._random = random.Random(seed)
-        self._client = cluster.client(timeout=60.0)
-        self._share: HangingShare | None = None
-        self.harmful: list[Job[Any]] = []
-        self.injected: Counter[str] = Counter()
-        self._faults: list[Callable[[], str]] = [
-            self._kill,
-            self._kill_leader,
-            self._pause,
-            self._isolate,
-            self._cut_one_way,
-            self._leader_without_followers,
-            self._slow,
-            self._disk_low,
-            self._disk_full,
-            self._power_cut,
-            self._task_hangs,
-            self._task_forks,
-            self._task_hides,
-            self._task_kills,
-            self._kill_host,
-            self._copy_executor,
-            *([self._lossy] if can_lose() else []),
-        ]
-        #: faults that can be added to any of the others
-        self._overlapping = [self._leader_without_executors, self._wrong_clock, self._database_down]
-        self._faults += self._overlapping
-        if not can_lose():
-            console.print("iptables is not installed: no packet loss is injected")
+        self._nemesis = nemesis
+        self._seed = seed
+        self._load = Load(cluster.client(timeout=60.0), DeployedApp(cluster.directory), seed)
+        self._leaks = Leaks(cluster, MASTERS, EXECUTORS)
+        self.problems = self._load.problems
 
-    def step(self) -> None:
-        if not self._remaining:  # inject each fault once before any is repeated
-            self._remaining = self._random.sample(self._faults, len(self._faults))
-        faults = [self._remaining.pop()]
-        if faults[0] not in self._overlapping and self._random.random() < 1 / 3:
-            faults.append(self._random.choice(self._overlapping))
-        for fault in faults:
-            self.injected[fault.__name__.removeprefix("_")] += 1
-            console.print(f"{time.strftime('%H:%M:%S')}  {fault()}")
-        time.sleep(self._random.uniform(0.5, 6.0))
-        self.heal()
-        time.sleep(self._random.uniform(0.5, 3.0))
-
-    def heal(self) -> None:
-        if self._share is not None:
-            self._share.end()
-            self._share = None
-        self._network.heal()
-        self._clocks.set(0, *HOSTS)
-        (self._database.resume if self._database.running else self._database.start)()
-        if COPY in self._cluster.executors and self._cluster.running(COPY):
-            self._cluster.kill(COPY)
-        for name in MASTERS:
-            self._power.ballast(name).remove()
+    def run(self, seconds: float) -> None:
+        self._warm_up()
+        if self.problems:
+            return
+        self._run_with_faults(seconds)
+        console.print(f"{sum(self._nemesis.injected.values())} faults: {dict(self._nemesis.injected)}")
+        console.print(f"completed jobs: {self._load.progress()}")
+        self.problems += self._load.check(self._cluster.directory / "record", self._nemesis.freezes)
+        self.problems += terms_with_two_leaders(self._cluster)
+        for job in self._nemesis.harmful:
+            patiently(lambda job=job: job.wait(timeout=30))
+            delete(job)
+        if self.problems:
+            return  # the leak check would remove the evidence
+        console.print("the record is fine; waiting for retention")
+        self.problems += self._leaks.check()
         for name in HOSTS:
-            if self._cluster.running(name):
-                self._cluster.resume(name)
-            else:
-                self._cluster.restart(name)
+            before, after = self._leaks.baseline[name], self._leaks.last[name]
+            changes = [f"{what} {before[what]:,} → {after[what]:,}" for what in before]
+            console.print(f"{name}: {', '.join(changes)}")
 
-    def _leader(self) -> str:
-        return self._cluster.leader() or self._random.choice(MASTERS)
+    def _warm_up(self) -> None:
+        console.print("warming up")
+        self._load.start()
+        self._load.stop()
+        if not self.problems:
+            self._leaks.take_baseline()
 
-    def _kill(self) -> str:
-        name = self._random.choice(HOSTS)
-        self._cluster.kill(name)
-        return f"killed {name}"
+    def _run_with_faults(self, seconds: float) -> None:
+        options = f"--master-addrs {self._cluster.master_addrs} --addr {OUTSIDE}:10260 --duration {seconds:g}s"
+        options += " --workers 2 --within 180s"
+        self._load.start()
+        with ExitStack() as stack:
+            fakes = subprocess.Popen([sys.executable, "-m", "tiflow.chaos", *options.split()])
+            stack.callback(fakes.kill)
+            histories = Histories(self._cluster, self._seed)
+            try:
+                self._inject_faults(seconds, fakes)
+            finally:
+                histories.stop()
+                self._nemesis.heal()
+            eventually(lambda: len(self._cluster.status()) == len(MASTERS), within_s=PATIENCE_S)
+            self._cluster.wait_leader(within_s=PATIENCE_S)
+            self._load.stop()
+            if not self.problems:  # after an early stop, the program would run for the remaining time
+                fakes.wait()
+            if fakes.poll():
+                self.problems.append("a fake job has not counted exactly; see above")
+        console.print(f"{len(histories.operations)} operations in the history, {histories.unknown} without an answer")
+        anomaly = histories.anomaly()
+        if anomaly:
+            self.problems.append(anomaly)
+        else:
+            histories.remove_jobs()
 
-    def _kill_leader(self) -> str:
-        name = self._leader()
-        self._cluster.kill(name)
-        return f"killed the leader, {name}"
-
-    def _pause(self) -> str:
-        name = self._random.choice([self._leader(), *HOSTS])
-        self._cluster.pause(name)
-        return f"paused {name}"
-
-    def _isolate(self) -> str:
-        name = self._random.choice([self._leader(), *HOSTS])
-        self._network.isolate(name, HOSTS)
-        return f"isolated {name}"
-
-    def _cut_one_way(self) -> str:
-        source, target = self._random.sample(HOSTS, 2)
-        self._network.cut(source, target)
-        return f"cut the link from {source} to {target}"
-
-    def _leader_without_followers(self) -> str:
-        name = self._leader()
-        self._network.isolate(name, MASTERS)
-        return f"cut the links between the leader, {name}, and the other masters, but not those to the executors"
-
-    def _leader_without_executors(self) -> str:
-        name = self._leader()
-        self._network.isolate(name, EXECUTORS)
-        return f"cut the links between the leader, {name}, and the executors"
-
-    def _wrong_clock(self) -> str:
-        name, ahead_s = self._random.choice([self._leader(), *HOSTS]), self._random.choice([-3_600, 5, 3_600])
-        self._clocks.set(ahead_s, name)
-        return f"the clock of {name} is {ahead_s} s ahead"
-
-    def _database_down(self) -> str:
-        fault = self._random.choice([self._database.kill, self._database.pause])
-        fault()
-        return f"database: {fault.__name__}"
-
-    def _kill_host(self) -> str:
-        name = self._random.choice(EXECUTORS)
-        self._cluster.kill_host(name)
-        return f"killed all processes of {name}"
-
-    def _copy_executor(self) -> str:
-        name, copy = self._random.choice(EXECUTORS), self._cluster.data_dir(COPY)
-        copy.mkdir(exist_ok=True)
-        for file in ("executor.json", "journal"):
-            with suppress(FileNotFoundError):
-                shutil.copy(self._cluster.data_dir(name) / file, copy)
-        (self._cluster.restart if COPY in self._cluster.executors else self._cluster.add_executor)(COPY)
-        return f"started a copy of {name}"
-
-    def _lossy(self) -> str:
-        name = self._random.choice([self._leader(), *HOSTS])
-        share = self._random.uniform(0.02, 0.3)
-        self._network.lose(name, share)
-        return f"{share:.0%} of the packets to {name} are lost"
-
-    def _slow(self) -> str:
-        name = self._random.choice([self._leader(), *HOSTS])
-        self._network.slow(name)
-        return f"{name} has a slow link"
-
-    def _disk_low(self) -> str:
-        name = self._leader()
-        self._power.ballast(name).leave(8 * MIB)
-        return f"the disk of the leader, {name}, is almost full"
-
-    def _disk_full(self) -> str:
-        name = self._random.choice([self._leader(), *MASTERS])
-        self._power.ballast(name).leave(0)
-        return f"the disk of {name} is full"
-
-    def _power_cut(self) -> str:
-        for name in MASTERS:
-            self._cluster.pause(name)
-        self._power.cut()
-        for name in MASTERS:
-            self._cluster.kill(name)
-        self._power.restore()
-        return "all masters lost power"
-
-    def _task_hangs(self) -> str:
-        self._share = HangingShare(self._cluster.directory / f"share-{len(self.harmful)}")
-        self._harm(f"cat {self._share.path}/file")
-        return "a task hangs in the kernel, on a file system that does not answer"
-
-    def _task_forks(self) -> str:
-        self._harm("while :; do setsid sleep 60 & done")
-        return "a task forks endlessly"
-
-    def _task_hides(self) -> str:
-        self._harm('env -i "$(command -v setsid)" sleep 60 & sleep 1')
-        return "a task leaves a hidden process"
-
-    def _task_kills(self) -> str:
-        self._harm("kill -STOP $PPID; kill -KILL $PPID; sleep 1")
-        return "a task stops and kills the process that started it"
-
-    def _harm(self, script: str) -> None:
-        self.harmful.append(self._client.command(["sh", "-c", script], timeout=2.0))
-
-
-def find_problems(cluster: Cluster, load: Load, harmful: list[Job[Any]]) -> list[str]:
-    problems: list[str] = []
-    client = cluster.client(timeout=60.0)
-    for job in harmful:
-        client.job(job.id).wait(timeout=SETTLE_S)
-    for id in (*load.quick, *load.holding):
-        state = client.job(id).wait(timeout=SETTLE_S).state
-        if state != "succeeded":
-            problems.append(f"job {id} is {state}")
-    for id, count in load.quick.items():
-        if list(client.job(id).results()) != list(range(count)):
-            problems.append(f"job {id}: wrong results")
-        finishes = Counter(
-            i for ended in job_module.task_ends(client.job(id)) for i in range(ended.start, ended.stop)
-        )
-        if finishes != Counter(range(count)):
-            problems.append(f"job {id}: finishes per task: {dict(finishes)}")
-    for id, file in load.holding.items():
-        problems += [f"job {id}: {text}" for text in overlaps(file)]
-    return problems + terms_with_two_leaders(cluster)
-
-
-def overlaps(file: Path) -> list[str]:
-    spans: dict[int, tuple[float, float]] = {}
-    for line in marks.read(file):
-        first, _ = spans.get(line["attempt"], (line["at"], 0.0))
-        spans[line["attempt"]] = (first, line["at"])
-    return [
-        f"attempt {one} was still alive {end - begin:.3f} s after attempt {two} had started"
-        for (one, (_, end)), (two, (begin, _)) in pairwise(sorted(spans.items()))
-        if end >= begin
-    ]
+    def _inject_faults(self, seconds: float, fakes: subprocess.Popen[bytes]) -> None:
+        """Stop early after a problem, so that the logs end near its cause."""
+        began_s = time.monotonic()
+        progress_at_s = PROGRESS_S
+        elapsed_s = 0.0
+        while elapsed_s < seconds and not self.problems and not fakes.poll():
+            if elapsed_s >= seconds * SHARE_WITH_RESTARTS:
+                self._nemesis.stop_restarts()
+            self._nemesis.step()
+            elapsed_s = time.monotonic() - began_s
+            if elapsed_s >= progress_at_s:
+                progress_at_s += PROGRESS_S
+                used_mib = max(shutil.disk_usage(self._cluster.data_dir(name)).used for name in MASTERS) // MIB
+                console.print(f"---- {elapsed_s:.0f} of {seconds:g} s: {self._load.progress()}; disk {used_mib} MiB")
 
 
 def terms_with_two_leaders(cluster: Cluster) -> list[str]:
@@ -326,71 +150,61 @@ def terms_with_two_leaders(cluster: Cluster) -> list[str]:
     return [f"term {term} had the leaders {names}" for term, names in leaders.items() if len(names) > 1]
 
 
-@click.command()
-@click.option("--seconds", default=120.0, show_default=True)
-@click.option("--seed", default=0, help="Seed of the choice of faults; 0: a random one.")
-@click.option("--metadata", type=click.Choice(["masters", "database"]), default="masters", show_default=True)
-def main(seconds: float, seed: int, metadata: str) -> None:
-    enter_own_network()
-    seed = seed or random.SystemRandom().randrange(1, 1_000_000)
-    console.print(f"seed {seed}")
+def run_soak(directory: Path, seconds: float, seed: int, metadata: str, problems: list[str]) -> None:
+    """Set up the hosts and run the soak. `problems` receives the findings, even if an exception follows them."""
     network = Network([*HOSTS, COPY])
-    directory = Path(tempfile.mkdtemp(prefix="tiflow-chaos-"))
     with ExitStack() as stack:
         power = PowerCut(directory, MASTERS, DISK_BYTES)
         stack.callback(power.close)
-        clocks, database = (
-            WrongClocks(directory, *HOSTS),
-            new_server(f"--bind-address=127.0.0.1,{OUTSIDE}", "--skip-name-resolve"),
-        )
+        clocks = WrongClocks(directory, *HOSTS)
+        database = new_server(f"--bind-address=127.0.0.1,{OUTSIDE}", "--skip-name-resolve")
         stack.callback(database.remove)
         database.start()
         url = database.create_database("tiflow").replace("127.0.0.1", OUTSIDE)
-        cluster = stack.enter_context(
-            Cluster(
-                executors=2,
-                slots=5,
-                metadata_url=url if metadata == "database" else "",
-                patches=clocks.patches,
-                data_dir=directory,
-                master_config=CONFIG,
-                executor_config=EXECUTOR_CONFIG,
-                network=network,
-            )
+        cluster = Cluster(
+            executors=len(EXECUTORS),
+            slots=SLOTS,
+            metadata_url=url if metadata == "database" else "",
+            patches=clocks.patches,
+            data_dir=directory,
+            master_config=CONFIG,
+            executor_config=EXECUTOR_CONFIG,
+            env={"SOAK_RECORD": str(directory / "record")},
+            network=network,
         )
-        load, nemesis = Load(cluster, seed), Nemesis(cluster, network, power, clocks, database, seed)
-        options = f"--master-addrs {cluster.master_addrs} --addr {OUTSIDE}:10260 --duration {seconds:g}s --workers 2"
-        fakes = subprocess.Popen([sys.executable, "-m", "tiflow.chaos", *options.split(), "--within", "180s"])
-        stack.callback(fakes.kill)
-        load.start()
-        histories = Histories(cluster, seed)
+        stack.enter_context(cluster)
+        soak = Soak(cluster, Nemesis(cluster, network, power, clocks, database, seed), seed)
         try:
-            end_s = time.monotonic() + seconds
-            while time.monotonic() < end_s:
-                nemesis.step()
+            soak.run(seconds)
         finally:
-            histories.stop()
-            load.stop()
-            nemesis.heal()
-        eventually(lambda: len(cluster.status()) == len(MASTERS), within_s=SETTLE_S)
-        cluster.wait_leader(within_s=SETTLE_S)
-        problems = find_problems(cluster, load, nemesis.harmful)
-        if fakes.wait():
-            problems.append("a fake job has not counted exactly; see above")
-        if anomaly := histories.anomaly():
-            problems.append(anomaly)
-    if problems:
-        console.print(f"logs are in {directory}")
-    else:
+            problems += soak.problems
+
+
+@click.command()
+@click.option("--seconds", default=2_700.0, show_default=True, help="How long faults are injected.")
+@click.option("--seed", default=0, help="Seed of the choice of faults; 0: a random one.")
+@click.option("--metadata", type=click.Choice(["masters", "database"]), default="database", show_default=True)
+def main(seconds: float, seed: int, metadata: str) -> None:
+    enter_own_network()
+    seed = seed or random.SystemRandom().randrange(1, 1_000_000)
+    directory = Path(tempfile.mkdtemp(prefix="tiflow-chaos-"))
+    console.print(f"seed {seed}, directory {directory}")
+    problems: list[str] = []
+    try:
+        run_soak(directory, seconds, seed, metadata, problems)
+    except Exception as error:  # noqa: BLE001  it is reported with the other problems
+        traceback.print_exc()
+        problems.append(f"the soak did not finish: {error!r:.500}")
+    if not problems:
         shutil.rmtree(directory)
-    jobs, tasks = len(load.quick) + len(load.holding), sum(load.quick.values()) + len(load.holding)
-    console.print(f"{sum(nemesis.injected.values())} faults: {dict(nemesis.injected)}")
-    console.print(f"{jobs} jobs, {tasks:,} tasks, {load.unanswered} submissions without an answer")
-    console.print(f"{len(histories.operations)} operations in the history, {histories.unknown} without an answer")
-    for problem in problems:
-        console.print(f"[red]{problem}[/red]")
-    console.print("no problems found" if not problems else f"{len(problems)} problems found; seed {seed}")
-    raise SystemExit(bool(problems))
+        console.print("no problems found")
+        return
+    for problem in problems[:SHOWN_MAX]:
+        console.print(problem, style="red")
+    console.print(
+        f"{len(problems)} problems found; seed {seed}; the logs, the record and the disks are in {directory}"
+    )
+    raise SystemExit(1)
 
 
 if __name__ == "__main__":

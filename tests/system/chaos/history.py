@@ -4,15 +4,18 @@ The requests are about a few jobs that wait forever, because no executor matches
 requests can be retried: a job is submitted, paused and canceled, and never returns to an earlier state.
 """
 
+import math
 import random
 import threading
 import time
 from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import tiflow
 from tests.support.cluster import Cluster
 from tests.support.linearizability import Operation, Step, find_anomaly, picture
+from tests.system.chaos.patience import KEEP_S, cancel_and_delete, patiently
 from tiflow.errors import AlreadyExists, NotFound, TiflowError
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
 
@@ -20,6 +23,8 @@ CLIENTS = 3
 KEY_S = 2.5  #: all clients use one job for this time, then the next, so that a key has less than 100 operations
 NOWHERE = (Selector("chaos", "eq", ("no executor has this",)),)
 MISSING = "missing"
+PREFIX = "history-"
+REMOVE_EVERY_S = 10.0
 
 
 class Histories:
@@ -29,12 +34,16 @@ class Histories:
         self._began = time.monotonic()
         self._stopping = threading.Event()
         self.operations: list[Operation] = []
+        self._client = cluster.client(timeout=20.0)
+        #: the number of the job that each client is using; no client returns to an earlier job
+        self._positions = {f"c{number}": 0 for number in range(CLIENTS)}
         self._threads = [
             threading.Thread(
                 target=self._run, args=(f"c{number}", cluster.client(timeout=20.0), random.Random(seed + number))
             )
             for number in range(CLIENTS)
         ]
+        self._threads.append(threading.Thread(target=self._remove_old_jobs))
         for thread in self._threads:
             thread.start()
 
@@ -52,10 +61,22 @@ class Histories:
         found = find_anomaly(self.operations, a_job)
         return "" if found is None else f"answers about job {found[0].key} are not linearizable:\n{picture(found)}"
 
+    def remove_jobs(self, before: float = math.inf) -> None:
+        """Remove the jobs whose number is below `before`. They would otherwise wait forever."""
+        for job in patiently(lambda: self._client.jobs(search=PREFIX, limit=10_000)):
+            if int(job.id.removeprefix(PREFIX)) < before:
+                cancel_and_delete(self._client, job.id)
+
+    def _remove_old_jobs(self) -> None:
+        while not self._stopping.wait(REMOVE_EVERY_S):
+            with suppress(TiflowError):  # the next round tries again
+                self.remove_jobs(before=min(self._positions.values()))
+
     def _run(self, name: str, client: tiflow.Client, rng: random.Random) -> None:
         submitted = ""
         while not self._stopping.wait(rng.uniform(0.02, 0.15)):
-            key = f"history-{int((time.monotonic() - self._began) / KEY_S)}"
+            self._positions[name] = int((time.monotonic() - self._began) / KEY_S)
+            key = f"{PREFIX}{self._positions[name]}"
             if key != submitted and rng.random() < 0.3:
                 submitted = key
                 self._do(key, ("submit", name), lambda key=key: _submit(client, key, name))  # type: ignore[misc]
@@ -101,7 +122,7 @@ def a_job(_: Sequence[Operation]) -> tuple[Hashable, Step]:
 def _submit(client: tiflow.Client, key: str, name: str) -> str:
     group = GroupSpec(name=name, work=Command(("true",)), selectors=NOWHERE)
     try:
-        client.start(JobSpec(id=key, groups=(group,)))
+        client.start(JobSpec(id=key, groups=(group,), keep_ms=KEEP_S * 1_000))
     except AlreadyExists:
         return "exists"
     return "done"

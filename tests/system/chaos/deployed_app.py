@@ -1,0 +1,28 @@
+"""Deploys versions of the app in the directory `app`."""
+
+import shutil
+import threading
+from pathlib import Path
+
+import tiflow
+from tests.system.chaos.patience import patiently
+from tiflow.errors import FailedPrecondition
+
+NAME = "soak"
+
+
+class DeployedApp:
+    def __init__(self, directory: Path) -> None:
+        self._root = directory / "app"
+        shutil.copytree(Path(__file__).with_name("app"), self._root)
+        self._version = 0
+        self._lock = threading.Lock()
+
+    def deploy(self, client: tiflow.Client) -> int:
+        """Deploy a new version, and return its number. The numbers rise."""
+        with self._lock:
+            self._version += 1
+            (self._root / "soak_version.py").write_text(f"VERSION = {self._version}\n")
+            # A deploy is refused while no executor is running.
+            patiently(lambda: client.apps.deploy(self._root), FailedPrecondition)
+            return self._version

@@ -1,0 +1,151 @@
+"""Measures what an idle cluster holds, and compares that with a baseline.
+
+The baseline is taken after a warm-up, because a process loads modules and opens files when it first needs them. Each
+process is compared with the highest baseline of its kind, because another master may be the leader by now.
+
+The audit log, the logs of the processes and the metadata database grow by design, so they are not measured.
+"""
+
+import os
+import re
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import tiflow
+from tests.support.cluster import Cluster, descendants, eventually
+from tests.support.volumes import MIB
+from tests.system.chaos.deployed_app import NAME
+from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, patiently
+from tiflow.errors import FailedPrecondition
+from tiflow.exec.boxes.pool import FREE_MAX
+
+COOL_S = 7.0  #: longer than the `keep_warm` of the workloads
+
+Usage = dict[str, int]  #: an amount for each key of TOLERANCES
+
+#: How far each amount may be above the baseline. The soak runs thousands of jobs, so one blob, file or descriptor for
+#: each job of any workload exceeds these amounts.
+TOLERANCES = {
+    "blobs": 0,  # nothing is left that could need one
+    "processes": 0,  # below an executor
+    "files": 10,  # the segments of the Raft log, snapshots and journals come and go
+    "files of boxes": 2 * FREE_MAX,  # an executor keeps empty boxes for later tasks, each with a file beside it
+    "disk bytes": 16 * MIB,  # the Raft log is cut in whole segments, and the archive's SQLite file never shrinks
+    "descriptors": 32,  # a channel keeps up to 16 connections for later requests
+    "memory bytes": 48 * MIB,  # Python and malloc keep freed memory, and there are bounded caches
+}
+
+
+def measure(cluster: Cluster, name: str) -> Usage:
+    pid = cluster.pid(name)
+    sizes = dict(_files(cluster.data_dir(name)))
+    in_boxes = sum(path.parts[0] == "work" for path in sizes)
+    # Unlike the whole resident memory, this part does not change when the kernel drops the pages of libraries.
+    (memory_kib,) = re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return {
+        "blobs": sum(_is_blob(path) for path in sizes),
+        "processes": len(descendants(pid)),
+        "files": len(sizes) - in_boxes,
+        "files of boxes": in_boxes,
+        "disk bytes": sum(sizes.values()),
+        "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
+        "memory bytes": int(memory_kib) * 1_024,
+    }
+
+
+def excesses(name: str, usage: Usage, baselines: Sequence[Usage]) -> list[str]:
+    problems = []
+    for what, tolerance in TOLERANCES.items():
+        baseline = max(one[what] for one in baselines)
+        if usage[what] > baseline + tolerance:
+            problems.append(f"{name} has {usage[what]:,} {what}; the baseline is {baseline:,}, plus {tolerance:,}")
+    return problems
+
+
+class Leaks:
+    def __init__(self, cluster: Cluster, *kinds: Sequence[str]) -> None:
+        """Each of `kinds` lists the names of comparable processes."""
+        self._cluster = cluster
+        self._client = cluster.client(timeout=60.0)
+        self._kinds = kinds
+        self._names = [name for kind in kinds for name in kind]
+        self.baseline: Mapping[str, Usage] = {}
+        self.last: Mapping[str, Usage] = {}
+
+    def take_baseline(self) -> None:
+        """Remove everything, and wait until the blobs are gone and the number of processes has settled."""
+        self._delete_app()
+        for job in _jobs(self._client):
+            cancel_and_delete(self._client, job.id)
+
+        def is_idle() -> bool:
+            before = self.measure()
+            time.sleep(COOL_S)
+            self.baseline = self.measure()
+            for name, usage in self.baseline.items():
+                assert usage["blobs"] == 0, f"{name} has blobs after the warm-up: {usage}"
+                assert usage["processes"] == before[name]["processes"], f"{name} is busy after the warm-up: {usage}"
+            return True
+
+        eventually(is_idle, PATIENCE_S, every_s=1.0)
+
+    def check(self) -> list[str]:
+        """Delete the app, and wait until retention has removed the rest. Return what is left."""
+        self._delete_app()
+        for job in _jobs(self._client):
+            # The check of an interrupted deploy is kept for an hour. So is a job that ended while the leader's clock
+            # was an hour ahead.
+            if "deploy" in job.labels or (job.ended_at_ms or 0) > time.time() * 1_000:
+                cancel_and_delete(self._client, job.id)
+        with suppress(AssertionError):
+            eventually(lambda: not self._leftovers(), PATIENCE_S, every_s=2.0)
+        return self._leftovers()
+
+    def measure(self) -> dict[str, Usage]:
+        return {name: measure(self._cluster, name) for name in self._names}
+
+    def _delete_app(self) -> None:
+        # The process in which the last deploy imported the app stays warm for ten minutes, unless a call with a
+        # shorter `keep_warm` uses it. So let all other worker processes exit, and then make a call on each executor.
+        time.sleep(COOL_S)
+        hold = self._client.function(f"{NAME}/hold").options(placement={"max_per_executor": 1})
+        job = patiently(lambda: hold.start_map([2.0] * len(self._cluster.executors)))
+        patiently(lambda: job.wait(timeout=30))
+        # The app cannot be deleted until the last runs of the schedule have ended.
+        patiently(lambda: self._client.apps.delete(NAME), FailedPrecondition)
+
+    def _leftovers(self) -> list[str]:
+        problems = []
+        # Unlike a list of jobs, these counts omit the expired jobs that only the metadata database still has.
+        jobs = patiently(self._client.admin.overview).jobs
+        if any(jobs.values()):
+            problems.append(f"the masters still have jobs: {jobs}")
+        self.last = self.measure()
+        for kind in self._kinds:
+            baselines = [self.baseline[name] for name in kind]
+            for name in kind:
+                problems += excesses(name, self.last[name], baselines)
+        return problems
+
+
+def _jobs(client: tiflow.Client) -> Sequence[tiflow.types.JobInfo]:
+    return patiently(lambda: client.jobs(limit=100_000))
+
+
+def _files(directory: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the relative path and the disk use of each file and directory, except for the audit log."""
+    for parent, directories, files in os.walk(directory):
+        for name in directories + files:
+            path = Path(parent, name)
+            relative = path.relative_to(directory)
+            if relative.parts[0].startswith("audit"):
+                continue
+            with suppress(FileNotFoundError):
+                yield relative, path.lstat().st_blocks * 512
+
+
+def _is_blob(path: Path) -> bool:
+    """A blob is named after its SHA-256."""
+    return re.search(r"[0-9a-f]{64}", path.name) is not None

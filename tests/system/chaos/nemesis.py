@@ -1,0 +1,251 @@
+"""The faults."""
+
+import math
+import os
+import random
+import shutil
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from rich.console import Console
+
+from tests.support.clocks import WrongClocks
+from tests.support.cluster import Cluster, descendants
+from tests.support.hanging import HangingShare
+from tests.support.mysql import Server
+from tests.support.network import Network, can_lose
+from tests.support.volumes import MIB, PowerCut
+from tests.system.chaos.patience import KEEP_S
+from tests.system.chaos.record import Freeze
+from tiflow.client.job import Job
+
+MASTERS, EXECUTORS = ["m1", "m2", "m3"], ["e1", "e2"]
+COPY = "copy"  #: an executor with a copied data directory
+HOSTS = MASTERS + EXECUTORS
+
+console = Console(highlight=False, markup=False, soft_wrap=True)
+
+
+class Nemesis:
+    """Injects one or two faults at a time, and heals them before the next ones."""
+
+    def __init__(
+        self, cluster: Cluster, network: Network, power: PowerCut, clocks: WrongClocks, database: Server, seed: int
+    ) -> None:
+        self._clocks = clocks
+        self._database = database
+        self._cluster = cluster
+        self._network = network
+        self._power = power
+        self._remaining: list[Callable[[], str]] = []
+        self._random = random.Random(seed)
+        self._client = cluster.client(timeout=60.0)
+        self._share: HangingShare | None = None
+        self._frozen: list[int] = []  #: the processes of a frozen executor
+        self.freezes: list[Freeze] = []
+        self.harmful: list[Job[Any]] = []
+        self.injected: Counter[str] = Counter()
+        self._faults: list[Callable[[], str]] = [
+            self._kill,
+            self._kill_leader,
+            self._pause,
+            self._isolate,
+            self._cut_one_way,
+            self._leader_without_followers,
+            self._slow,
+            self._disk_low,
+            self._disk_full,
+            self._power_cut,
+            self._task_hangs,
+            self._task_forks,
+            self._task_hides,
+            self._task_kills,
+            self._kill_host,
+            self._freeze_host,
+            self._copy_executor,
+            *([self._lossy] if can_lose() else []),
+        ]
+        #: faults that can be added to any of the others
+        self._overlapping = [self._leader_without_executors, self._wrong_clock, self._database_down]
+        self._faults += self._overlapping
+        #: faults after which a master or an executor is a new process
+        self._restarting = [self._kill, self._kill_leader, self._power_cut, self._kill_host]
+        if not can_lose():
+            console.print("iptables is not installed: no packet loss is injected")
+
+    def stop_restarts(self) -> None:
+        """Inject no more faults that restart a process, and thereby hide its leaks of memory and descriptors."""
+        self._faults = [fault for fault in self._faults if fault not in self._restarting]
+        self._remaining = [fault for fault in self._remaining if fault not in self._restarting]
+
+    def step(self) -> None:
+        if not self._remaining:  # inject each fault once before any is repeated
+            self._remaining = self._random.sample(self._faults, len(self._faults))
+        faults = [self._remaining.pop()]
+        if faults[0] not in self._overlapping and self._random.random() < 1 / 3:
+            faults.append(self._random.choice(self._overlapping))
+        for fault in faults:
+            self.injected[fault.__name__.removeprefix("_")] += 1
+            console.print(f"{time.strftime('%H:%M:%S')}  {fault()}")
+        time.sleep(self._random.uniform(0.5, 6.0))
+        self.heal()
+        time.sleep(self._random.uniform(0.5, 3.0))
+
+    def heal(self) -> None:
+        if self._share is not None:
+            self._share.end()
+            self._share = None
+        self._thaw()
+        self._network.heal()
+        self._clocks.set(0, *HOSTS)
+        (self._database.resume if self._database.running else self._database.start)()
+        if COPY in self._cluster.executors and self._cluster.running(COPY):
+            self._cluster.kill(COPY)
+        for name in MASTERS:
+            self._power.ballast(name).remove()
+        for name in HOSTS:
+            if self._cluster.running(name):
+                self._cluster.resume(name)
+            else:
+                self._cluster.restart(name)
+
+    def _leader(self) -> str:
+        return self._cluster.leader() or self._random.choice(MASTERS)
+
+    def _kill(self) -> str:
+        name = self._random.choice(HOSTS)
+        self._cluster.kill(name)
+        return f"killed {name}"
+
+    def _kill_leader(self) -> str:
+        name = self._leader()
+        self._cluster.kill(name)
+        return f"killed the leader, {name}"
+
+    def _pause(self) -> str:
+        name = self._random.choice([self._leader(), *HOSTS])
+        self._cluster.pause(name)
+        return f"paused {name}"
+
+    def _isolate(self) -> str:
+        name = self._random.choice([self._leader(), *HOSTS])
+        self._network.isolate(name, HOSTS)
+        return f"isolated {name}"
+
+    def _cut_one_way(self) -> str:
+        source, target = self._random.sample(HOSTS, 2)
+        self._network.cut(source, target)
+        return f"cut the link from {source} to {target}"
+
+    def _leader_without_followers(self) -> str:
+        name = self._leader()
+        self._network.isolate(name, MASTERS)
+        return f"cut the links between the leader, {name}, and the other masters, but not those to the executors"
+
+    def _leader_without_executors(self) -> str:
+        name = self._leader()
+        self._network.isolate(name, EXECUTORS)
+        return f"cut the links between the leader, {name}, and the executors"
+
+    def _wrong_clock(self) -> str:
+        name, ahead_s = self._random.choice([self._leader(), *HOSTS]), self._random.choice([-3_600, 5, 3_600])
+        self._clocks.set(ahead_s, name)
+        return f"the clock of {name} is {ahead_s} s ahead"
+
+    def _database_down(self) -> str:
+        fault = self._random.choice([self._database.kill, self._database.pause])
+        fault()
+        return f"database: {fault.__name__}"
+
+    def _kill_host(self) -> str:
+        name = self._random.choice(EXECUTORS)
+        self._cluster.kill_host(name)
+        return f"killed all processes of {name}"
+
+    def _freeze_host(self) -> str:
+        """Unlike `_pause`, this also stops the guardian, which would kill the tasks when the lease runs out."""
+        name = self._random.choice(EXECUTORS)
+        pid = self._cluster.pid(name)
+        self.freezes.append(Freeze(os.readlink(f"/proc/{pid}/ns/net"), time.monotonic(), math.inf))
+        running = [pid]
+        while running:  # a process may start another one before it is stopped
+            _signal_all(running, signal.SIGSTOP)
+            self._frozen += running
+            running = [child for child in descendants(pid) if child not in self._frozen]
+        return f"froze all processes of {name}"
+
+    def _thaw(self) -> None:
+        if not self._frozen:
+            return
+        _signal_all(reversed(self._frozen), signal.SIGCONT)
+        self._frozen = []
+        self.freezes[-1] = self.freezes[-1]._replace(end_s=time.monotonic())
+
+    def _copy_executor(self) -> str:
+        name, copy = self._random.choice(EXECUTORS), self._cluster.data_dir(COPY)
+        copy.mkdir(exist_ok=True)
+        for file in ("executor.json", "journal"):
+            with suppress(FileNotFoundError):
+                shutil.copy(self._cluster.data_dir(name) / file, copy)
+        (self._cluster.restart if COPY in self._cluster.executors else self._cluster.add_executor)(COPY)
+        return f"started a copy of {name}"
+
+    def _lossy(self) -> str:
+        name = self._random.choice([self._leader(), *HOSTS])
+        share = self._random.uniform(0.02, 0.3)
+        self._network.lose(name, share)
+        return f"{share:.0%} of the packets to {name} are lost"
+
+    def _slow(self) -> str:
+        name = self._random.choice([self._leader(), *HOSTS])
+        self._network.slow(name)
+        return f"{name} has a slow link"
+
+    def _disk_low(self) -> str:
+        name = self._leader()
+        self._power.ballast(name).leave(8 * MIB)
+        return f"the disk of the leader, {name}, is almost full"
+
+    def _disk_full(self) -> str:
+        name = self._random.choice([self._leader(), *MASTERS])
+        self._power.ballast(name).leave(0)
+        return f"the disk of {name} is full"
+
+    def _power_cut(self) -> str:
+        for name in MASTERS:
+            self._cluster.pause(name)
+        self._power.cut()
+        for name in MASTERS:
+            self._cluster.kill(name)
+        self._power.restore()
+        return "all masters lost power"
+
+    def _task_hangs(self) -> str:
+        self._share = HangingShare(self._cluster.directory / f"share-{len(self.harmful)}")
+        self._harm(f"cat {self._share.path}/file")
+        return "a task hangs in the kernel, on a file system that does not answer"
+
+    def _task_forks(self) -> str:
+        self._harm("while :; do setsid sleep 60 & done")
+        return "a task forks endlessly"
+
+    def _task_hides(self) -> str:
+        self._harm('env -i "$(command -v setsid)" sleep 60 & sleep 1')
+        return "a task leaves a hidden process"
+
+    def _task_kills(self) -> str:
+        self._harm("kill -STOP $PPID; kill -KILL $PPID; sleep 1")
+        return "a task stops and kills the process that started it"
+
+    def _harm(self, script: str) -> None:
+        self.harmful.append(self._client.command(["sh", "-c", script], timeout=2.0, keep=KEEP_S))
+
+
+def _signal_all(pids: Iterable[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)

@@ -1,0 +1,146 @@
+"""Reads the independent record that the tasks write, and checks it against docs/concepts/guarantees.md.
+
+Each line of the record proves that an attempt was alive at one moment. The checks use nothing that the cluster says
+about its attempts' times. Each check returns its problems as sentences.
+"""
+
+import json
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import combinations, pairwise, permutations
+from typing import NamedTuple
+
+MOMENT_S = 2.0  #: how long the old attempts of an executor may still run after the executor was frozen
+
+
+class Freeze(NamedTuple):
+    """A time in which all processes of an executor were stopped, as in a suspended virtual machine."""
+
+    host: str
+    begin_s: float
+    end_s: float
+
+    def excuses(self, host: str, at_s: float) -> bool:
+        return host == self.host and self.begin_s <= at_s <= self.end_s + MOMENT_S
+
+
+@dataclass
+class Attempt:
+    kind: str  #: name of the function
+    job: str
+    key: str  #: the idempotency key, which identifies the task
+    number: int
+    fence: int
+    detail: int  #: the position of a step, or the scheduled time of a run
+    host: str  #: the network namespace of the executor
+    begin_s: float  #: the first sign of life
+    end_s: float  #: the last sign of life
+
+    def __str__(self) -> str:
+        return f"attempt {self.number} of {self.kind} in job {self.job} ({self.begin_s:.3f} to {self.end_s:.3f})"
+
+
+def read_attempts(lines: Iterable[str], freezes: Sequence[Freeze] = ()) -> list[Attempt]:
+    """Return the attempts in the order in which they began.
+
+    A frozen executor cannot kill its tasks in time, so its signs of life are ignored until a moment after the freeze.
+    An attempt that is still alive after that moment counts as alive during the whole freeze.
+    """
+    attempts: dict[Hashable, Attempt] = {}
+    for line in lines:
+        try:
+            at_s, fields = json.loads(line)
+        except ValueError:
+            continue  # the task was killed while it wrote the line
+        if any(freeze.excuses(fields["host"], at_s) for freeze in freezes):
+            continue
+        identity = tuple(fields.values())
+        if identity not in attempts:
+            attempts[identity] = Attempt(**fields, begin_s=at_s, end_s=at_s)
+        attempts[identity].end_s = at_s
+    return sorted(attempts.values(), key=lambda attempt: attempt.begin_s)
+
+
+def of_kind(attempts: Iterable[Attempt], kind: str) -> list[Attempt]:
+    return [attempt for attempt in attempts if attempt.kind == kind]
+
+
+def never_run(attempts: Iterable[Attempt], accepted: Iterable[str]) -> list[str]:
+    """An accepted job is not lost."""
+    missing = set(accepted) - {attempt.job for attempt in attempts}
+    return [f"job {id} was accepted, but never ran" for id in sorted(missing)]
+
+
+def stale_results(attempts: Iterable[Attempt], fences: Mapping[str, int]) -> list[str]:
+    """The result of an old attempt is ignored, and a call with a result is not repeated.
+
+    `fences` maps the key of a task to the fencing token of the attempt whose result the client received.
+    """
+    return [
+        f"{attempt} is newer than the attempt whose result was returned"
+        for attempt in attempts
+        if attempt.fence > fences.get(attempt.key, attempt.fence)
+    ]
+
+
+def overlaps(attempts: Iterable[Attempt]) -> list[str]:
+    """Two attempts of a task do not overlap, and the later attempt has the higher fencing token."""
+    problems = []
+    for group in _grouped(attempts, lambda attempt: attempt.key):
+        for earlier, later in combinations(group, 2):
+            if earlier.end_s >= later.begin_s:
+                problems.append(f"{earlier} overlaps {later}")
+            elif earlier.fence >= later.fence:
+                problems.append(f"{later} has no higher fencing token than {earlier}")
+    return problems
+
+
+def repeated_steps(steps: Iterable[Attempt]) -> list[str]:
+    """A step does not run again once its result is recorded, which it is before the next step begins."""
+    problems = []
+    for group in _grouped(steps, lambda attempt: attempt.job):
+        for step, later in permutations(group, 2):
+            if step.detail < later.detail and step.end_s >= later.begin_s:
+                problems.append(f"step {step.detail}, {step}, ran after step {later.detail} had begun: {later}")
+    return problems
+
+
+def above_concurrency(attempts: Sequence[Attempt], concurrency: int) -> list[str]:
+    problems = []
+    alive: list[Attempt] = []
+    for attempt in attempts:
+        alive = [other for other in alive if other.end_s >= attempt.begin_s]
+        alive.append(attempt)
+        if len(alive) > concurrency:
+            problems.append(f"{len(alive)} attempts ran at once, but the limit is {concurrency}: {attempt}")
+    return problems
+
+
+def above_rate(attempts: Sequence[Attempt], starts: int, window_s: float) -> list[str]:
+    return [
+        f"more than {starts} attempts began within {window_s:g} s, from {first} to {last}"
+        for first, last in zip(attempts, attempts[starts:], strict=False)
+        if last.begin_s - first.begin_s < window_s
+    ]
+
+
+def double_runs(ticks: Iterable[Attempt]) -> list[str]:
+    """A schedule starts at most one run for each scheduled time. That run may have several attempts.
+
+    A second run could have the same id and key as the first run, but it would number its attempts from 1 again.
+    """
+    problems = []
+    for group in _grouped(ticks, lambda attempt: attempt.detail):
+        group.sort(key=lambda attempt: attempt.fence)
+        for earlier, later in pairwise(group):
+            if (earlier.job, earlier.key) != (later.job, later.key) or earlier.number >= later.number:
+                problems.append(f"the scheduled time {later.detail} had two runs: {earlier} and {later}")
+    return problems
+
+
+def _grouped(attempts: Iterable[Attempt], by: Callable[[Attempt], Hashable]) -> Iterable[list[Attempt]]:
+    groups = defaultdict(list)
+    for attempt in attempts:
+        groups[by(attempt)].append(attempt)
+    return groups.values()

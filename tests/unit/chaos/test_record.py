@@ -1,0 +1,80 @@
+"""The checks of `make chaos` accept what the guarantees allow, and find what they forbid."""
+
+import json
+from typing import Any
+
+import pytest
+
+from tests.system.chaos import leaks, record
+from tests.system.chaos.record import Attempt, Freeze
+
+
+def lines(*times_s: float, number: int = 1, **changes: Any) -> list[str]:
+    """Return the lines of an attempt that was alive at these times."""
+    fields = {"kind": "f", "job": "j", "key": "k", "number": number, "fence": number, "detail": 0, "host": "e1"}
+    return [json.dumps([at_s, fields | changes]) for at_s in times_s]
+
+
+def attempts(*parts: list[str], freezes: tuple[Freeze, ...] = ()) -> list[Attempt]:
+    return record.read_attempts([line for part in parts for line in part], freezes)
+
+
+def test_partial_lines_are_ignored():
+    (attempt,) = attempts(["\n"], lines(1, 2), [lines(3)[0][:20]])
+    assert (attempt.begin_s, attempt.end_s) == (1, 2)
+
+
+def test_a_lost_job_is_found():
+    assert not record.never_run(attempts(lines(1)), ["j"])
+    assert record.never_run(attempts(lines(1)), ["j", "lost"])
+
+
+def test_the_result_of_an_old_attempt_is_found():
+    both = attempts(lines(1), lines(2, number=2))
+    assert not record.stale_results(both, {"k": 2})
+    assert record.stale_results(both, {"k": 1})
+
+
+def test_overlapping_attempts_of_one_task_are_found():
+    assert not record.overlaps(attempts(lines(1, 2), lines(3, 4, number=2)))
+    assert not record.overlaps(attempts(lines(1, 3), lines(2, 4, key="other")))
+    assert record.overlaps(attempts(lines(1, 3), lines(2, 4, number=2)))
+    assert record.overlaps(attempts(lines(1, 2, number=2), lines(3, 4)))
+
+
+@pytest.mark.parametrize(
+    ("frozen", "last_s", "is_allowed"),
+    [("e1", 10.1, True), ("e1", 10.1 + record.MOMENT_S, False), ("e3", 10.1, False)],
+)
+def test_only_a_frozen_executor_may_overlap_and_only_for_a_moment(frozen: str, last_s: float, is_allowed: bool):
+    found = attempts(lines(1, last_s), lines(7, 11, number=2, host="e2"), freezes=(Freeze(frozen, 2, 10),))
+    assert (not record.overlaps(found)) == is_allowed
+
+
+def test_a_step_may_repeat_only_until_the_next_step_begins():
+    first, second = lines(1, detail=1), lines(3, key="next", detail=2)
+    assert not record.repeated_steps(attempts(first, second, lines(2, number=2, detail=1)))
+    assert not record.repeated_steps(attempts(first, second, lines(4, job="other", detail=1)))
+    assert record.repeated_steps(attempts(first, second, lines(4, number=2, detail=1)))
+
+
+def test_exceeded_limits_are_found():
+    calls = attempts(lines(1, 5, key="a"), lines(2, 3, key="b"), lines(4, 6, key="c"))
+    assert not record.above_concurrency(calls, 2)
+    assert record.above_concurrency(calls, 1)
+    assert not record.above_rate(calls, 2, window_s=3)
+    assert record.above_rate(calls, 2, window_s=3.1)
+
+
+def test_a_second_run_for_a_scheduled_time_is_found_but_a_retry_is_allowed():
+    assert not record.double_runs(attempts(lines(1), lines(2, number=2), lines(3, job="next", detail=3)))
+    assert record.double_runs(attempts(lines(1), lines(2, number=2, job="other")))
+    assert record.double_runs(attempts(lines(1), lines(2, fence=9)))
+
+
+@pytest.mark.parametrize("what", leaks.TOLERANCES)
+def test_a_leak_is_found(what: str):
+    baseline = dict.fromkeys(leaks.TOLERANCES, 5)
+    highest = 5 + leaks.TOLERANCES[what]
+    assert not leaks.excesses("m1", baseline | {what: highest}, [baseline])
+    assert leaks.excesses("m1", baseline | {what: highest + 1}, [baseline])
