@@ -29,7 +29,7 @@ Usage = dict[str, int]  #: an amount for each key of TOLERANCES
 #: each job of any workload exceeds these amounts.
 TOLERANCES = {
     "blobs": 0,  # nothing is left that could need one
-    "processes": 0,  # below an executor
+    "processes": 2,  # below an executor; a process that checked a deploy may stay warm for ten minutes
     "files": 10,  # the segments of the Raft log, snapshots and journals come and go
     "files of boxes": 2 * FREE_MAX,  # an executor keeps empty boxes for later tasks, each with a file beside it
     "disk bytes": 16 * MIB,  # the Raft log is cut in whole segments, and the archive's SQLite file never shrinks

@@ -80,7 +80,9 @@ class Nemesis:
     def stop_restarts(self) -> None:
         """Inject no more faults that restart a process, and thereby hide its leaks of memory and descriptors."""
         self._faults = [fault for fault in self._faults if fault not in self._restarting]
-        self._remaining = [fault for fault in self._remaining if fault not in self._restarting]
+        is_first_round = len(self.injected) < len(self._faults) + len(self._restarting)
+        if not is_first_round:  # even a short run tries each fault once
+            self._remaining = [fault for fault in self._remaining if fault not in self._restarting]
 
     def step(self) -> None:
         if not self._remaining:  # inject each fault once before any is repeated
