@@ -99,7 +99,8 @@ class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
     quota: Annotated[Size, Between("1B", "1024TiB")] = Size("8GiB")
     #: time after which the data of a client that no longer responds is removed
     lease: Annotated[Duration, Between("1s", "24h")] = Duration("30s")
-    #: how long after the end of an archived job its data is kept; the result of a workflow stays with the job
+    #: how long after the end of an archived job its data is kept. The result of a workflow stays with the job, and so
+    #: does the data of a failed or canceled job while there is room
     keep: Annotated[Duration, Between("0s", "3650d")] = Duration("168h")
 
 

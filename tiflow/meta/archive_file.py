@@ -173,13 +173,13 @@ class ArchiveFile:
             return read_records(connection, uids)
 
     def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
-        """Return all result blobs, and the other blobs of the jobs that ended after `ended_after_ms`.
+        """Return the blobs of all archived jobs, except the spare blobs of jobs that ended by `ended_after_ms`.
 
         Each blob is listed once per use, with the end time of the last job that uses it in this way.
         """
         columns = JOB_BLOBS.c.project, JOB_BLOBS.c.sha256, JOB_BLOBS.c.size_bytes, JOB_BLOBS.c.use
         query = sa.select(*columns, sa.func.max(JOB_BLOBS.c.ended_at_ms).label("ended_at_ms")).group_by(*columns)
-        query = query.where((JOB_BLOBS.c.use == Use.RESULT) | (JOB_BLOBS.c.ended_at_ms > ended_after_ms))
+        query = query.where((JOB_BLOBS.c.use > Use.SPARE) | (JOB_BLOBS.c.ended_at_ms > ended_after_ms))
         with self._engine.connect() as connection:
             return [(_key_of(row), Use(row.use), row.ended_at_ms) for row in connection.execute(query)]
 

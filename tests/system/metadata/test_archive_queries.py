@@ -145,3 +145,5 @@ def test_a_copy_of_an_archive_knows_the_blobs_of_its_jobs_and_what_was_lost(tmp_
         assert copy.write(archive.read(0, archive.extent().position)).lost_at_ms == 77
         assert copy.blobs(0) == archive.blobs(0) == [(shared, Use.SPARE, 3), (result, Use.RESULT, 1)]
         assert copy.blobs(3) == [(result, Use.RESULT, 1)]
+        append(archive, replace(record(2), blobs=((old, Use.RETRY),)))
+        assert archive.blobs(3) == [(result, Use.RESULT, 1), (old, Use.RETRY, 2)]

@@ -235,8 +235,10 @@ def test_the_blobs_of_a_restore_belong_to_the_first_history_that_opens_the_store
 @pytest.mark.parametrize(
     ("use", "age_ms", "trouble", "stays"),
     [
+        (Use.SPARE, KEEP_MS - 1, "", True),
+        (Use.SPARE, KEEP_MS, "", False),
         (Use.RETRY, KEEP_MS - 1, "", True),
-        (Use.RETRY, KEEP_MS, "", False),
+        (Use.RETRY, 4 * KEEP_MS, "", True),
         (Use.RESULT, 2 * KEEP_MS, "", True),
         (Use.SPARE, KEEP_MS, "wrong clock", True),
         (Use.SPARE, KEEP_MS, "archive is copying", True),
@@ -260,6 +262,21 @@ async def test_how_long_the_blob_of_an_archived_job_stays(
     await world.collect()
 
     assert (key in world.holder.store.blobs) == stays
+
+
+@pytest.mark.usefixtures("no_linger")
+async def test_the_data_of_an_old_failure_outlasts_spare_data_but_gives_way_to_new_work(tmp_path: Path, monkeypatch):
+    world = World(tmp_path)
+    older, old, spare = [await world.put(letter * 10) for letter in (b"a", b"b", b"c")]
+    failures = [(older, Use.RETRY, NOW_MS - 3 * KEEP_MS), (old, Use.RETRY, NOW_MS - 2 * KEEP_MS)]
+    world.archive.blobs.return_value = [*failures, (spare, Use.SPARE, NOW_MS - 1)]
+    monkeypatch.setattr("tiflow.master.blobs.replicator.data_quota", lambda state, project: 15)
+
+    await world.collect()
+
+    assert list(world.holder.store.blobs) == [old]
+    assert world.replicator.catalog.needed_bytes["p"] == 0
+    assert world.replicator.catalog.take_removals("m:1", 1, lambda key: False) == [old]  # the disk is full
 
 
 @pytest.mark.parametrize("use", [Use.RETRY, Use.RESULT, None])
@@ -305,7 +322,7 @@ def test_the_blobs_of_a_job_that_ends_during_a_sweep_count_as_needed():
     assert [list(uses.values()) for _, uses in sweep] == [[Use.ACTIVE]]
 
 
-async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path):
+async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path, monkeypatch):
     world, job = World(tmp_path), Job("order", 1, JobSpec("order", (), project="p"), "token", 0)
     world.replicator._began_s = -math.inf
     kept = await world.put(b"kept")
@@ -313,6 +330,9 @@ async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path)
     world.replicator.check_stored(job, [kept.blob])
     with pytest.raises(FailedPrecondition, match="4 B of the data of job order"):
         world.replicator.check_stored(job, [kept.blob, key_of(b"gone").blob])
+    monkeypatch.setattr(JobSpec, "durable", True)
+    with pytest.raises(FailedPrecondition, match=r"--from STEP.* would repeat all its finished steps"):
+        world.replicator.check_stored(job, [key_of(b"gone").blob])
 
 
 async def test_a_write_with_a_wrong_size_leaves_the_real_blob_alone(tmp_path: Path):

@@ -48,9 +48,9 @@ async def find_references(replica: Replica, archive: Archive) -> References:
         for key, use in blobs.items():
             found.add(key, use, ended_at_ms)
 
-    ended_after_ms = 0
+    now_ms, ended_after_ms = replica.proposer.wall_ms(), 0
     if replica.clocks.is_trusted():  # no data expires while the other masters disagree with this master's clock
-        ended_after_ms = replica.proposer.wall_ms() - replica.config.data.keep.ms
+        ended_after_ms = now_ms - replica.config.data.keep.ms
     try:
         archived = await archive.blobs(ended_after_ms)
     except Unavailable as error:
@@ -66,4 +66,8 @@ async def find_references(replica: Replica, archive: Archive) -> References:
             found.add(key, Use.RESULT if is_recent else Use.RETRY, ended_at_ms)
         elif ended_at_ms > ended_after_ms:
             found.add(key, use, ended_at_ms)
+        elif use == Use.RETRY:
+            # The job can still be retried, but its old data must not fill a disk that new work needs, so the data is
+            # spare. The later time makes the quota evict the data of all succeeded jobs first.
+            found.add(key, Use.SPARE, now_ms + ended_at_ms)
     return found

@@ -301,10 +301,16 @@ class BlobReplicator:
             else:
                 gone.append(key)
         if gone and self.knows_holders:
+            remedy = "submit the job again"
+            if job.spec.durable:
+                remedy = (
+                    "if they are values of steps, compute them again with `tiflow job retry ID --from STEP`; "
+                    "submitting the workflow again would repeat all its finished steps"
+                )
             raise FailedPrecondition(
                 f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no "
                 "longer in the cluster: they were removed for room or after data.keep, or their machines are down; "
-                "submit the job again"
+                f"{remedy}"
             )
 
     def end_leases(self, project: str) -> None:

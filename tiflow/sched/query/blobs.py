@@ -15,7 +15,7 @@ class Use(IntEnum):
     """Why a blob is kept. If a blob has several uses, the highest counts. The numbers are stored in the archive."""
 
     NONE = 0
-    SPARE = 1  #: succeeded work used the blob, and might be cloned or recomputed
+    SPARE = 1  #: succeeded work used the blob, and might be cloned or recomputed; or a job failed long ago
     RETRY = 2  #: a failed or canceled job needs the blob if it is retried, or the blob is an old result
     RESULT = 3  #: the blob is a durable result of a job that has ended, or the exception of a workflow
     ACTIVE = 4  #: an unfinished job, a schedule or a version of an app needs the blob
