@@ -19,6 +19,9 @@ from hashlib import sha256
 
 from msgspec import Raw, msgpack
 
+from tiflow.base.values import show
+from tiflow.errors import FailedPrecondition
+
 KEY_CHARS = 32
 #: Reached in the year 2246. It leaves room for 2^48 placements below 2^53, up to which JavaScript counts exactly.
 FIRST_FENCE_MAX = (1 << 53) - (1 << 48)
@@ -38,3 +41,10 @@ def item_key(item: bytes | Raw) -> str:
 def first_fence(wall_ms: int) -> int:
     """Return a number above all fencing tokens that any cluster has issued before this time."""
     return min(wall_ms * FENCES_PER_MS, FIRST_FENCE_MAX)
+
+
+def holder_is_stopping(job_id: str, unique: str) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"job {job_id} has the same key (unique = {show(unique)}) and is being stopped, so nothing was started; "
+        "wait for that job to end, then try again"
+    )

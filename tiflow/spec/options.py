@@ -167,8 +167,8 @@ class Options(TypedDict, total=False):
     #: The id of the job, which must be unique in its project. By default, an id is generated.
     id: str | None
     #: A key that prevents duplicate jobs in a project. While a job with this key is unfinished, `start` returns that
-    #: job instead of starting another one, even if the function, the arguments or the other options differ. By
-    #: default, a job has no key.
+    #: job instead of starting another one, even if the function, the arguments or the other options differ. If
+    #: that job is being stopped, `start` raises `FailedPrecondition`. By default, a job has no key.
     unique: str | None
     #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
     #: string, and must include a time zone. By default, the job starts as soon as possible.

@@ -16,6 +16,7 @@ from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.workflows import Arguments
 from tiflow.rpc import api
+from tiflow.spec.keys import holder_is_stopping
 from tiflow.spec.model import JobSpec, Python
 from tiflow.spec.steps import Outcome
 from tiflow.testing.eager_calls import EagerCall
@@ -168,6 +169,8 @@ class EagerMasters:
         if spec.unique:
             for known in list(self.jobs.values()):
                 if known.spec.unique == spec.unique and known.ended_at_ms is None:
+                    if known.state == "canceling":
+                        raise holder_is_stopping(known.spec.id, spec.unique)
                     return known
         if self._began_now and spec.start_at_ms <= _now_ms():  # the caller may have read the real clock
             self.now_ms = max(self.now_ms, spec.start_at_ms)

@@ -16,6 +16,7 @@ from typing import Any, Never, Protocol
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.errors import FailedPrecondition
 from tiflow.python.encoding import call_parts
 from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.raised import CallFailed
@@ -251,7 +252,10 @@ class EagerWorkflow:
     def _answer(self, request: StepRequest) -> StepReply:
         child_id = ""
         if request.child is not None:
-            child = self._start(request.child)
+            try:
+                child = self._start(request.child)
+            except FailedPrecondition as error:
+                return StepReply(error=str(error))
             if child is None:
                 return StepReply(error=f"job {request.child.id} exists already", is_taken=True)
             child_id = child.spec.id

@@ -122,6 +122,28 @@ def test_a_delayed_job_waits_until_the_test_skips_time(tiflow_eager):
     assert later.start(3).result() == 3
 
 
+def test_a_start_does_not_join_a_workflow_that_is_cleaning_up(tiflow_eager):
+    @tiflow.workflow
+    def sync():
+        try:
+            tiflow.sleep("1d")
+        except tiflow.Canceled:
+            tiflow.sleep(1)
+
+    @tiflow.workflow
+    def starter():
+        sync.options(unique="key").start()
+
+    old = sync.options(unique="key").start()
+    old.cancel()
+    with pytest.raises(FailedPrecondition, match=f"job {old.id} has the same key"):
+        sync.options(unique="key").start()
+    with pytest.raises(tiflow.errors.TaskFailed, match=f"job {old.id} has the same key"):
+        starter.start().result()
+    tiflow_eager.skip_time("1s")
+    assert sync.options(unique="key").start() != old
+
+
 def test_workflows_have_steps_children_signals_and_timeouts(tiflow_eager):
     job = order.start(100_000)
     assert job.info().state == "running"

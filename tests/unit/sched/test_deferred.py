@@ -20,6 +20,7 @@ from tiflow.sched.state.commands import (
     CancelJob,
     CancelTasks,
     DeleteJob,
+    ExpireJob,
     PauseJob,
     Place,
     PlaceTasks,
@@ -40,7 +41,7 @@ from tiflow.sched.state.quota import Level, shortage
 from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate, limit_id
 from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec
-from tiflow.spec.steps import SIGNAL, Need, StepSpec
+from tiflow.spec.steps import SIGNAL, START, Need, StepSpec
 
 CALL = GroupSpec("g", Command(("true",)), retry=POLICY)
 MAIL = LimitUse(LimitSpec("mail", 1))
@@ -120,6 +121,37 @@ def test_a_repeated_submission_that_has_joined_a_job_never_runs(cluster):
     assert start(cluster, "b", token="of another process", unique="k").joined_id == "a"
     assert start(cluster, "c", unique="k").id == "c"
     assert run(cluster) == ["c"]
+
+
+@pytest.mark.parametrize("is_canceled", [True, False])
+def test_a_submission_does_not_join_a_job_that_is_being_stopped(cluster, is_canceled):
+    cluster.register()
+    old = start(cluster, "old", unique="k", job_timeout_ms=5)
+    (placement,) = cluster.schedule()
+    start(cluster, "joined", unique="k")
+    cluster.now_ms += 10
+    cluster.apply(CancelJob("old") if is_canceled else ExpireJob(old.uid))
+
+    with pytest.raises(FailedPrecondition, match=r"job old has the same key .* wait for that job to end"):
+        start(cluster, "new", unique="k")
+
+    assert start(cluster, "old", unique="k").uid == start(cluster, "joined", unique="k").uid == old.uid
+    cluster.event(placement, "canceled")
+    start(cluster, "new", unique="k")
+    assert run(cluster) == ["new"]
+
+
+def test_a_workflow_does_not_join_a_job_that_is_being_stopped(cluster):
+    cluster.register(slots=2)
+    deploy(cluster, "a", durable=True)
+    cluster.apply(submission(cluster, "workflow"))
+    start(cluster, "old", unique="k")
+    placements = {one.job_id: one.id for one in cluster.schedule()}
+    cluster.apply(CancelJob("old"))
+    child = replace(cluster.state.jobs["workflow"].spec, id="new", unique="k")
+
+    with pytest.raises(FailedPrecondition, match="job old has the same key"):
+        cluster.apply(RecordSteps(placements["workflow"], begin=(StepSpec(1, START, "g"),), child=child))
 
 
 def test_a_backup_without_their_data_names_all_deferred_jobs(cluster):

@@ -41,7 +41,7 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.keys import derive_key
+from tiflow.spec.keys import derive_key, holder_is_stopping
 from tiflow.spec.model import JobSpec, KeptResult, Millis
 from tiflow.spec.steps import FUTURE_CANCELED
 
@@ -93,11 +93,20 @@ def _join(draft: Draft, spec: JobSpec, token: str) -> Submission | None:
     is_taken = spec.id in state.jobs or spec.id in state.archived_jobs.uids
     if holder is None or (is_taken and holder.id != spec.id):
         return None
+    if holder.id != spec.id:
+        check_may_join(holder)
     client, number = parse_token(token, spec.id)
     joined = draft.submissions[client] = Submission(client, number, spec.id, holder.uid, state.now_ms, holder.id)
     if holder.id != spec.id:
         draft.joins[spec.id] = joined
     return joined
+
+
+def check_may_join(holder: Job) -> None:
+    """Raise FailedPrecondition if the job that holds a `unique` key is being stopped. Joining it would lose the new
+    work, and a second job would overlap with it."""
+    if holder.cancel_requested or holder.cancel_order or holder.failure:
+        raise holder_is_stopping(holder.id, holder.spec.unique)
 
 
 def id_is_taken(job_id: str) -> AlreadyExists:

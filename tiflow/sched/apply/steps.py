@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.sched.apply.calls import bound
-from tiflow.sched.apply.jobs import cancel, close_job, find_job, holder_of_key, resume_job, start_job
+from tiflow.sched.apply.jobs import cancel, check_may_join, close_job, find_job, holder_of_key, resume_job, start_job
 from tiflow.sched.apply.limits import check_not_held, held_by_workflow
 from tiflow.sched.apply.pools import drop_groups, insert_group, revoke
 from tiflow.sched.apply.step_retry import cleanup_step, continue_with_children, requeue_signals
@@ -149,6 +149,8 @@ def _start_detached(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, sp
     job = state.jobs.get(spec.id)
     if job is None or job.key != key:
         job = holder_of_key(state, spec)
+        if job is not None:
+            check_may_join(job)
     if job is None:
         spec = bound(state, spec)
         job = start_job(draft, spec, spec_bytes, f"{parent.uid}/{state.revision}", state.now_ms, key, Level.ADDED)
