@@ -23,13 +23,27 @@ def http(cluster: Cluster) -> Http:
     return Http.of(cluster, min(set(cluster.masters) - {cluster.wait_leader()}))
 
 
-def test_an_idempotency_key_returns_the_same_job_whatever_the_body_is(http: Http):
-    bodies = WAITS, WAITS | {"argv": ["false"]}, {"function": "math:sqrt", "selectors": ["nowhere"]}
-    jobs = [http("POST", "jobs", body, idempotency_key="any-body") for body in bodies]
-    for id in {job["id"] for job in jobs}:
+@pytest.mark.parametrize("first", [WAITS, WAITS | {"id": "keyed"}], ids=["generated", "explicit"])
+def test_an_idempotency_key_starts_one_job_and_refuses_other_bodies(http: Http, first: dict[str, Any]):
+    key = f"key of {first.get('id')}"
+    job = http("POST", "jobs", first, idempotency_key=key)
+    bodies = WAITS, WAITS | {"id": "keyed"}, first | {"argv": ["false"]}, {"function": "math:sqrt"}
+    answers = [http.send("POST", "jobs", body, idempotency_key=key) for body in bodies if body != first]
+    again = http("POST", "jobs", dict(reversed(first.items())), idempotency_key=key)
+    http("POST", f"jobs/{job['id']}/cancel")
+
+    assert again["uid"] == job["uid"]
+    assert [status for status, _ in answers] == [409] * 3
+    assert all(f"{job['id']} with a different request" in error["message"] for _, error in answers)
+
+
+def test_an_idempotency_key_makes_only_one_clone(http: Http):
+    path = f"jobs/{http('POST', 'jobs', WAITS | {'id': 'original'})['id']}/clone"
+    statuses = [http.send("POST", path, {"new_id": id}, idempotency_key="k")[0] for id in ("copy", "copy", "other")]
+    for id in ("original", "copy"):
         http("POST", f"jobs/{id}/cancel")
 
-    assert len({job["uid"] for job in jobs}) == 1
+    assert statuses == [200, 200, 409]
 
 
 def test_a_job_is_submitted_read_retried_and_deleted(http: Http):

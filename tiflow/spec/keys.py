@@ -48,3 +48,10 @@ def holder_is_stopping(job_id: str, unique: str) -> FailedPrecondition:
         f"job {job_id} has the same key (unique = {show(unique)}) and is being stopped, so nothing was started; "
         "wait for that job to end, then try again"
     )
+
+
+def key_was_reused(job_id: str) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"this idempotency key was already used for job {job_id} with a different request, so nothing was started; "
+        "repeat that request unchanged, or use a new key for new work"
+    )

@@ -32,7 +32,8 @@ _PROOFS = {
 _KEY = {
     "name": "Idempotency-Key",
     "in": "header",
-    "description": "Any unique text. A repeated request with the same key has no further effect.",
+    "description": "Any unique text. A repeated request with the same key has no further effect. A request that "
+    "starts a job is refused if its key was used with a different body.",
     "schema": {"type": "string"},
 }
 _CONSISTENCY = {

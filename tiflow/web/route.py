@@ -146,6 +146,13 @@ class Call(Struct):
         owner = () if who.kind == UNVERIFIED else (who.name, who.projects)  # an unverified name is only an address
         return _digest([self.url_path, self.key, *owner]) if self.key else uuid4().hex
 
+    def submission_token(self, content: object) -> str:
+        """Return the token for starting a job. It ties the idempotency key to `content`, which must be what the
+        caller sent, without defaults that a deploy could change. See `sched.apply.submissions`."""
+        if not self.key:
+            return self.token()
+        return f"{self.token()}={int(_digest(content)[:12], 16)}"
+
     def page_token(self, position: object) -> str:
         return urlsafe_b64encode(json.encode([self._filters(), position])).decode().rstrip("=")
 
@@ -353,4 +360,4 @@ def _lists(kind: type[Struct]) -> set[str]:
 
 
 def _digest(value: object) -> str:
-    return hashlib.sha256(json.encode(value)).hexdigest()[:32]
+    return hashlib.sha256(json.encode(value, order="deterministic")).hexdigest()[:32]

@@ -71,6 +71,8 @@ def direct(
 
     async def handler(call: Call) -> Any:
         drawn = {"token": call.token(), "token_at_ms": SystemClock().now_ms()}
+        if "token_at_ms" in own:  # the request starts a job
+            drawn["token"] = call.submission_token(call.body)
         request = kind(**call.path, **asdict(call.query), **asdict(call.body), **{name: drawn[name] for name in own})
         return view(await call.ask(request))
 

@@ -15,6 +15,7 @@ from tiflow.python import texts
 from tiflow.python.encoding import json_item
 from tiflow.rpc import api
 from tiflow.sched.apply.apps import find_app
+from tiflow.sched.apply.submissions import repeated
 from tiflow.sched.state.tables import Tables
 from tiflow.security.principal import Caller
 from tiflow.spec import names
@@ -42,6 +43,10 @@ class CallService:
             earlier = state.jobs.get(request.new_id)
             if earlier is not None and earlier.token == request.token:
                 return job_info(state, earlier)
+            token_at_ms = self._context.proposer.log_time_ms(request.token_at_ms)
+            archived = repeated(state, request.new_id, request.token, token_at_ms, any_id=False)
+            if archived is not None:
+                return await self._jobs.submitted_info(archived)
             spec = await _spec_of(state, request)
         try:
             submission = api.SubmitJob(spec, request.token, request.token_at_ms, request.waiter)

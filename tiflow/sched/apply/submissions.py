@@ -4,6 +4,9 @@ A token consists of a client id and a sequence number. Each client submits one j
 submission can be repeated, and only that submission is stored. A token of any other form counts as a client with a
 single submission.
 
+The token of a request with an idempotency key has the key in place of the client, and a digest of the request in
+place of the number. Such a client also has a single submission, so another number means that the key was reused.
+
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), section 6.3.
 """
 
@@ -13,9 +16,11 @@ from tiflow.errors import FailedPrecondition
 from tiflow.sched.state.model import Submission
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
+from tiflow.spec.keys import key_was_reused
 from tiflow.spec.model import Millis
 
-_NUMBERED = re.compile(r"([0-9a-f]{32})#([0-9]{1,15})")  #: see `ids.submission_token`
+#: see `ids.submission_token` for "#", and `web.route.Call.submission_token` for "="
+_NUMBERED = re.compile(r"([0-9a-f]{32})[#=]([0-9]{1,15})")
 
 
 def parse_token(token: str, job_id: str) -> tuple[str, int]:
@@ -31,12 +36,15 @@ def repeated(state: Tables, job_id: str, token: str, token_at_ms: Millis, *, any
     leader chooses the job id, which may then differ between repeats.
 
     Raises:
-        FailedPrecondition: There may have been an earlier submission, but the state no longer remembers it.
+        FailedPrecondition: There may have been an earlier submission, but the state no longer remembers it; or
+            the idempotency key belongs to a different request.
     """
     client, number = parse_token(token, job_id)
     known = state.submissions.get(client)
     if known is not None and known.number == number and (any_id or known.id == job_id):
         return known
+    if known is not None and known.number != number and "=" in token:
+        raise key_was_reused(known.joined_id or known.id)
     if known is not None and number < known.number:
         raise FailedPrecondition(f"job {job_id}: the request is outdated; its client has submitted a newer job since")
     is_next = known is not None and number > known.number

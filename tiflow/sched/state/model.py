@@ -884,7 +884,7 @@ class Submission(Record, frozen=True):
     """The newest submission of a client, see `tiflow.sched.apply.submissions`."""
 
     client: str
-    number: int
+    number: int  #: with an idempotency key: the digest of the request
     id: str  #: `id` and `uid` identify the job
     uid: int
     at_ms: Millis  #: log time

@@ -15,7 +15,7 @@ from tiflow.views.records import JobInfo
 from tiflow.web.engine import Job, job_view
 from tiflow.web.handlers import jobs
 from tiflow.web.handlers.results import single_result
-from tiflow.web.route import Call, Parameters
+from tiflow.web.route import Call, Parameters, json_object
 
 ELECTION_S = 5.0  #: how long a start waits for a leader
 READ_S_MAX = 4.0  #: time to read the result after the wait
@@ -63,7 +63,8 @@ async def start_call(call: Call, function: str, arguments: Arguments, options: d
     id, project = _take_name(options, "id"), _take_name(options, "project")
     if project and names.project_in(function, project) != project:
         raise InvalidArgument(f"project = {project!r}: differs from the project of {function[:200]}; remove it")
-    text = api.JsonArguments(b"[%b,%b]" % (bytes(arguments.args), bytes(arguments.kwargs)))
+    given = bytes(arguments.args), bytes(arguments.kwargs)
+    text = api.JsonArguments(b"[%b,%b]" % given)
 
     def request(new_id: str, token: str, now_ms: int) -> api.StartCall:
         return api.StartCall(
@@ -76,7 +77,10 @@ async def start_call(call: Call, function: str, arguments: Arguments, options: d
             is_id_generated=not (id or call.key),
         )
 
-    return await jobs.start(call, id, request, names.function_name(function), election_s=ELECTION_S)
+    content: list[object] = [id, options]
+    if call.key:  # parsed, so that spaces and the order of keys may differ in a repeat
+        content.append(json_object(b'{"args":%b,"kwargs":%b}' % given, "arguments"))
+    return await jobs.start(call, id, request, names.function_name(function), content, election_s=ELECTION_S)
 
 
 def _take_name(options: dict[str, Any], key: str) -> str:

@@ -24,6 +24,7 @@ from tiflow.errors import (
 from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job, with_dashes
+from tiflow.spec.keys import key_was_reused
 from tiflow.spec.model import JobSpec
 from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
@@ -180,8 +181,8 @@ async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bo
         return api.SubmitJob(replace(spec, id=id), token, now_ms)
 
     if call.key:  # a repeated key must lead to the same id, whatever the body is
-        return await start(call, spec.id, request, "")
-    return await start(call, spec.id, request, name_of_job(spec))
+        return await start(call, spec.id, request, "", tree)
+    return await start(call, spec.id, request, name_of_job(spec), tree)
 
 
 async def start(
@@ -189,21 +190,28 @@ async def start(
     id: str,
     request: Callable[[str, str, int], api.Request[JobInfo]],
     name: str,
+    content: object,
     *,
     election_s: float = 0.0,
 ) -> JobInfo:
     """Start a job. `request` builds the request from the job id, a token and the time.
 
     If `id` is empty, the job id begins with `name`, and the rest is derived from the idempotency key or generated.
-    While there is no leader, the request is retried for up to `election_s`.
+    The key is refused if it was used with another `content`. While there is no leader, the request is retried for
+    up to `election_s`.
     """
-    token, now_ms = call.token(), SystemClock().now_ms()
+    token, now_ms = call.submission_token(content), SystemClock().now_ms()
     while not (id or call.key):
         with suppress(AlreadyExists):  # see `new_id`
             generated = new_id(id_prefix(name), SystemRandom(), now_ms)
             return await _submit(call, generated, request(generated, token, now_ms), election_s)
-    id = id or f"{id_prefix(name)}-{token[:20]}"
-    return await _submit(call, id, request(id, token, now_ms), election_s)
+    if id:
+        return await _submit(call, id, request(id, token, now_ms), election_s)
+    id = f"{id_prefix(name)}-{token[:20]}"
+    try:
+        return await _submit(call, id, request(id, token, now_ms), election_s)
+    except AlreadyExists:  # the state has forgotten the key, but its job still exists
+        raise key_was_reused(id) from None
 
 
 async def _submit(call: Call, id: str, request: api.Request[JobInfo], election_s: float) -> JobInfo:
