@@ -291,14 +291,21 @@ async def get_job(call: Call) -> Job:
 
 
 async def wait_for_end(call: Call, id: str, uid: int, wait_ms: int) -> None:
-    """Wait until the job has ended, for at most `wait_ms`."""
+    """Wait until the job has ended, for at most `wait_ms`. If the leader changes, continue with the new leader."""
     if not wait_ms:
         return
     with suppress(TimeoutError):
-        without_rows = call.master.stream(api.WatchJob(id, uid, NO_ROWS), call.by)
-        async with asyncio.timeout(wait_ms / 1_000), aclosing(without_rows) as updates:
-            async for _ in updates:
-                pass
+        async with asyncio.timeout(wait_ms / 1_000):
+            while True:
+                try:
+                    async with aclosing(call.master.stream(api.WatchJob(id, uid, NO_ROWS), call.by)) as updates:
+                        async for update in updates:
+                            uid = update.job.uid
+                    return
+                except Throttled:
+                    raise
+                except Unavailable:
+                    await asyncio.sleep(ELECTION_POLL_S)
 
 
 async def list_tasks(call: Call) -> Tasks:
