@@ -59,10 +59,10 @@ class LimitUse(Record, frozen=True):
     keys: tuple[str, ...] = ()
 
     def key_of(self, index: int) -> str:
-        """Return the key of a task; "" if the limit has no keys."""
-        if len(self.keys) > 1:
-            return self.keys[index]
-        return self.keys[0] if self.keys else ""
+        """Return the key of a task; "" if the limit has no keys. Every index has a key, even in an invalid spec."""
+        if not self.keys:
+            return ""
+        return self.keys[index % len(self.keys)]
 
 
 def limit_id(project: str, name: str) -> str:
@@ -110,10 +110,11 @@ def check_uses(uses: tuple[LimitUse, ...], count: int, at: str = "") -> None:
         if use.limit.key and len(use.keys) not in (1, count):
             reason = f"needs one key, or a key for each of the {count} tasks, but has {len(use.keys)}"
             raise InvalidField(f"{at}limit", reason, name)
-        _check_keys(use.keys, f"{at}limit.key")
+        check_keys(use.keys, f"{at}limit.key")
 
 
-def _check_keys(keys: tuple[str, ...], field: str) -> None:
+def check_keys(keys: tuple[str, ...], field: str) -> None:
+    """Raise InvalidField unless each key is valid."""
     for key in keys:
         if type(key) is not str or len(key) > KEY_CHARS_MAX or not key.isprintable():
             raise InvalidField(field, f"must be a string of at most {KEY_CHARS_MAX} printable characters", key)

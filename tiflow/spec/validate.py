@@ -17,7 +17,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
 from tiflow.spec.gangs import check_gang
 from tiflow.spec.images import check_image
-from tiflow.spec.limits import check_uses
+from tiflow.spec.limits import check_keys, check_uses
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
@@ -32,6 +32,7 @@ from tiflow.spec.model import (
     STDLIB,
     TASK_FILES_MAX,
     TASKS_PER_JOB_MAX,
+    Call,
     Command,
     Files,
     Framework,
@@ -105,14 +106,7 @@ def _check_one(spec: JobSpec) -> None:
                 f"{places[group.name]}name", "is not unique; each group needs its own name", group.name
             )
     if spec.call is not None:
-        check_fields(spec.call)
-        for path in spec.call.explicit:
-            if not _is_callers_field(path):
-                raise InvalidField("explicit", "is not a field that the caller of a function can set", path)
-        if any(len(keys) not in (0, 1, *(group.count for group in spec.groups)) for keys in spec.call.keys):
-            raise InvalidField("keys", "each argument must have no key, one key, or a key for each task")
-        if spec.call.overrides is not None:
-            check_group(replace(spec.call.overrides, limits=()))  # they get their keys from the arguments
+        _check_call(spec, spec.call)
     if spec.delay_ms and spec.start_at_ms:
         raise InvalidField("delay", "must be either a duration or a time")
     if spec.framework or spec.is_pool or spec.client_ttl_ms:
@@ -128,8 +122,36 @@ def _check_one(spec: JobSpec) -> None:
         raise InvalidField("max_failures", reason, 1)
 
 
+def _check_call(spec: JobSpec, call: Call) -> None:
+    """Check all that `calls.bind` copies into the group of the job, which can happen after any later deploy."""
+    check_fields(call)
+    if len(spec.groups) != 1:
+        raise InvalidField("groups", f"a call by name must have a single group, got {len(spec.groups)}")
+    (group,) = spec.groups
+    for path in call.explicit:
+        if not _is_callers_field(path):
+            raise InvalidField("explicit", "is not a field that the caller of a function can set", path)
+    for keys in call.keys:
+        if len(keys) not in (0, 1, group.count):
+            raise InvalidField("keys", "each argument must have no key, one key, or a key for each task")
+        check_keys(keys, "keys")
+    if call.overrides is None:
+        return
+    for use in call.overrides.limits:
+        if use.keys:
+            raise InvalidField("limit", "gets its keys from the arguments of the call; remove them", use.limit.name)
+    check_group(with_any_keys(replace(call.overrides, name=group.name, work=group.work)))
+    check_regex_count((call.overrides,))
+
+
+def with_any_keys(group: GroupSpec) -> GroupSpec:
+    """Return a group with placeholder keys for its limits. The real keys depend on the arguments of each call."""
+    uses = (replace(use, keys=use.keys or ("key",)) if use.limit.key else use for use in group.limits)
+    return replace(group, limits=tuple(uses))
+
+
 def _is_callers_field(path: str) -> bool:
-    """Whether `calls.bind` may copy this field. The resulting job is not validated again."""
+    """Whether `calls.bind` may copy this field."""
     field, _, part = path.partition(".")
     if field == "retry":
         return part in RetryPolicy.__struct_fields__

@@ -6,11 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.auth.redaction import shown_spec
 from tiflow.master.leader.dispatch import assignment
 from tiflow.python.signatures import parameters_of
 from tiflow.sched.apply.calls import REBIND_JOBS_MAX, due_rebinds
+from tiflow.sched.plan.limit_queues import key_runs
 from tiflow.sched.state.commands import CancelJob, DeployApp, RetryTasks, SubmitJob
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Principal
@@ -19,7 +20,7 @@ from tiflow.spec.deployed.apps import AppFunction, AppVersion
 from tiflow.spec.deployed.call_options import with_caller_options
 from tiflow.spec.deployed.calls import called_group, version_of
 from tiflow.spec.limits import LimitSpec, LimitUse
-from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Call, Command, GroupSpec, JobSpec, Python, RetryPolicy, Selector
 from tiflow.spec.validate import check_job
 
 
@@ -155,3 +156,62 @@ def test_a_caller_can_override_only_options(path: str):
     spec = submission(cluster, "forged", timeout=1).spec
     with pytest.raises(InvalidArgument, match="explicit"):
         check_job(replace(spec, call=replace(spec.call, explicit=(path,))))
+
+
+def forged(cluster: Cluster, path: str, **fields: Any) -> SubmitJob:
+    """Return a call with five tasks, whose options appear only in `Call.overrides`."""
+    command = submission(cluster, "forged", 5)
+    overrides = replace(GroupSpec("overrides", Python("m:f")), **fields)
+    call = replace(command.spec.call, explicit=(path,), overrides=overrides)
+    return replace(command, spec=replace(command.spec, call=call))
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "error"),
+    [
+        ("limits", {"limits": (LimitUse(LimitSpec("l", 1), ("a", "b")),)}, "gets its keys from the arguments"),
+        ("limits", {"limits": (LimitUse(LimitSpec("l", -1)),)}, "concurrency"),
+        ("limits", {"limits": (LimitUse(LimitSpec("job:other/main", 1)),)}, "is reserved"),
+        ("retry.retry_on", {"work": Command(("true",)), "retry": RetryPolicy(retry_on=(1,))}, "exception type"),
+        ("selectors", {"selectors": tuple(Selector("a", "regex", (str(one),)) for one in range(17))}, "regexes"),
+    ],
+)
+def test_overrides_follow_the_rules_of_a_group(path: str, fields: dict[str, Any], error: str):
+    cluster = Cluster()
+    deploy(cluster, "a")
+    with pytest.raises(InvalidArgument, match=error):
+        check_job(forged(cluster, path, **fields).spec)
+
+
+def test_the_keys_of_a_call_must_fit_its_only_group():
+    cluster = Cluster()
+    deploy(cluster, "a")
+    spec = submission(cluster, "forged", 5).spec
+    groups = (*spec.groups, GroupSpec("other", Python("m:f"), 2))
+    with pytest.raises(InvalidArgument, match="single group"):
+        check_job(replace(spec, groups=groups, call=Call(1, keys=(("a", "b"),))))
+    with pytest.raises(InvalidArgument, match="printable"):
+        check_job(replace(spec, call=Call(1, keys=(("a" * 65,),))))
+
+
+def test_overrides_are_checked_together_with_the_function_and_the_state():
+    cluster = Cluster()
+    deploy(cluster, "a", directory="/data")
+    with pytest.raises(InvalidArgument, match="cwd cannot be set"):
+        cluster.apply(forged(cluster, "outputs", outputs=("*.csv",)))
+    with pytest.raises(PermissionDenied, match="belongs to project other"):
+        cluster.apply(forged(cluster, "secrets.A", secrets={"A": "other/a"}))
+    with pytest.raises(NotFound, match="limit unknown"):
+        cluster.apply(forged(cluster, "limits", limits=(LimitUse(LimitSpec("unknown")),)))
+
+
+def test_a_caller_cannot_repeat_the_limit_of_the_function():
+    cluster, own = Cluster(), LimitUse(LimitSpec("shop/send", 1))
+    deploy(cluster, "a", limits=(own,))
+    job = cluster.apply(forged(cluster, "limits", limits=(LimitUse(LimitSpec("shop/send", 9)),)))
+    assert job.spec.groups[0].limits == (own,)
+
+
+def test_the_planner_advances_even_if_a_group_has_too_few_keys():
+    group = GroupSpec("main", Python("m:f"), 5, limits=(LimitUse(LimitSpec("l", 1), ("a", "b")),))
+    assert sum(count for _, count in key_runs(group, 2, 5)) == 3

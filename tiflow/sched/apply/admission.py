@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import Rejected
 from tiflow.sched.apply.access import secrets_of
+from tiflow.sched.apply.calls import bound
 from tiflow.sched.apply.schedules import spec_of_run
 from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
@@ -92,6 +93,7 @@ from tiflow.spec.validate import (
     check_resources,
     check_size,
     check_starts_at_once,
+    with_any_keys,
 )
 
 #: The bounds of this release. The leader writes them into the state if the stored bounds differ.
@@ -188,6 +190,10 @@ def _submit_job(state: Tables, command: SubmitJob) -> SubmitJob:
     check_fields(command)
     size = _check_new(command.spec)
     _check_secrets(state, command.spec)
+    if command.spec.call is not None and command.spec.call.overrides is not None:
+        (group,) = bound(state, command.spec).groups  # the caller's options may conflict with those of the function
+        check_group(group)
+        secrets_of(state, command.spec.project, command.spec.call.overrides.secrets.values())
     return replace(command, spec_bytes=size)
 
 
@@ -381,13 +387,7 @@ def _check_app_function(state: Tables, command: DeployApp, name: str) -> JobSpec
 
 
 def _with_any_keys(spec: JobSpec) -> JobSpec:
-    """Return the job of a deployed function with placeholder keys for its limits. The real keys depend on the
-    arguments of each call."""
-    groups = []
-    for group in spec.groups:
-        uses = (replace(use, keys=use.keys or ("key",)) if use.limit.key else use for use in group.limits)
-        groups.append(replace(group, limits=tuple(uses)))
-    return replace(spec, groups=tuple(groups))
+    return replace(spec, groups=tuple(map(with_any_keys, spec.groups)))
 
 
 def _trigger_schedule(state: Tables, command: TriggerSchedule) -> TriggerSchedule:

@@ -137,7 +137,6 @@ def start_job(
             f"job {spec.id}: its token is older than {hours} h; check that the clocks of client and masters agree"
         )
     check_job_fits(state, spec, JOB_BYTES + GROUP_BYTES * len(spec.groups) + spec_bytes, level)
-    check_limits(state, spec.id, spec.project, all_groups(spec))
     uid = state.revision
     job = Job(
         spec.id,
@@ -151,6 +150,7 @@ def start_job(
     )
     if level is Level.SUBMITTED:  # a child uses the version of its parent
         job = with_spec(job, bound(state, spec))
+    check_limits(state, spec.id, spec.project, all_groups(job.spec))
     job = with_delay(job, state)
     add_job(draft, job)
     return job

@@ -461,12 +461,13 @@ def _due_key_runs(state: State, group: Group, now_ms: Millis) -> Iterator[tuple[
 
 def key_runs(spec: GroupSpec, start: int, stop: int) -> Iterator[tuple[_Keys, int]]:
     """Yield the keys of the tasks from `start` on, each with the number of tasks in a row that have them. If the
-    tasks have keys of their own, only the first SLICE_TASKS are read."""
-    keyed = [use.keys for use in spec.limits if use.keys]
-    if all(len(keys) == 1 for keys in keyed):
-        yield tuple([keys[0] for keys in keyed]), stop - start
+    tasks have keys of their own, only the first SLICE_TASKS are read. The first task is always included, so the
+    loops of the callers always advance."""
+    keyed = [use for use in spec.limits if use.keys]
+    if all(len(use.keys) == 1 for use in keyed):
+        yield tuple([use.keys[0] for use in keyed]), stop - start
         return
     stop = min(stop, start + SLICE_TASKS)
-    columns = [keys[start:stop] if len(keys) > 1 else keys * (stop - start) for keys in keyed]
+    columns = [map(use.key_of, range(start, stop)) for use in keyed]
     for keys, tasks in groupby(zip(*columns, strict=True)):
         yield keys, len(list(tasks))

@@ -144,9 +144,9 @@ def called_group(function: AppFunction, own: GroupSpec, call: Call) -> GroupSpec
             group = _with_override(group, call.overrides, path)
     if "limits" in call.explicit:  # the option `limit` does not replace the option `concurrency`
         own_names = (function.target, name_and_version(function.job)[0])
-        group = replace(
-            group, limits=(*group.limits, *(use for use in declared.limits if use.limit.name in own_names))
-        )
+        uses = (*group.limits, *(use for use in declared.limits if use.limit.name in own_names))
+        by_name = {use.limit.name: use for use in uses}  # a task must not acquire a limit twice
+        group = replace(group, limits=tuple(by_name.values()))
     if group.limits:
         group = replace(group, limits=tuple(_with_keys(use, function, own, call) for use in group.limits))
     if group.gang:
