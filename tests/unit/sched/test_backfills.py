@@ -2,6 +2,7 @@
 
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -13,6 +14,7 @@ from tests.unit.sched.test_schedules import MINUTE_MS, SPEC, finish, put
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.api.schedules import backfill_times
 from tiflow.master.leader.schedules import due_backfills, due_fires
+from tiflow.master.views.problems import under_its_cause
 from tiflow.rpc import api
 from tiflow.sched.apply import schedules
 from tiflow.sched.apply.schedules import active_runs, state_at, time_of
@@ -21,12 +23,16 @@ from tiflow.sched.state.commands import (
     CancelJob,
     DeleteSchedule,
     RetryTasks,
+    SetProject,
     StartBackfill,
     StopBackfill,
+    SubmitJob,
     TriggerSchedule,
 )
 from tiflow.sched.state.model import Job, Schedule
 from tiflow.spec.cron import iso_local, parse_period, schedule_of
+from tiflow.spec.model import ScheduledTime
+from tiflow.views.overview import Problem
 
 NOW_MS, _ = parse_period("2030-01-01", "UTC")
 
@@ -308,3 +314,23 @@ def test_a_run_that_blocks_the_backfill_of_a_paused_schedule_becomes_stuck():
     assert f"{run.id} has not ended" in schedules.problem_of(cluster.state, cluster.own, later_ms)
     finish(cluster, run)
     assert not schedules.problem_of(cluster.state, cluster.own, later_ms)
+
+
+def test_a_job_of_another_project_cannot_pose_as_a_run():
+    cluster = Scheduled()
+    cluster.apply(SetProject("s-eng"))
+    before = cluster.own
+    group = replace(SPEC.groups[0], scheduled=ScheduledTime("2030", "UTC", "s-eng:x", 1, NOW_MS))
+    job = cluster.apply(SubmitJob(replace(SPEC, id="s-eng:x", project="s-eng", groups=(group,)), "t", NOW_MS))
+
+    cluster.apply(CancelJob(job.id))
+    cluster.apply(RetryTasks(job.id, "retry", job.uid))
+
+    assert cluster.own == before
+
+
+@pytest.mark.parametrize("follows", ["", "victim", "other:victim"])
+def test_the_problem_of_a_notification_stays_in_its_project(follows: str):
+    info = Mock(id="s.on-call:x", follows=follows)
+    problem = under_its_cause(Problem("job", info.id, "undelivered", "", 0), info)
+    assert problem.name.startswith("s.on-call:")

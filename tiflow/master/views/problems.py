@@ -40,11 +40,16 @@ def failing_delivery(state: Tables, info: JobInfo) -> Problem | None:
 
 
 def under_its_cause(problem: Problem, notification: JobInfo) -> Problem:
-    """Give the problem of a notification the name of the job or the schedule that it reports on."""
+    """Give the problem of a notification the name of the job or the schedule that it reports on.
+
+    A client can set the cause of a job too, so the name is always in the project of the notification.
+    """
     problem = replace(problem, notification=notification.id)
+    project = names.project_in(notification.id)
     if notification.follows:
-        return replace(problem, name=notification.follows)
-    return replace(problem, kind="schedule", name=notification.id.rpartition(".on-")[0])
+        return replace(problem, name=names.key_of(project, names.bare(notification.follows)))
+    schedule = names.bare(notification.id).rpartition(".on-")[0]
+    return replace(problem, kind="schedule", name=names.key_of(project, schedule))
 
 
 def subject_of(problem: Problem) -> Subject:

@@ -448,11 +448,14 @@ def _free_id(state: Tables, run_id: str) -> str:
 
 
 def _schedule_name(job: Job) -> str:
-    """Return the name of the job's schedule, or "" if the job is not a run."""
+    """Return the name of the job's schedule, or "" if the job is not a run.
+
+    A client can set `scheduled` too, so the name is always in the project of the job.
+    """
     time = job.spec.scheduled
     if time is None or time.run_id != job.id:
         return ""
-    return job.id.rpartition("-")[0]
+    return names.key_of(job.spec.project, names.bare(job.id).rpartition("-")[0])
 
 
 def _schedule_of_run(draft: Draft, job: Job) -> Schedule | None:
