@@ -172,7 +172,7 @@ def test_a_task_cannot_wait_for_a_call_that_needs_its_own_key(cluster: Cluster):
     with cluster.client():
         assert transfer.submit("ada", "bob").result(LONG_S) == "bob"
         assert merge.start("ada", "bob").result(LONG_S) == "bob"
-        with pytest.raises(FailedPrecondition, match="key 'ada', which its caller holds"):
+        with pytest.raises(FailedPrecondition, match=r"\(per name\), which its caller holds"):
             transfer.submit("ada", "ada").result(LONG_S)
-        with pytest.raises(tiflow.TaskFailed, match="key 'ada', which its caller holds"):
+        with pytest.raises(tiflow.TaskFailed, match=r"\(per name\), which its caller holds"):
             merge.start("ada", "ada").result(LONG_S)

@@ -702,8 +702,8 @@ class Checkpoint(Struct, frozen=True):
 class LimitKey(Struct, frozen=True):
     """The counter of one key of a limit."""
 
-    #: the value of the argument as text, masked if the argument is masked. A long or unprintable value is shortened
-    #: and ends with a digest
+    #: the value of the argument as text, masked for viewers and if the argument is masked. A long or unprintable
+    #: value is shortened and ends with a digest
     key: str
     running: int  #: number of attempts and workflows that hold the limit for this key
     recent_starts: int  #: number of starts with this key within the rate's time window

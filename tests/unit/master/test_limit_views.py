@@ -1,13 +1,18 @@
 """The view of the queues of limits."""
 
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import MASK
+from tiflow.master.api.limits import LimitService
 from tiflow.master.views.limits import CALLS_PER_READ, READS_MAX, LimitViews
+from tiflow.rpc.api import ListLimits
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.state.commands import PauseJob, SetBounds, SubmitJob
+from tiflow.security.principal import Principal
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.views.records import LimitInfo
@@ -63,5 +68,22 @@ async def test_keys_are_masked_like_their_arguments(parameter: str, show_values:
     reasons = list(explain(cluster.state, job.uid, cluster.now_ms, {executor.uid: 1}, lambda uid, group: 0))
 
     assert [one.key for one in (await view(cluster)).keys] == [MASK, MASK]
-    assert f"key '{MASK}'" in reasons[0].reason
+    assert reasons[0].reason.startswith("limit each (per customer): ")
     assert "hunter2" not in repr(reasons)
+
+
+@pytest.mark.parametrize(("role", "shown"), [("viewer", MASK), ("submitter", "ada")])
+async def test_only_submitters_see_a_key_and_only_in_the_list_of_limits(role: str, shown: str):
+    cluster = Cluster()
+    executor = cluster.register()
+    job = cluster.submit(count=2, limits=(LimitUse(LimitSpec("each", 1, key="customer"), ("ada",)),))
+    cluster.place(job, executor, 0, 1)
+    proposer = Mock(now_ms=lambda: cluster.now_ms, wall_ms=lambda: cluster.state.wall_ms)
+    service = LimitService(Mock(state=cluster.state, read=AsyncMock(return_value=cluster.state), proposer=proposer))
+
+    (info,) = await service.list_limits(ListLimits(), Mock(principal=Principal("user", "bob", role)))
+    (explanation,) = explain(cluster.state, job.uid, cluster.now_ms, {executor.uid: 1}, lambda uid, group: 0)
+
+    assert [(one.key, one.running, one.queued) for one in info.keys] == [(shown, 1, 1)]
+    assert explanation.cause == "limit"
+    assert "ada" not in repr(explanation)

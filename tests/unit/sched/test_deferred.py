@@ -271,7 +271,7 @@ def test_a_deferred_call_names_the_limit_that_it_waits_for(cluster):
     cluster.schedule()
 
     (explanation,) = explain(cluster.state, jobs[-1].uid, cluster.now_ms, {"uid-e": 2})
-    assert explanation.reason == "limit each, key 'ada': 1 running, and its concurrency is 1"
+    assert explanation.reason == "limit each (per customer): 1 running, and its concurrency is 1"
 
 
 @pytest.mark.parametrize("limit", [LimitSpec("mail", 2), LimitSpec("other", 1)], ids=["new value", "new limit"])

@@ -138,7 +138,7 @@ def test_a_rate_counts_from_the_real_start_and_ignores_the_clock_of_a_new_leader
 def test_a_hot_key_blocks_no_other_key_and_costs_nothing_while_it_waits(leader: Leader, monkeypatch):
     job = leader.submit(count=20_002, limits=(use(keys=["hot"] * 20_000 + ["x", "y"], concurrency=1),))
     assert tasks_of(leader.run()) == [("j", 0), ("j", 20_000), ("j", 20_001)]
-    assert leader.reason(job) == "limit mail, key 'hot': 1 running, and its concurrency is 1"
+    assert leader.reason(job) == "limit mail (per customer): 1 running, and its concurrency is 1"
 
     monkeypatch.setattr(limit_queues, "waiting_runs", None)
     leader.submit("other")

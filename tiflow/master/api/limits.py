@@ -1,5 +1,6 @@
 """Request handlers for limits."""
 
+from tiflow.master.auth.redaction import shown_limit
 from tiflow.master.context import Context
 from tiflow.master.views.limits import LimitViews
 from tiflow.rpc import api
@@ -19,7 +20,7 @@ class LimitService:
         state = await self._context.read()
         limits = (state.limits[id] for id in sorted(state.limits))
         found = [one for one in limits if request.name in ("", one.name) and caller.principal.sees(one.project)]
-        return await self._describe(found)
+        return await self._describe(found, caller)
 
     async def set_limit(self, request: api.SetLimit, caller: Caller) -> LimitInfo:
         leader = self._context.leader
@@ -29,9 +30,10 @@ class LimitService:
         command = SetLimit(request.project, request.name, request.concurrency, rate, request.paused, request.reset)
         limit = await self._context.proposer.propose(command)
         leader.wake()
-        (info,) = await self._describe([limit])
+        (info,) = await self._describe([limit], caller)
         return info
 
-    async def _describe(self, limits: list[Limit]) -> list[LimitInfo]:
+    async def _describe(self, limits: list[Limit], caller: Caller) -> list[LimitInfo]:
         state, proposer = self._context.state, self._context.proposer
-        return await LimitViews(state, max(state.now_ms, proposer.now_ms()), proposer.wall_ms()).of(limits)
+        infos = await LimitViews(state, max(state.now_ms, proposer.now_ms()), proposer.wall_ms()).of(limits)
+        return [shown_limit(info, caller.principal) for info in infos]

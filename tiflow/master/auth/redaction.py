@@ -7,13 +7,13 @@ as redacted text, because its pickle may hold anything, such as a request with a
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import redact
+from tiflow.errors import MASK, redact
 from tiflow.python import texts
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.steps import SIGNAL, Step
-from tiflow.views.records import JobInfo, JobUpdate, TaskInfo
+from tiflow.views.records import JobInfo, JobUpdate, LimitInfo, TaskInfo
 from tiflow.views.steps import as_result
 
 _EMPTY_EXCEPTION = msgpack.encode(b"")  #: clients raise a RemoteError with the error of the row
@@ -52,6 +52,13 @@ def _for_viewers(group: GroupSpec) -> GroupSpec:
 
 def shown_job(info: JobInfo, principal: Principal) -> JobInfo:
     return info if principal.has_role(SUBMITTER) else replace(info, arguments="")
+
+
+def shown_limit(info: LimitInfo, principal: Principal) -> LimitInfo:
+    """The keys of a limit are arguments of calls, so viewers see only their counters."""
+    if principal.has_role(SUBMITTER):
+        return info
+    return replace(info, keys=tuple(replace(one, key=MASK) for one in info.keys))
 
 
 def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:

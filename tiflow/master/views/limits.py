@@ -12,10 +12,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from tiflow.base.masking import is_secret_name, masked_text
 from tiflow.base.values import show_duration
 from tiflow.daemon.pacing import in_slices
+from tiflow.errors import MASK
 from tiflow.master.views.values import work_text
-from tiflow.sched.apply.limits import shown_key
 from tiflow.sched.plan.limit_queues import SLICE_TASKS, waiting_runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.grants import Grants
@@ -206,13 +207,20 @@ class LimitViews:
             held_by = "rate"
         else:
             held_by = ""
-        return LimitKey(shown_key(limit, key), running, starts, queued, held_by)
+        return LimitKey(_shown_key(limit, key), running, starts, queued, held_by)
 
     def _clears_in_ms(self, limit: Limit, key: str, queued: int) -> Millis:
         """Each window lets `count` calls start, beginning with the next free place."""
         assert limit.rate is not None
         next_ms = self._grants.next_start_ms((limit.id, key)) or self._now_ms
         return next_ms - self._now_ms + (queued - 1) // limit.rate.count * limit.rate.window_ms
+
+
+def _shown_key(limit: Limit, key: str) -> str:
+    """Return a key as submitters may see it. `redaction.shown_limit` hides it from viewers."""
+    if limit.hides_keys or any(map(is_secret_name, limit.key_names)):
+        return MASK
+    return masked_text(key)
 
 
 def _count_keys(use: LimitUse, start: int, stop: int) -> dict[str, int]:

@@ -11,8 +11,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from tiflow.base.masking import is_secret_name, masked_text
-from tiflow.errors import MASK, FailedPrecondition, NotFound, ResourceExhausted
+from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.projects import check_project_exists
 from tiflow.sched.state.commands import SetLimit, SweepLimits
 from tiflow.sched.state.draft import Draft
@@ -155,7 +154,7 @@ def check_not_held(state: Tables, project: str, group: GroupSpec, held: Collecti
         for key in [key for held_id, key in held if held_id == id]:
             if key in (use.keys or ("",)):
                 raise FailedPrecondition(
-                    f"this call needs {describe_bucket(limit, key)}, which its caller holds until the call has "
+                    f"this call needs {describe_limit(limit)}, which its caller holds until the call has "
                     "ended, so it might never start; remove the limit from one of them, or use two limits"
                 )
 
@@ -170,18 +169,14 @@ def held_by_workflow(state: Tables, job: Job) -> list[Bucket]:
     return held
 
 
-def describe_bucket(limit: Limit, key: str) -> str:
-    """Return, for example, "limit mail" or "limit per-customer, key 'ada'"."""
-    if limit.declared.key or key:
-        return f"limit {limit.name}, key {shown_key(limit, key)!r}"
+def describe_limit(limit: Limit) -> str:
+    """Return, for example, "limit mail" or "limit mail (per customer)".
+
+    The value of a key is an argument of a call. It is never included, because viewers read errors and explanations.
+    """
+    if limit.declared.key:
+        return f"limit {limit.name} (per {limit.declared.key})"
     return f"limit {limit.name}"
-
-
-def shown_key(limit: Limit, key: str) -> str:
-    """Return a key as users may see it. The rules for masking differ between releases, so this must not be stored."""
-    if limit.hides_keys or any(map(is_secret_name, limit.key_names)):
-        return MASK
-    return masked_text(key)
 
 
 # ---- starts

@@ -11,7 +11,7 @@ stuck, until nothing changes. Source: Holt, "Some deadlock properties of compute
 from collections import Counter
 from collections.abc import Iterator
 
-from tiflow.sched.apply.limits import describe_bucket
+from tiflow.sched.apply.limits import describe_limit
 from tiflow.sched.state.commands import CloseGroups
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.limit_index import buckets_of
@@ -41,7 +41,7 @@ def deadlock_victim(state: State) -> CloseGroups | None:
     if not waits:
         return None
     uid, bucket, other = max(_cycle(state, waits, stuck))
-    needed = describe_bucket(state.limits[bucket[0]], bucket[1])
+    needed = describe_limit(state.limits[bucket[0]])
     return CloseGroups(
         uid,
         f"deadlock: it waits for {needed}, which job {bare(state.job_ids[other])} holds, and that job cannot end "

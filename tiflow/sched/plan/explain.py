@@ -17,7 +17,7 @@ from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.dependencies import recomputed_input, why_not
 from tiflow.sched.apply.job_events import append_events
 from tiflow.sched.apply.jobs import start_job
-from tiflow.sched.apply.limits import describe_bucket, use_limits
+from tiflow.sched.apply.limits import describe_limit, use_limits
 from tiflow.sched.apply.tasks import fresh_runs
 from tiflow.sched.plan.candidates import (
     Candidates,
@@ -420,7 +420,7 @@ def obstacle_of(
 
 def _limit_obstacle(state: State, bucket: Bucket, now_ms: Millis) -> _Obstacle:
     limit, grants = state.limits[bucket[0]], Grants(state, now_ms)
-    name = describe_bucket(limit, bucket[1])
+    name = describe_limit(limit)
     if limit.paused:
         text = f"limit {limit.name} is paused"
     elif 0 < limit.concurrency <= grants.held(bucket):
@@ -429,7 +429,7 @@ def _limit_obstacle(state: State, bucket: Bucket, now_ms: Millis) -> _Obstacle:
         text = f"{name}: its rate of {limit.rate} is used up"
         if (at_ms := grants.next_start_ms(bucket)) is not None:
             text += f"; the next start is allowed in {span((at_ms - now_ms) / 1_000)}"
-    return _Obstacle("limit", text, f"{name} (paused)" if limit.paused else name, limit.name)
+    return _Obstacle("limit", text, f"limit {limit.name} (paused)" if limit.paused else name, limit.name)
 
 
 def _awaits_step(state: State, group: Group) -> bool:
