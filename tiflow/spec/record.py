@@ -22,7 +22,12 @@ from typing import Any, ClassVar, get_args
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import FieldInfo, fields, force_setattr
 
-from tiflow.errors import FailedPrecondition
+from tiflow.base.values import elided
+from tiflow.errors import FailedPrecondition, InvalidArgument
+
+#: Levels of records in a command. Encoding, decoding and comparing all recurse, so without a limit the leader could
+#: accept a command that no master can read back from a snapshot.
+DEPTH_MAX = 32
 
 #: short keys for the fields that are written most often; other fields are written with their names
 _KEYS = {
@@ -76,6 +81,20 @@ def check_format(record: Record, format: int) -> None:
             f"{what} needs format {needed}, and the cluster has {format}; upgrade all masters, then run "
             "`tiflow cluster finalize-upgrade`"
         )
+
+
+def check_depth(record: Record, at: str = "", depth: int = 1) -> None:
+    """Raise InvalidArgument if records are nested too deeply. Only fields that lead to a recursive type are read."""
+    if depth > DEPTH_MAX:
+        raise InvalidArgument(f"{elided(at[:-1], 150)}: is nested more than {DEPTH_MAX} levels deep; simplify it")
+    for field in _fields_with(type(record), _is_recursive):
+        value = getattr(record, field.name)
+        entries = {field.name: value}
+        if type(value) is dict:
+            entries = {f"{field.name}.{key[:80]}": entry for key, entry in value.items()}
+        for key, entry in entries.items():
+            for part in _records_in(entry):
+                check_depth(part, f"{at}{key}.", depth + 1)
 
 
 def clear_newer_fields(record: Record, format: int) -> None:
@@ -161,6 +180,11 @@ def _since(field: FieldInfo) -> Since | None:
 
 def _is_newer(field: FieldInfo) -> bool:
     return _since(field) is not None
+
+
+def _is_recursive(field: FieldInfo) -> bool:
+    """Match no further fields: `_fields_with` always includes the fields that lead to a recursive type."""
+    return False
 
 
 def _is_compared(field: FieldInfo) -> bool:

@@ -1,5 +1,7 @@
 """The versions of an app change atomically with its schedules, and own their blobs."""
 
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
@@ -42,6 +44,13 @@ def deployment(cluster: Cluster, letter: str, *functions: str, app: str = "shop"
         known.current.revision if known else 0,
         dict.fromkeys(functions, ScheduleStart(LATER_MS)),
     )
+
+
+def with_function(**fields: Any) -> DeployApp:
+    """Return the first deploy of an app whose only function has these fields."""
+    command = deployment(Cluster(), "a", "send")
+    function = replace(command.version.functions["send"], **fields)
+    return replace(command, version=replace(command.version, functions={"send": function}))
 
 
 def versions(cluster: Cluster) -> str:

@@ -203,6 +203,7 @@ class AppService:
                 next_at_ms = next_fire_ms(timing.cron, timing.timezone, self._proposer.wall_ms())
                 schedules[function_name] = ScheduleStart(next_at_ms, runs)
         command = DeployApp(name, version, request.token, request.replaces, schedules, caller.name)
+        command = await self._proposer.admit(command)  # first, because `changes` needs a valid version
         known = (await self._context.read()).apps.get(name)
         # The revision also identifies the previous version if this request is a retry.
         releases = known.releases if known else ()
@@ -211,7 +212,7 @@ class AppService:
             name, version.id, previous.id if previous else "", changes(names.bare(name), previous, version)
         )
         if request.dry_run:
-            deploy_app(Draft(self._context.state), await self._proposer.admit(command))
+            deploy_app(Draft(self._context.state), command)
         else:
             await self._proposer.propose(command)
             leader.wake()

@@ -83,7 +83,7 @@ from tiflow.spec.model import (
     encoded_bytes,
 )
 from tiflow.spec.packages import check_sent
-from tiflow.spec.record import check_format
+from tiflow.spec.record import check_depth, check_format
 from tiflow.spec.rules import Length, check_fields, check_id
 from tiflow.spec.steps import CALL, CANCEL, CANCELED, CONTINUE, END, JOB, SIGNAL, SLEEP, START
 from tiflow.spec.validate import (
@@ -112,8 +112,11 @@ def admit(state: Tables, command: _Command) -> _Command:
     """
     if state.format < FORMAT:
         check_format(command, state.format)
+    if getattr(command, "spec_bytes", False):
+        return command
+    check_depth(command)
     check = _CHECKS.get(type(command))
-    if check is None or getattr(command, "spec_bytes", False):
+    if check is None:
         return command
     admitted: _Command = check(state, command)
     if type(command) is FireSchedule:
