@@ -1,16 +1,15 @@
 """Reads TOML files, and describes mistakes in them by key and in terms of TOML."""
 
-import difflib
 import re
 import tomllib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias, get_args
 
 import msgspec
 from msgspec import Struct
 
-from tiflow.base.values import show
+from tiflow.base.values import show, suggest
 from tiflow.errors import InvalidArgument
 
 Where: TypeAlias = Callable[[str], str]  #: maps a key to its name in errors: `--addr` or `conf/master.toml: addr`
@@ -35,19 +34,11 @@ def check_keys(tree: Mapping[str, Any], kind: type[Struct], path: str, prefix: s
     known = {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
     for key, value in tree.items():
         if key not in known:
-            raise InvalidArgument(f"{path}: unknown key {prefix}{key} = {show(value)}; {suggest(key, known, prefix)}")
+            remedy = suggest(key, known, "known keys are", prefix)
+            raise InvalidArgument(f"{path}: unknown key {prefix}{key} = {show(value)}; {remedy}")
         for inner in (known[key], *get_args(known[key])):  # the type itself, or the members of a union with None
             if isinstance(value, dict) and isinstance(inner, type) and issubclass(inner, Struct):
                 check_keys(value, inner, path, f"{prefix}{key}.")
-
-
-def suggest(key: str, known: Iterable[str], prefix: str = "") -> str:
-    """Return `did you mean …?`, or the list of known names if none is similar."""
-    names = list(known)
-    near = difflib.get_close_matches(key.replace("_", "-"), names, n=1)
-    if near:
-        return f"did you mean {prefix}{near[0]}?"
-    return f"known keys are {', '.join(prefix + name for name in names)}"
 
 
 def type_error(error: msgspec.ValidationError, tree: Any, where: Where) -> InvalidArgument:

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.base.startup import Deferred
-from tiflow.base.values import show
+from tiflow.base.values import show, suggest
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def _check_table(table: Any, schema: type[Struct], path: str, secret_keys: Colle
         raise ValueError(f"{setting(path[:-1], table)}: must be a table with the keys {', '.join(fields)}")
     for key, value in table.items():
         if key not in fields:
-            raise ValueError(f"unknown key {setting(f'{path}{key!s:.80}', value)}; {toml.suggest(str(key), fields)}")
+            raise ValueError(f"unknown key {setting(f'{path}{key!s:.80}', value)}; {suggest(str(key), fields)}")
         _check_value(value, fields[key].type, f"{path}{key}.", secret_keys)
     for key, field in fields.items():
         if field.required and key not in table:

@@ -15,7 +15,7 @@ from msgspec import json, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import duration_ms, show
+from tiflow.base.values import duration_ms, show, suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.limits import WINDOW_MS_MAX, LimitSpec, LimitUse, Rate, check_limit, short_key
 from tiflow.spec.model import GroupSpec, Python
@@ -86,7 +86,7 @@ def _parse_limit(entry: str | Mapping[str, Any], key: str) -> LimitSpec:
     table: Mapping[str, Any] = {"name": entry} if isinstance(entry, str) else entry
     for name, value in table.items():
         if name not in _FIELDS:
-            raise InvalidArgument(f"{key}.{name[:80]}: is not known; valid names are {', '.join(_FIELDS)}")
+            raise InvalidArgument(f"{key}.{name[:80]}: is not known; {suggest(name, _FIELDS)}")
         check_type(f"{key}.{name}", value, _FIELDS[name])
     if not table.get("name"):
         raise InvalidArgument(f'{key}.name: is missing; give the limit a name, such as "mail"')

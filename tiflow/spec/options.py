@@ -5,7 +5,6 @@ group. Options that affect a whole job are applied by `job_file.with_job_options
 file.
 """
 
-import difflib
 import math
 import os
 import re
@@ -19,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import duration_ms, parse_bytes, show
+from tiflow.base.values import duration_ms, parse_bytes, show, suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.images import full_name, with_selector
 from tiflow.spec.limit_option import Limit, as_table, parse_limits, with_limits
@@ -299,7 +298,7 @@ def _table(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str) -> dic
 def _check_names(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str, key_of: Callable[[str], str]) -> None:
     for written in table:
         if written.replace("-", "_") not in kinds:
-            raise InvalidArgument(f"{key}.{written}: is not known; {_suggest(written, list(map(key_of, kinds)))}")
+            raise InvalidArgument(f"{key}.{written}: is not known; {suggest(written, list(map(key_of, kinds)))}")
 
 
 def _label(value: str, key: str) -> str:
@@ -456,7 +455,7 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
     given = {}
     for name, value in options.items():
         if name not in KINDS:
-            remedy = _CELERY_OPTIONS.get(name) or _suggest(name, sorted(place.options))
+            remedy = _CELERY_OPTIONS.get(name) or suggest(name, sorted(place.options))
             raise TypeError(f"unexpected keyword argument {name!r}; {remedy}")
         if value is None:
             continue
@@ -502,12 +501,6 @@ _REMEDIES = {
     "output": "the output is in the logs of the job",
     **dict.fromkeys(SCHEDULE_KINDS, "deploy the app or the job file to run it on a schedule"),
 }
-
-
-def _suggest(name: str, known: Sequence[str]) -> str:
-    if near := difflib.get_close_matches(name, known, n=2):
-        return f"did you mean {' or '.join(near)}?"
-    return f"valid names are {', '.join(known)}"
 
 
 def plain(value: Any) -> Any:

@@ -20,7 +20,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from tiflow.base.toml import suggest
+from tiflow.base.values import suggest
 from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
@@ -292,7 +292,7 @@ def convert(given: dict[str, Any], kind: Any, *, strict: bool = True) -> Any:
     known = kind.__struct_encode_fields__
     for name in given:
         if name not in known:
-            remedy = suggest(name[:100], known) if known else "remove it"
+            remedy = suggest(name, known) if known else "remove it"
             raise InvalidArgument(f"{name[:100]}: is not known; {remedy}")
     try:
         return msgspec.convert(given, kind, strict=strict)

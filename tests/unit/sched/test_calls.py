@@ -90,7 +90,8 @@ def test_a_new_limit_takes_its_keys_from_the_arguments_of_waiting_calls():
     assert [use.keys for use in current(cluster, "call").spec.groups[0].limits] == [("ada",), ("1",)]
 
 
-def test_a_later_deploy_repairs_a_call_whose_function_was_gone():
+def test_a_later_deploy_repairs_a_call_whose_function_was_gone(monkeypatch):
+    monkeypatch.delattr("difflib.SequenceMatcher")  # it is too slow for `apply`
     cluster = Cluster()
     deploy(cluster, "a")
     cluster.apply(submission(cluster, "call"))

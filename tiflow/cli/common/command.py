@@ -9,6 +9,7 @@ import click
 
 from tiflow.base.startup import importing
 from tiflow.base.systems import require_linux
+from tiflow.base.values import similar_names
 from tiflow.cli.common.options import CONNECTION, FOLLOW, LONG_FORMAT, OUTPUT, STALE, WATCH, given
 
 if TYPE_CHECKING:
@@ -133,15 +134,13 @@ class Group(click.Group):
         return super().resolve_command(ctx, args)
 
     def _suggest(self, ctx: click.Context, name: str) -> str:
-        from difflib import get_close_matches
-
         path = name if ctx.parent is None else f"{ctx.info_name} {name}"
         if path in _ELSEWHERE:
             return f"`tiflow {_ELSEWHERE[path]}`"
         names = self.list_commands(ctx)
         if _HABITS.get(name) in names:
             return _HABITS[name]
-        return " or ".join(get_close_matches(name, names, 2))
+        return " or ".join(similar_names(name, names))
 
 
 class LazyGroup(Group):

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from tiflow.base.arguments import check_type
-from tiflow.base.toml import read_toml, suggest
-from tiflow.base.values import show
+from tiflow.base.toml import read_toml
+from tiflow.base.values import show, suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name
 from tiflow.spec.options import START, check_options

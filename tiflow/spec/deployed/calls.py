@@ -10,9 +10,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from tiflow.base.values import suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, deployed_work, with_code
-from tiflow.spec.deployed.signatures import match_arguments, signature_text, suggest
+from tiflow.spec.deployed.signatures import match_arguments, signature_text
 from tiflow.spec.gangs import check_gang
 from tiflow.spec.images import with_selector
 from tiflow.spec.limits import LimitUse
@@ -55,7 +56,9 @@ def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False, h
         problem = f"{name}: the app is not deployed anymore; deploy it, and retry the job"
         return _with_problem(spec, call, NO_APP, problem)
     try:
-        function = find_function(version, name)
+        function = version.functions.get(name.partition("/")[2])
+        if function is None:  # `apply` binds many jobs at once, so it cannot afford to search for similar names
+            raise InvalidArgument(_no_function(name))
         _check_fits(spec, call, name, function, is_child=is_child)
         group = with_code(called_group(function, spec.groups[0], call), version)
         if has_started and group.gang != spec.groups[0].gang:
@@ -91,13 +94,17 @@ def _scheduled_arguments(spec: JobSpec, function: AppFunction, call: Call) -> st
 
 
 def find_function(version: AppVersion, name: str) -> AppFunction:
-    """Return the function APP/FUNCTION of a version. Raises InvalidArgument."""
-    app, _, bare_name = name.partition("/")
+    """Return the function APP/FUNCTION of a version, for a request. Raises InvalidArgument with a suggestion."""
+    bare_name = name.partition("/")[2]
     function = version.functions.get(bare_name)
     if function is None:
-        remedy = suggest(bare_name, sorted(version.functions), "functions")
-        raise InvalidArgument(f"{name[:200]}: the app {app} has no such function; {remedy}")
+        remedy = suggest(bare_name, sorted(version.functions), "its functions are:")
+        raise InvalidArgument(f"{_no_function(name)}; {remedy}")
     return function
+
+
+def _no_function(name: str) -> str:
+    return f"{name[:200]}: the app {name.partition('/')[0]} has no such function"
 
 
 def check_arguments(name: str, function: AppFunction, call: Call) -> None:

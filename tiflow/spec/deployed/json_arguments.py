@@ -8,18 +8,19 @@ dropped or rounded: a field that the class lacks is an error.
 import json
 import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from itertools import count
 from pathlib import Path
 from typing import Any, TypeAlias
 from uuid import UUID
 
 import msgspec
 
-from tiflow.base.values import parse_duration_ms
+from tiflow.base.values import parse_duration_ms, suggest
 from tiflow.errors import InvalidArgument
-from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, match_arguments, suggest
+from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, match_arguments
 
 #: Constructors by `Hint.name`. Each takes the JSON text of a choice, the fields of a record, or the value of a model.
 Constructors: TypeAlias = Mapping[str, Callable[[Any], Any]]
@@ -41,6 +42,7 @@ SCALARS: dict[str, tuple[type, str]] = {
     "path": (Path, "a path"),
 }
 _CONTAINERS: dict[str, Callable[[Any], Any]] = {"list": list, "set": set, "frozenset": frozenset, "variadic": tuple}
+_SUGGESTIONS_MAX = 5  #: per call; a union discards the errors of the types that do not fit, for each value
 _NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: spelled as in results
 
 
@@ -104,6 +106,7 @@ def convert_arguments(
     """
     matched = match_arguments(parameters, len(args), kwargs)
     converted = []
+    unknown_fields = count()
     for parameter, (key, value) in zip(matched, (*enumerate(args), *kwargs.items()), strict=True):
         path = parameter.name
         if parameter.kind == VAR_KEYWORD:
@@ -111,7 +114,7 @@ def convert_arguments(
         elif parameter.kind == VAR_POSITIONAL:
             path = f"args[{key}]"
         try:
-            converter = _Converter(parameter, constructors)
+            converter = _Converter(parameter, constructors, unknown_fields)
             if isinstance(value, Word):
                 converted.append(converter.convert_word(str(value), parameter.hint, path))
             else:
@@ -124,7 +127,10 @@ def convert_arguments(
 class _Converter:
     """Converts one argument. `path` names the part of the argument for errors."""
 
-    def __init__(self, parameter: Parameter, constructors: Constructors | None) -> None:
+    def __init__(
+        self, parameter: Parameter, constructors: Constructors | None, unknown_fields: Iterator[int]
+    ) -> None:
+        self._unknown_fields = unknown_fields  #: counts them in all arguments of the call
         self._records = parameter.records
         self._constructors = constructors
         #: Caches the conversion of each part of the argument to a union. Nested unions would otherwise take
@@ -248,7 +254,9 @@ class _Converter:
         fields = {field.name: field for field in self._records[hint.name]}
         for name in value:
             if name not in fields:
-                remedy = suggest(name, list(fields), "fields")
+                remedy = "remove it"
+                if next(self._unknown_fields) < _SUGGESTIONS_MAX:
+                    remedy = suggest(name, fields, "its fields are:")
                 raise InvalidArgument(f"{path}.{name[:100]}: is not a field of {_class_name(hint)}; {remedy}")
         for field in fields.values():
             if field.is_required and field.name not in value:

@@ -3,7 +3,6 @@
 `tiflow.python.signatures` describes a function with these records, and `json_arguments` interprets the hints.
 """
 
-import difflib
 from collections.abc import Collection, Sequence
 from typing import Annotated
 
@@ -109,11 +108,3 @@ def signature_text(parameters: Sequence[Parameter]) -> str:
     if previous == POSITIONAL_ONLY:
         parts.append("/")
     return f"({', '.join(parts)})"
-
-
-def suggest(name: str, known: Sequence[str], noun: str) -> str:
-    """Return the hint for an error about an unknown name: similar names, or else the first known names."""
-    near = difflib.get_close_matches(name[:200], known, n=2)
-    if near:
-        return f"did you mean {' or '.join(near)}?"
-    return f"its {noun} are: {', '.join(known[:20]) or 'none'}"
