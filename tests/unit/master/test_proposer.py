@@ -1,8 +1,10 @@
 import asyncio
+import threading
 from typing import Any
 
 import pytest
 
+from tests.unit.sched.test_apps import with_function
 from tiflow.errors import NotFound, NotLeader, OutcomeUnknown
 from tiflow.master.replica.proposer import WALL_STEP_MAX_MS, LogTime, Proposer
 from tiflow.raft.api import Member
@@ -123,3 +125,10 @@ def test_log_time_starts_between_the_state_and_the_wall_clock(state_ms: int, wal
 
     assert time.now_ms(10.0) == at_start_ms
     assert time.now_ms(11.5) == at_start_ms + 1_500
+
+
+async def test_a_deploy_is_not_checked_in_the_event_loop(monkeypatch):
+    proposer, _ = await _proposer()
+    monkeypatch.setattr("tiflow.master.replica.proposer.admit", lambda state, command: threading.current_thread())
+
+    assert await proposer.admit(with_function()) is not threading.current_thread()

@@ -1,12 +1,13 @@
 """The versions of an app change atomically with its schedules, and own their blobs."""
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
-from tiflow.errors import AlreadyExists, FailedPrecondition
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.blobs import needed_blobs
 from tiflow.sched.query.invariants import check
@@ -23,7 +24,8 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, Timing
-from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec, Python
+from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob, Command, GroupSpec, JobSpec, Python
+from tiflow.spec.rules import check_fields
 
 LATER_MS = 1 << 50
 
@@ -119,3 +121,28 @@ def test_an_app_is_deleted_with_its_project():
 
     assert (list(cluster.state.apps), list(cluster.state.schedules)) == (["shop"], ["shop.send"])
     assert cluster.state.usage_of("team").memory_bytes == 0
+
+
+def with_attachments(command: DeployApp, *attachments: Attachment) -> DeployApp:
+    code = replace(command.version.code, attachments=attachments)
+    return replace(command, version=replace(command.version, code=code))
+
+
+def test_shared_attachments_are_checked_once(monkeypatch):
+    cluster, spy = Cluster(), Mock(wraps=check_fields)
+    for module in ("tiflow.spec.validate", "tiflow.sched.apply.admission"):
+        monkeypatch.setattr(f"{module}.check_fields", spy)
+    command = deployment(cluster, "a", *(f"f{number}" for number in range(20)))
+
+    cluster.apply(with_attachments(command, *(Attachment(Blob(f"{number:064x}", 1)) for number in range(100))))
+
+    assert sum(type(call.args[0]) is Attachment for call in spy.call_args_list) == 100 + 20
+
+
+@pytest.mark.parametrize(("role", "count"), [("unknown", 1), ("items", 1), ("pack", ATTACHMENTS_MAX)])
+def test_invalid_shared_attachments_are_refused(role, count):
+    blob = Blob("a" * 64, 1)
+    attachments = [Attachment(blob, role=role)] * count
+
+    with pytest.raises(InvalidArgument, match="attachments"):
+        Cluster().apply(with_attachments(with_function(), *attachments, Attachment(blob)))

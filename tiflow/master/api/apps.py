@@ -208,9 +208,8 @@ class AppService:
         # The revision also identifies the previous version if this request is a retry.
         releases = known.releases if known else ()
         previous = next((one.version for one in releases if one.revision == request.replaces), None)
-        deployment = Deployment(
-            name, version.id, previous.id if previous else "", changes(names.bare(name), previous, version)
-        )
+        changed_parts = await offload(lambda: changes(names.bare(name), previous, version))
+        deployment = Deployment(name, version.id, previous.id if previous else "", changed_parts)
         if request.dry_run:
             deploy_app(Draft(self._context.state), command)
         else:

@@ -18,6 +18,7 @@ from tiflow.sched.apply.admission import admit, ends_work, spec_to_check
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import AnyCommand, SubmitJob, encode_command, join_commands
 from tiflow.sched.state.model import ENTRY_BYTES_MAX
+from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 
@@ -266,8 +267,10 @@ def _fail(batch: list[_Pending], error: TiflowError) -> None:
             future.set_exception(type(error)(*error.args) if not isinstance(error, NotLeader) else error)
 
 
-def is_expensive(spec: JobSpec | GroupSpec) -> bool:
+def is_expensive(spec: JobSpec | GroupSpec | AppVersion) -> bool:
     """Whether the spec is checked in a thread, where it may have to wait behind the specs of clients."""
+    if isinstance(spec, AppVersion):  # even a small version combines its settings with each of its functions
+        return True
     groups = all_groups(spec) if isinstance(spec, JobSpec) else (spec,)
     return len(msgpack.encode(spec)) > INLINE_BYTES_MAX or any(
         selector.op == "regex" for group in groups for selector in group.selectors

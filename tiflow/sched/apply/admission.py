@@ -71,6 +71,7 @@ from tiflow.spec.follow_ups import all_groups, changed
 from tiflow.spec.limits import NO_RATE
 from tiflow.spec.model import (
     APPENDED_BYTES_MAX,
+    ATTACHMENTS_MAX,
     ERROR_CHARS_MAX,
     IMAGES_LABEL,
     IMAGES_LABEL_CHARS_MAX,
@@ -124,7 +125,7 @@ def admit(state: Tables, command: _Command) -> _Command:
     spec = spec_to_check(state, command)
     if isinstance(spec, JobSpec):
         _check_sent(all_groups(spec))
-    elif spec is not None:
+    elif isinstance(spec, GroupSpec):
         _check_sent((spec,))
     return admitted
 
@@ -136,7 +137,7 @@ def _check_sent(groups: tuple[GroupSpec, ...]) -> None:
             raise InvalidField("files", "have not been sent; submit the job file with a client, or clone the job")
 
 
-def spec_to_check(state: Tables, command: AnyCommand) -> JobSpec | GroupSpec | None:
+def spec_to_check(state: Tables, command: AnyCommand) -> JobSpec | GroupSpec | apps.AppVersion | None:
     """Return the spec that `admit` would check. Checking the spec is the only part of `admit` that can be slow."""
     if type(command) not in _CHECKS or getattr(command, "spec_bytes", False):
         return None
@@ -145,6 +146,8 @@ def spec_to_check(state: Tables, command: AnyCommand) -> JobSpec | GroupSpec | N
             return spec
         case AddGroup(group=group) | StartWorkers(group=group) | UpdateJob(master=group):
             return group
+        case DeployApp():
+            return command.version
         case RecordSteps():
             return command.group or command.child
         case AskOnce():
@@ -362,16 +365,30 @@ def _deploy_app(state: Tables, command: DeployApp) -> DeployApp:
     for limit in version.limits():
         if defined.setdefault(limit.name, limit) != limit:
             raise InvalidField("limit", "is defined twice with different values; define it once", limit.name)
+    sample = _check_shared_attachments(version)
     schedules = {}
     for name, function in version.functions.items():
-        spec = _check_app_function(state, command, name)
+        spec = _check_app_function(state, command, name, sample)
         if function.timing is not None:
             schedules[name] = replace(command.schedules[name], spec_bytes=encoded_bytes(spec))
     return replace(command, schedules=schedules, spec_bytes=size)
 
 
-def _check_app_function(state: Tables, command: DeployApp, name: str) -> JobSpec:
-    """Check a function of a new version, and return the complete job of a call."""
+def _check_shared_attachments(version: apps.AppVersion) -> apps.AppVersion:
+    """Check the attachments that all functions share. Return the version with only one attachment of each role, which
+    is enough to check each function."""
+    by_role = {}
+    for attachment in version.code.attachments:
+        check_fields(attachment, "version.code.attachments.")
+        by_role[attachment.role] = attachment
+    if "items" in by_role:
+        raise InvalidField("version.code.attachments.role", "does not apply to code; remove the attachment", "items")
+    return replace(version, code=replace(version.code, attachments=tuple(by_role.values())))
+
+
+def _check_app_function(state: Tables, command: DeployApp, name: str, sample: apps.AppVersion) -> JobSpec:
+    """Check a function of a new version, and return the complete job of a call. `sample` is the result of
+    `_check_shared_attachments`."""
     function = command.version.functions[name]
     apps.check_function_name(name)
     for record in (function, function.timing, *function.parameters):
@@ -382,10 +399,14 @@ def _check_app_function(state: Tables, command: DeployApp, name: str) -> JobSpec
         raise InvalidField("function", "must have a job with one group that calls it", name)
     if function.job.project != names.project_in(command.name):
         raise InvalidField(f"{name}.project", "must be the project of the app", function.job.project)
-    spec = replace(apps.job_of(command.version, function), id=command.name)
+    spec = replace(apps.job_of(sample, function), id=command.name)
     _check_new(changed(spec, _with_any_keys))
     _check_sent(all_groups(spec))
     _check_secrets(state, spec)
+    spec = replace(apps.job_of(command.version, function), id=command.name)
+    for group in all_groups(spec):
+        Length(0, ATTACHMENTS_MAX).check("attachments", group.attachments)
+    check_size(spec)
     return spec
 
 
