@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.master.views.apps import changes
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.blobs import needed_blobs
 from tiflow.sched.query.invariants import check
@@ -146,3 +147,19 @@ def test_invalid_shared_attachments_are_refused(role, count):
 
     with pytest.raises(InvalidArgument, match="attachments"):
         Cluster().apply(with_attachments(with_function(), *attachments, Attachment(blob)))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [b"[", b"[]", b'{"\xff":1}', b'{"a":' * 100_000 + b"1" + b"}" * 100_000],
+    ids=["truncated", "array", "not UTF-8", "deep"],
+)
+def test_options_that_are_no_json_object_are_refused(options):
+    with pytest.raises(InvalidArgument, match=r"send\.options = .*must be a JSON object"):
+        Cluster().apply(with_function(options=options))
+
+
+def test_a_deploy_names_the_options_that_have_changed():
+    old, new = (with_function(options=b'{"cpu":1,"retries":%d}' % retries).version for retries in (1, 2))
+
+    assert [change.detail for change in changes("shop", old, new)] == ["retries"]

@@ -3,8 +3,6 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from msgspec import json
-
 from tiflow.base import terminal
 from tiflow.sched.state.model import App
 from tiflow.sched.state.tables import Tables
@@ -81,7 +79,7 @@ def _parts(app: str, version: AppVersion) -> Iterator[tuple[tuple[str, str], _Pa
     for name, function in version.functions.items():
         content = {"kind": _kind(function), "module": function.target, "parameters": function.parameters}
         text = _kind(function) + signature_text(function.parameters)
-        yield ("function", name), _Part(text, content | json.decode(function.options))
+        yield ("function", name), _Part(text, content | function.option_texts())
         if timing := function.timing:
             text = f"{timing.cron} ({timing.timezone}, overlap {timing.overlap}, missed {timing.missed})"
             yield ("schedule", schedule_name(app, name)), _Part(text, timing)

@@ -394,6 +394,7 @@ def _check_app_function(state: Tables, command: DeployApp, name: str, sample: ap
     for record in (function, function.timing, *function.parameters):
         if record is not None:
             check_fields(record, f"{name}.")
+    function.check_json(f"{name}.options")
     work = apps.deployed_work(function.job)
     if work is None or work.deployed != f"{names.bare(command.name)}/{name}" or len(function.job.groups) != 1:
         raise InvalidField("function", "must have a job with one group that calls it", name)

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Annotated
 
+from msgspec import Raw, json
 from msgspec.structs import replace
 
 from tiflow.spec import model
@@ -30,6 +31,7 @@ SUMMARY_CHARS_MAX = 300
 VERSION_BYTES_MAX = 2 << 20  #: size of a version in the log; its files are blobs
 VERSION_ID_CHARS = 12
 
+_decode_options = json.Decoder(dict[str, Raw]).decode
 _is_app_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*").fullmatch
 _is_function_name = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*").fullmatch
 
@@ -57,6 +59,19 @@ class AppFunction(Record, frozen=True):
     @property
     def is_workflow(self) -> bool:
         return self.job.durable
+
+    def option_texts(self) -> dict[str, Raw]:
+        """Return the JSON text of each option. The leader has checked that they can be decoded."""
+        return _decode_options(self.options)
+
+    def check_json(self, key: str) -> None:
+        """Raise InvalidField unless `options` is a JSON object."""
+        try:
+            self.option_texts()
+            _decode_options(b'{"":' * 100 + self.options + b"}" * 100)  # headroom for decoding it deeper in the stack
+        except (ValueError, RecursionError) as error:
+            text = self.options[:200].decode(errors="replace")
+            raise InvalidField(key, f"must be a JSON object ({error}); deploy with `tiflow deploy`", text) from None
 
 
 class AppVersion(Record, frozen=True):
