@@ -59,9 +59,10 @@ async def abort(context: Any, error: TiflowError, more: Metadata = ()) -> NoRetu
     import grpc
 
     details = " ".join(str(error)[: 10 * DETAILS_BYTES_MAX].split()) or type(error).__name__
-    data = details.encode(errors="replace")
+    data = details.encode(errors="backslashreplace")  # gRPC sends no answer at all if the text has a surrogate
+    details = data[:DETAILS_BYTES_MAX].decode(errors="ignore")
     if len(data) > DETAILS_BYTES_MAX:
-        details = f"{data[:DETAILS_BYTES_MAX].decode(errors='ignore')} …"
+        details += " …"
     await context.abort(grpc.StatusCode[error.code], details, (*trailing_metadata(error), *more))
     raise AssertionError("context.abort returned")
 

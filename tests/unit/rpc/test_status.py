@@ -56,6 +56,12 @@ async def test_a_long_error_is_shortened():
     assert str(error) == "é" * 1_000 + " …"
 
 
+async def test_a_surrogate_in_an_error_is_escaped():
+    failed = await sent(InvalidArgument("has no parameter \ud800"))
+
+    assert failed.details() == r"has no parameter \ud800"
+
+
 @pytest.mark.parametrize("leader", ["ip1:10240", None])
 async def test_not_leader_contains_the_address_of_the_leader(leader: str | None):
     error = status.from_rpc_error(await sent(NotLeader(leader)), write=True)
