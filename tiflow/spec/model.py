@@ -515,7 +515,8 @@ class Call(Record, frozen=True):
     keywords: Annotated[tuple[str, ...], Length(0, ARGUMENTS_MAX)] = ()  #: names of the other arguments
     #: for each argument, the limit keys derived from it, as in `LimitUse.keys`; empty if it cannot be a key
     keys: tuple[tuple[str, ...], ...] = ()
-    explicit: tuple[str, ...] = ()  #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"
+    #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"; `apply` merges each of them
+    explicit: Annotated[tuple[str, ...], Length(0, 256)] = ()
     overrides: GroupSpec | None = None  #: holds the values of the `explicit` fields
     problem: str = ""  #: why the version to which the job is bound cannot run the call; "" if it can
 

@@ -101,7 +101,7 @@ def test_a_removed_hook_stops_firing(cluster: Cluster, tmp_path: Path):
 
     deployment = client.apps.deploy(write_app(tmp_path, code.format(""), app="hooks"))
 
-    assert deployment.changes[0].detail == "on_success"
+    assert [change.detail for change in deployment.changes if change.kind == "function"] == ["on_success"]
     build = client.function("hooks/build").start()
     assert build.wait().state == "succeeded"
     assert build.info().follow_up is None
