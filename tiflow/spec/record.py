@@ -89,10 +89,10 @@ def check_depth(record: Record, at: str = "", depth: int = 1) -> None:
         raise InvalidArgument(f"{elided(at[:-1], 150)}: is nested more than {DEPTH_MAX} levels deep; simplify it")
     for field in _fields_with(type(record), _is_recursive):
         value = getattr(record, field.name)
-        entries = {field.name: value}
+        entries = [(field.name, value)]
         if type(value) is dict:
-            entries = {f"{field.name}.{key[:80]}": entry for key, entry in value.items()}
-        for key, entry in entries.items():
+            entries = [(f"{field.name}.{key[:80]}", entry) for key, entry in value.items()]
+        for key, entry in entries:
             for part in _records_in(entry):
                 check_depth(part, f"{at}{key}.", depth + 1)
 

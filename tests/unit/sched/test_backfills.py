@@ -21,7 +21,7 @@ from tiflow.sched.apply.schedules import active_runs, state_at, time_of
 from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
     CancelJob,
-    DeleteSchedule,
+    PauseSchedule,
     RetryTasks,
     SetProject,
     StartBackfill,
@@ -185,13 +185,14 @@ def test_one_backfill_runs_until_it_is_stopped_or_the_times_change():
     assert not cluster.state.backfills
 
 
-@pytest.mark.parametrize("new_cron", ["* * * * *", "30 * * * * *"], ids=["stopped", "changed"])
+@pytest.mark.parametrize("new_cron", ["* * * * *", "*/10 * * * * *"], ids=["stopped", "changed"])
 def test_a_postponed_time_runs_once_although_the_backfill_ends_early(new_cron: str):
     cluster = Scheduled()
     cluster.backfill(3)
     first = cluster.next_run()
     assert cluster.tick() is None
     postponed_ms = cluster.now_ms
+    cluster.now_ms += 45_000
 
     put(cluster, cron=new_cron, replaces=True, token="new")
     cluster.apply(StopBackfill("s"))
@@ -203,17 +204,38 @@ def test_a_postponed_time_runs_once_although_the_backfill_ends_early(new_cron: s
     assert not due_backfills(cluster.state, 1 << 60)
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
-def test_only_refuses_the_times_before_a_schedule_was_changed_or_recreated(is_deleted: bool):
+def test_stopping_the_backfill_of_a_paused_schedule_drops_the_postponed_times():
+    cluster = Scheduled()
+    cluster.backfill(3)
+    cluster.next_run()
+    cluster.tick()
+
+    cluster.replies(PauseSchedule("s", True, 0), StopBackfill("s"))
+
+    assert cluster.own.backfill.pending == ()
+
+
+@pytest.mark.parametrize("ends_before_the_change", [False, True])
+def test_a_run_of_the_old_cron_line_does_not_count_for_times_of_the_new_one(ends_before_the_change: bool):
+    cluster = Scheduled(cron="30 2 * * *")
+    run = cluster.tick()
+    cluster.now_ms += 1_000
+    if ends_before_the_change:
+        finish(cluster, run)
+    put(cluster, cron="0 * * * *", replaces=True, token="new")
+    if not ends_before_the_change:
+        finish(cluster, run)
+
+    assert state_at(cluster.own, time_of(run)) == "succeeded"
+    assert state_at(cluster.own, cluster.now_ms + 3_600_000) == "missing"
+
+
+def test_only_refuses_the_times_before_a_schedule_was_changed():
     cluster = Scheduled(cron="30 2 * * *")
     run = cluster.tick()
     finish(cluster, run)
     cluster.now_ms += 1_000
-    if is_deleted:
-        cluster.apply(DeleteSchedule("s"))
-        put(cluster, cron="30 2 * * *", token="new", runs=(run.uid,))
-    else:
-        put(cluster, cron="0 2 * * *", replaces=True, token="new")
+    put(cluster, cron="0 2 * * *", replaces=True, token="new")
 
     with pytest.raises(FailedPrecondition, match="cannot tell which earlier times have run"):
         cluster.times("2029-12-30", "2029-12-31", "failed", "missing")

@@ -108,8 +108,12 @@ def write_schedule(draft: Draft, command: PutSchedule, app: str = "", *, has_exi
         if is_same:
             schedule = replace(schedule, next_at_ms=known.next_at_ms, handled_ms=known.handled_ms)
         if (known.cron, known.timezone) != (command.cron, command.timezone):
-            schedule = _with_stopped_backfill(schedule, state.wall_ms, "the times of the schedule were changed")
-            schedule = replace(schedule, cron_since_ms=state.wall_ms)
+            schedule = _with_stopped_backfill(schedule, "the times of the schedule were changed")
+            # the period of the last run would otherwise cover times of the new cron line
+            history = tuple(
+                (start, min(stop, state.wall_ms), old) for start, stop, old in known.history if start < state.wall_ms
+            )
+            schedule = replace(schedule, cron_since_ms=state.wall_ms, history=history)
     elif has_existed or command.runs:
         schedule = replace(schedule, cron_since_ms=state.wall_ms)
     draft.schedules[command.name] = schedule
@@ -471,6 +475,8 @@ def end_run(draft: Draft, job: Job) -> None:
         return
     if schedule.outcome is not None and schedule.outcome.job_id == job.id:
         schedule = replace(schedule, outcome=replace(schedule.outcome, is_stuck=False))
+    if time.at_ms < schedule.cron_since_ms:  # its period must not cover times of the new cron line
+        time = replace(time, until_ms=min(time.until_ms, schedule.cron_since_ms))
     if time.at_ms < time.until_ms:
         state = "succeeded" if job_state(job, draft.groups_of(job)) is JobState.SUCCEEDED else "failed"
         schedule = _with_history(schedule, time, state)
@@ -509,8 +515,8 @@ def start_backfill(draft: Draft, command: StartBackfill) -> Schedule:
         return schedule
     if schedule.backfill and schedule.backfill.pending:
         raise FailedPrecondition(
-            f"schedule {schedule.name} already has a backfill, or still runs the times that a backfill postponed; "
-            f"wait for it, or run `tiflow backfill {schedule.name} --stop`"
+            f"schedule {schedule.name} already has a backfill; wait for it, or run `tiflow backfill {schedule.name} "
+            "--stop`. To also drop the regular runs that it has postponed, pause the schedule first"
         )
     if schedule.uid != command.uid:
         raise FailedPrecondition(f"schedule {schedule.name} was changed in the meantime; run the command again")
@@ -537,19 +543,17 @@ def start_backfill(draft: Draft, command: StartBackfill) -> Schedule:
 
 
 def stop_backfill(draft: Draft, command: StopBackfill) -> Schedule:
-    schedule = _with_stopped_backfill(find_schedule(draft.state, command.name), draft.state.wall_ms, "")
-    draft.schedules[command.name] = schedule
+    schedule = draft.schedules[command.name] = _with_stopped_backfill(find_schedule(draft.state, command.name), "")
     return schedule
 
 
-def _with_stopped_backfill(schedule: Schedule, wall_ms: Millis, reason: str) -> Schedule:
-    """Drop the requested times that have not started. The regular times that the backfill has postponed still run."""
+def _with_stopped_backfill(schedule: Schedule, reason: str) -> Schedule:
+    """Drop the requested times that have not started. The regular times that the backfill has postponed still run,
+    unless the schedule is paused."""
     backfill = schedule.backfill
     if backfill is None or not backfill.pending:
         return schedule
-    # Without the limit of `wall_ms`, a period could contain a future time of a new cron line, which would run twice.
-    periods = ((max(start, backfill.until_ms), min(stop, wall_ms + 1)) for start, stop in backfill.pending)
-    postponed = tuple((start, stop) for start, stop in periods if start < stop)
+    postponed = tuple(period for period in backfill.pending if period[0] >= backfill.until_ms and not schedule.paused)
     return replace(schedule, backfill=replace(backfill, pending=postponed, is_stopped=True, error=reason))
 
 
@@ -631,5 +635,6 @@ def _is_busy_with_backfill(state: Tables, schedule: Schedule) -> bool:
 def _with_postponed(schedule: Schedule, command: FireSchedule) -> Schedule:
     backfill = schedule.backfill
     assert backfill is not None
-    pending = tuple(merged([*backfill.pending, _period_of(command)]))
+    # The period contains only this time, even if the cron line changes before its turn.
+    pending = (*backfill.pending, (command.at_ms, command.at_ms + 1))
     return replace(schedule, backfill=replace(backfill, pending=pending, total=backfill.total + 1))
