@@ -123,7 +123,7 @@ PLANTS = {
         seeds=(2,),
     ),
     "deletion-forgotten-too-soon": Plant(
-        (Edit(Archive, "_due", "if self.mirror is None", "if True"),),
+        (Edit(Archive, "_due", "if self.mirror is not None", "if False"),),
         changes=_DATABASE,
         seeds=(5,),
     ),

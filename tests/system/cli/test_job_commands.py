@@ -129,7 +129,7 @@ def test_a_job_that_cannot_be_placed_is_explained(job: Job, cluster: Cluster, mo
     reason = "needs gpu=1: 0 of 1 executors have it"
     assert reason in job("run job.toml --id gpu --set gpu=1 --dry-run")[0]
     assert job("run -d job.toml --project nope --dry-run -q", 3)[0] == ""
-    assert "write -o json" in job("run job.toml --id gpu --output json", 2)[1]
+    assert "use -o json" in job("run job.toml --id gpu --output json", 2)[1]
     assert job("run job.toml --id gpu --set gpu=1 --detach") == ("gpu\n", "")
     job("run -d job.toml --id gpu --dry-run", 4)
     assert job("logs gpu") == ("", "these tasks have no output\n")

@@ -145,7 +145,7 @@ def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, ht
 
     http("POST", "jobs/twice/cancel")
     person.presses("Enter")
-    person.sees("This no longer applies: twice is canceled by now")
+    person.sees("This no longer applies: twice is now canceled")
     http("DELETE", "jobs/twice")
     http("POST", "jobs", WAITS | {"id": "twice"})
     person.presses("Enter")

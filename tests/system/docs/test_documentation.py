@@ -32,7 +32,7 @@ def test_the_examples_of_a_page_work(page: Path, tmp_path: Path):
         if "examples/" in runnable:
             reader.enter_checkout()
         if runnable and not starts_its_cluster:
-            reader.type("tiflow dev")
+            reader.type("env -C ~ tiflow dev")  # in the reader's directory, it would deploy apps itself
         reader.follow(page)
 
 

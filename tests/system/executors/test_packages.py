@@ -298,7 +298,7 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
         assert "add it to `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
         assert not hasattr(pool.submit(open, "/a.csv").exception(60), "__notes__")
     with pytest.raises(
-        ModuleNotFoundError, match=r'in `packages`; if it is your own code, send it with working_dir="."'
+        ModuleNotFoundError, match=r'to `packages`; if it is your own code, send it with working_dir="."'
     ):
         start(client, __import__, "later", retries=0).result()
     with pytest.raises(tiflow.errors.InvalidArgument, match="outputs: does not apply to an executor"):

@@ -229,7 +229,7 @@ def test_after_a_rebuild_the_jobs_of_an_app_continue_when_it_is_deployed_again(
     clone = client.start(from_job="payment-a")
     clone.signal("pay")
     assert clone.result(timeout=120) == ("a", "north", 2), "the clone of a child has no parent either"
-    assert note.endswith("paused it: its app is lost; deploy shop again before you resume it")
+    assert note.endswith("database: its app is lost; deploy shop again before you resume it")
 
 
 def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
