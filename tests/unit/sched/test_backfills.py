@@ -204,6 +204,27 @@ def test_a_postponed_time_runs_once_although_the_backfill_ends_early(new_cron: s
     assert not due_backfills(cluster.state, 1 << 60)
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_each_postponed_time_runs_after_a_change_to_a_rarer_cron_line(is_paused: bool):
+    cluster = Scheduled()
+    cluster.backfill(3, "missing")
+    first = cluster.next_run()
+    postponed = []
+    for _ in range(3):
+        cluster.tick()
+        postponed.append(cluster.now_ms)
+    cluster.now_ms += 1_000
+
+    put(cluster, cron="0 0 * * *", replaces=True, token="new", paused=is_paused)
+    finish(cluster, first)
+
+    for at_ms in postponed:
+        run = cluster.next_run()
+        assert time_of(run) == at_ms
+        finish(cluster, run)
+    assert cluster.own.backfill.pending == ()
+
+
 def test_stopping_the_backfill_of_a_paused_schedule_drops_the_postponed_times():
     cluster = Scheduled()
     cluster.backfill(3)

@@ -37,6 +37,7 @@ HISTORY_MAX = 200  #: periods in `Schedule.history`
 #: a run counts as stuck once it has blocked this many scheduled times, or all times in this span
 STUCK_TIMES, STUCK_MS = 10, 3_600_000
 BACKFILL_RETRY_MS = 10_000
+POSTPONED_MAX = 2_000  #: regular times that wait for a backfill; `overlap` decides about further times
 
 
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
@@ -543,17 +544,19 @@ def start_backfill(draft: Draft, command: StartBackfill) -> Schedule:
 
 
 def stop_backfill(draft: Draft, command: StopBackfill) -> Schedule:
-    schedule = draft.schedules[command.name] = _with_stopped_backfill(find_schedule(draft.state, command.name), "")
+    schedule = find_schedule(draft.state, command.name)
+    if schedule.paused and schedule.backfill:  # the only way to drop the postponed times
+        schedule = replace(schedule, backfill=replace(schedule.backfill, postponed=0))
+    schedule = draft.schedules[command.name] = _with_stopped_backfill(schedule, "")
     return schedule
 
 
 def _with_stopped_backfill(schedule: Schedule, reason: str) -> Schedule:
-    """Drop the requested times that have not started. The regular times that the backfill has postponed still run,
-    unless the schedule is paused."""
+    """Drop the requested times that have not started. The regular times that the backfill has postponed still run."""
     backfill = schedule.backfill
     if backfill is None or not backfill.pending:
         return schedule
-    postponed = tuple(period for period in backfill.pending if period[0] >= backfill.until_ms and not schedule.paused)
+    postponed = backfill.pending[len(backfill.pending) - backfill.postponed :]
     return replace(schedule, backfill=replace(backfill, pending=postponed, is_stopped=True, error=reason))
 
 
@@ -604,9 +607,11 @@ def _fire_backfill(draft: Draft, schedule: Schedule, command: FireSchedule) -> J
     if command.at_ms != next_backfill_ms(state, schedule):
         return None
     (_, stop_ms), *pending = backfill.pending
-    if command.at_ms < command.next_at_ms < stop_ms:
+    if len(backfill.pending) == backfill.postponed:  # the cron line may have changed since this time was postponed
+        command = replace(command, next_at_ms=stop_ms)
+    elif command.at_ms < command.next_at_ms < stop_ms:
         pending.insert(0, (command.next_at_ms, stop_ms))
-    advanced = replace(backfill, pending=tuple(pending), error="")
+    advanced = replace(backfill, pending=tuple(pending), postponed=min(backfill.postponed, len(pending)), error="")
     if backfill.skips_succeeded and state_at(schedule, command.at_ms) == "succeeded":
         draft.schedules[schedule.name] = replace(schedule, backfill=replace(advanced, total=backfill.total - 1))
         return None
@@ -629,12 +634,12 @@ def _is_busy_with_backfill(state: Tables, schedule: Schedule) -> bool:
     backfill = schedule.backfill
     if backfill is None or backfill.is_stopped or schedule.overlap == "allow":
         return False
-    return len(backfill.pending) < 2 * HISTORY_MAX and bool(backfill_runs(state, schedule))
+    return backfill.postponed < POSTPONED_MAX and bool(backfill_runs(state, schedule))
 
 
 def _with_postponed(schedule: Schedule, command: FireSchedule) -> Schedule:
     backfill = schedule.backfill
     assert backfill is not None
-    # The period contains only this time, even if the cron line changes before its turn.
-    pending = (*backfill.pending, (command.at_ms, command.at_ms + 1))
-    return replace(schedule, backfill=replace(backfill, pending=pending, total=backfill.total + 1))
+    pending = (*backfill.pending, _period_of(command))
+    backfill = replace(backfill, pending=pending, postponed=backfill.postponed + 1, total=backfill.total + 1)
+    return replace(schedule, backfill=backfill)

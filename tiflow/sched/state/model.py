@@ -459,6 +459,9 @@ class Backfill(Record, frozen=True):
     is_stopped: bool = False
     error: str = ""  #: why the next run could not start, or why a deploy has stopped the backfill
     retry_at_ms: Millis = 0  #: log time of the next try after an error
+    #: How many periods at the end of `pending` are regular times that had to wait. Each of these periods gets exactly
+    #: one run, even if the backfill is stopped or the cron line changes.
+    postponed: int = 0
 
 
 class Schedule(Record, frozen=True):
