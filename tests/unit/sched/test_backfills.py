@@ -5,7 +5,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -21,6 +21,7 @@ from tiflow.sched.apply.schedules import active_runs, state_at, time_of
 from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
     CancelJob,
+    FireSchedule,
     PauseSchedule,
     RetryTasks,
     SetProject,
@@ -30,7 +31,7 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
 )
 from tiflow.sched.state.model import Job, Schedule
-from tiflow.spec.cron import iso_local, parse_period, schedule_of
+from tiflow.spec.cron import iso_local, next_fire_ms, parse_period, schedule_of
 from tiflow.spec.model import ScheduledTime
 from tiflow.views.overview import Problem
 
@@ -116,6 +117,144 @@ def test_each_time_runs_once_and_in_order_whatever_happens(overlap: str, actions
     assert cluster.own.backfill.started == cluster.own.backfill.total
     for run in runs:
         assert state_at(cluster.own, time_of(run)) == cluster.status(run).replace("canceled", "failed")
+
+
+#: cron lines, by the minutes between their times
+LINES = {1: "* * * * *", 5: "*/5 * * * *", 60: "0 * * * *"}
+
+
+class Audited(Scheduled):
+    """A schedule with its own record of the times that are owed a run. Each run must be for one of these times."""
+
+    def __init__(self, overlap: str, minutes: int) -> None:
+        super().__init__(overlap=overlap, cron=LINES[minutes], next_at_ms=NOW_MS + minutes * MINUTE_MS)
+        self.minutes = minutes
+        self.changed_ms = 0
+        self.requested: list[int] = []
+        self.postponed: list[int] = []
+        self.started: list[Job] = []
+        self.sent: list[FireSchedule] = []
+
+    def act(self, action: str) -> None:
+        self.now_ms += 1
+        active = active_runs(self.state, self.own)
+        due = due_backfills(self.state, self.now_ms)
+        self.sent.extend(due)
+        match action.split():
+            case ["tick"]:
+                self.reach_next_time(active)
+            case ["fire"]:
+                self.replies(*due)
+            case ["repeat"]:  # deposed leaders
+                self.replies(*self.sent)
+            case ["succeed"] if active:
+                finish(self, active[-1])
+            case ["cancel"] if active:
+                self.apply(CancelJob(active[0].id))
+            case ["stop"]:
+                self.stop()
+            case ["pause" | "resume"]:
+                self.apply(PauseSchedule("s", action == "pause", self.next_ms()))
+            case ["every", minutes]:
+                self.deploy(int(minutes))
+            case ["backfill", count, *only]:
+                self.request(int(count), only, active)
+            case ["restore"]:
+                self.machine.restore(b"".join(self.machine.snapshot()))
+        for run in self.state.jobs.values():
+            if run.uid not in {known.uid for known in self.started}:
+                owed = self.requested or self.postponed
+                assert owed[:1] == [time_of(run)]
+                del owed[0]
+                self.started.append(run)
+
+    def next_ms(self) -> int:
+        return next_fire_ms(LINES[self.minutes], "UTC", self.now_ms)
+
+    def outcomes(self, at_ms: int) -> list[str]:
+        return [self.status(run) for run in self.started if time_of(run) == at_ms]
+
+    def reach_next_time(self, active: list[Job]) -> None:
+        self.now_ms = self.next_ms()
+        if self.own.paused:
+            return
+        (command,) = due_fires(self.state, self.now_ms)
+        self.sent.append(command)
+        assert command.at_ms == self.now_ms
+        assert not self.outcomes(self.now_ms)
+        if run := self.apply(command):
+            self.started.append(run)
+        elif self.own.outcome.kind == "postponed":
+            self.postponed.append(self.now_ms)
+        else:
+            assert active
+            assert self.own.overlap == "skip"
+
+    def stop(self) -> None:
+        self.apply(StopBackfill("s"))
+        self.requested.clear()
+        if self.own.paused:
+            self.postponed.clear()
+
+    def deploy(self, minutes: int) -> None:
+        if minutes != self.minutes:
+            self.requested.clear()
+            self.changed_ms = self.now_ms
+        self.minutes = minutes
+        fields = {"cron": LINES[minutes], "overlap": self.own.overlap, "paused": None, "next_at_ms": self.next_ms()}
+        put(self, replaces=True, token=str(self.state.revision), **fields)
+
+    def request(self, count: int, only: list[str], active: list[Job]) -> None:
+        """Backfill the last `count` times, as the API does."""
+        step_ms = self.minutes * MINUTE_MS
+        wanted = list(range(self.next_ms() - count * step_ms, self.now_ms, step_ms))
+        if only and wanted[0] < self.changed_ms:
+            return
+        times = self.times(iso_local(wanted[0], "UTC")[:16], "2031-01-01", *only)
+        if only:
+            busy = set(map(time_of, active))
+            times = {at_ms: next_ms for at_ms, next_ms in times.items() if at_ms not in busy}
+            wanted = [at_ms for at_ms in wanted if self.is_selected(at_ms, only)]
+        assert list(times) == wanted
+        periods = tuple(merged(times.items()))
+        command = StartBackfill("s", self.own.uid, str(self.state.revision), periods, len(times), 1, bool(only))
+        (reply,) = self.replies(command)
+        assert bool(reply.error) == bool(self.requested or self.postponed)
+        if not reply.error:
+            self.requested = wanted
+
+    def is_selected(self, at_ms: int, only: list[str]) -> bool:
+        outcomes = self.outcomes(at_ms)
+        return not outcomes or ("failed" in only and outcomes[-1] == "canceled")
+
+
+BACKFILLS = ("backfill 1", "backfill 3", "backfill 1 missing", "backfill 3 failed missing")
+CHANGES = ("stop", "pause", "resume", "resume", "every 1", "every 5", "every 60")
+EVENTS = ("tick", "tick", "tick", "tick", "fire", "fire", "fire", "repeat", "succeed", "cancel", "restore")
+
+
+@settings(max_examples=60, deadline=None)
+@example("skip", 1, "backfill 1 missing", ["tick", "tick", "every 60"])
+@example("skip", 1, "backfill 1", ["tick", "pause", "every 5"])
+@example("skip", 60, "backfill 1", ["every 1", "tick", "stop"])
+@example("skip", 60, "backfill 1 missing", ["every 1", "tick", "every 5"])
+@given(
+    st.sampled_from(("skip", "replace", "allow")),
+    st.sampled_from(tuple(LINES)),
+    st.sampled_from(BACKFILLS),
+    st.lists(st.sampled_from(EVENTS + CHANGES + BACKFILLS), min_size=10, max_size=40),
+)
+def test_each_postponed_time_runs_once_whatever_changes(overlap: str, minutes: int, first: str, actions: list[str]):
+    cluster = Audited(overlap, minutes)
+
+    for action in (first, "fire", *actions):
+        cluster.act(action)
+    steps = len(active_runs(cluster.state, cluster.own)) + len(cluster.requested) + len(cluster.postponed)
+    for action in ("succeed", "fire") * (steps + 1):
+        cluster.act(action)
+
+    assert (cluster.requested, cluster.postponed) == ([], [])
+    assert cluster.own.backfill.pending == ()
 
 
 @pytest.mark.parametrize(

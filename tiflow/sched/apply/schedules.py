@@ -607,12 +607,14 @@ def _fire_backfill(draft: Draft, schedule: Schedule, command: FireSchedule) -> J
     if command.at_ms != next_backfill_ms(state, schedule):
         return None
     (_, stop_ms), *pending = backfill.pending
-    if len(backfill.pending) == backfill.postponed:  # the cron line may have changed since this time was postponed
+    is_postponed = len(backfill.pending) == backfill.postponed
+    if is_postponed:  # the cron line may have changed since this time was postponed
         command = replace(command, next_at_ms=stop_ms)
     elif command.at_ms < command.next_at_ms < stop_ms:
         pending.insert(0, (command.next_at_ms, stop_ms))
     advanced = replace(backfill, pending=tuple(pending), postponed=min(backfill.postponed, len(pending)), error="")
-    if backfill.skips_succeeded and state_at(schedule, command.at_ms) == "succeeded":
+    # A postponed time has had no run, even if the period of a run of an earlier cron line covers it.
+    if backfill.skips_succeeded and not is_postponed and state_at(schedule, command.at_ms) == "succeeded":
         draft.schedules[schedule.name] = replace(schedule, backfill=replace(advanced, total=backfill.total - 1))
         return None
     key = derive_key(state.origin, schedule.spec.project, "backfill", schedule.name, backfill.token, command.at_ms)
