@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 
 import joblib
@@ -34,6 +35,12 @@ sleep = tiflow.task(time.sleep)
 def connected(cluster: Cluster) -> Iterator[tiflow.Client]:
     with tiflow.connect(cluster.master_addrs) as connected:
         yield connected
+
+
+@pytest.mark.parametrize("expression", ["SCHEDULED - day", "SCHEDULED + day", "day + SCHEDULED"])
+def test_arithmetic_with_the_placeholder_for_the_scheduled_time_names_the_remedy(expression: str):
+    with pytest.raises(TypeError, match="inside the function"):
+        eval(expression, {"SCHEDULED": tiflow.SCHEDULED, "day": timedelta(days=1)})
 
 
 def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_path: Path, monkeypatch):

@@ -3,7 +3,6 @@
 import functools
 import inspect
 import math
-import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,11 +17,11 @@ from django.utils.module_loading import import_string
 from msgspec import msgpack
 
 from tiflow.django import tasks_api
+from tiflow.django.commit import require_app
 from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.raised import remote_traceback
-from tiflow.python.runner import APP_VARIABLE
 from tiflow.python.signatures import check_arguments
 from tiflow.sdk.current import current
 from tiflow.sdk.task import Task
@@ -136,14 +135,8 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
 
     def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], id: str | None) -> Callable[[], Any]:
         """Check a call and copy its arguments. Return a function that enqueues it with this id."""
-        from tiflow.client import connect  # most worker processes never need the client
-
         self.validate_task(task)
-        if connect.substitute is None and not os.environ.get(APP_VARIABLE):
-            raise ImproperlyConfigured(
-                f"{task.name} cannot be enqueued, because {APP_VARIABLE} is not set; run `tiflow deploy`, "
-                f"and set {APP_VARIABLE} to the name of the app. In tests, use tiflow.testing.eager"
-            )
+        require_app(task.name)
         args, kwargs = normalize_json(args), normalize_json(kwargs)
         check_arguments(task.tiflow_task, args, kwargs)
         encoded = encode_plain([args, kwargs])

@@ -1,19 +1,29 @@
 """`start_on_commit`, which starts a call once a database transaction has committed."""
 
-import logging
 import os
 import pickle
 import uuid
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
-from tiflow.client import connect
 from tiflow.errors import InvalidArgument
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import APP_VARIABLE, Function
 from tiflow.python.signatures import check_arguments
 from tiflow.spec.failures import describe
+
+
+def require_app(task_name: str) -> None:
+    """Raise ImproperlyConfigured unless calls go to a deployed app. Only its workers have Django's settings."""
+    from tiflow.client import connect  # most worker processes never need the client
+
+    if connect.substitute is None and not os.environ.get(APP_VARIABLE):
+        raise ImproperlyConfigured(
+            f"{task_name} cannot be started, because {APP_VARIABLE} is not set; run `tiflow deploy`, and set "
+            f"{APP_VARIABLE} to the `app` in pyproject.toml. In tests, use tiflow.testing.eager"
+        )
 
 
 def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
@@ -30,6 +40,7 @@ def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
         The id that the job will have. With the option `unique`, the call may join a job with another id instead.
 
     Raises:
+        ImproperlyConfigured: TIFLOW_APP is not set, and the task has no `setup` option.
         InvalidArgument: The arguments do not match the function's signature, or cannot be pickled.
         TypeError: `task` is not a task, or an argument of a Django task is not a JSON value.
     """
@@ -42,12 +53,8 @@ def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
             f"start_on_commit needs a task, or a Django task with tiflow's backend, got {task!r:.80}; write "
             "start_on_commit(send_invoice, order.id)"
         )
-    if not (os.environ.get(APP_VARIABLE) or connect.substitute or task.explicit_options.get("setup")):
-        logging.getLogger("tiflow.django").warning(
-            "%s is not set, so the task runs without Django's settings and cannot use models; set the variable to "
-            "the `app` in pyproject.toml",
-            APP_VARIABLE,
-        )
+    if not task.explicit_options.get("setup"):
+        require_app(task.__name__)
     check_arguments(task, args, kwargs)
     try:
         args, kwargs = pickle.loads(pickler.dumps((args, kwargs)))

@@ -26,7 +26,7 @@ class _Scheduled:
     def __add__(self, other: object) -> NoReturn:
         raise TypeError("tiflow.SCHEDULED is only a placeholder; add or subtract inside the function instead")
 
-    __sub__ = __add__
+    __radd__ = __sub__ = __rsub__ = __add__
 
     def __reduce__(self) -> str:
         return "SCHEDULED"

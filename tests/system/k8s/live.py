@@ -26,7 +26,7 @@ from tests.system.k8s.release import CHART, HERE, TIMEOUT, Release
 from tests.system.k8s.steps import STEPS
 
 NODE: Final = str(HERE / "node.sh")
-INSTEAD: Final = "use another cluster with ARGS=--existing (docs/contributing/tests.md)"
+INSTEAD: Final = "use another cluster with ARGS=--existing"
 
 
 @contextmanager

@@ -158,6 +158,8 @@ def check_cluster():
     del os.environ["TIFLOW_APP"]
     with pytest.raises(ImproperlyConfigured, match="TIFLOW_APP is not set"):
         count_orders.enqueue()
+    with pytest.raises(ImproperlyConfigured, match="TIFLOW_APP is not set"):
+        start_on_commit(query)
     env = {name: os.environ[name] for name in ("DJANGO_SETTINGS_MODULE", "SHOP_DATA_DIR")}
     assert query_in_steps.options(setup="django:setup", env=env).start().result()
     with pytest.raises(tiflow.TaskFailed, match=r"set TIFLOW_APP.*django:setup"):

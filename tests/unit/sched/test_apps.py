@@ -60,6 +60,17 @@ def versions(cluster: Cluster) -> str:
     return "".join(release.version.id[0] for release in cluster.state.apps["shop"].releases)
 
 
+def test_a_schedule_that_returns_in_a_later_version_does_not_know_its_earlier_runs():
+    cluster = Cluster()
+    cluster.apply(deployment(cluster, "a", "send"))
+    cluster.apply(deployment(cluster, "b", "mail"))
+
+    cluster.apply(deployment(cluster, "c", "send", "mail", "bill"))
+
+    unknown_before = {name: one.cron_since_ms for name, one in cluster.state.schedules.items()}
+    assert unknown_before == {"shop.send": cluster.state.wall_ms, "shop.mail": 0, "shop.bill": 0}
+
+
 def test_concurrent_deploys_do_not_mix_and_a_late_repeat_undoes_nothing():
     cluster = Cluster()
     first, rival = deployment(cluster, "a", "send"), deployment(cluster, "b", "mail")

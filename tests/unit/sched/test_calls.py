@@ -159,6 +159,14 @@ def test_a_caller_can_override_only_options(path: str):
         check_job(replace(spec, call=replace(spec.call, explicit=(path,))))
 
 
+def test_a_caller_cannot_override_an_unlimited_number_of_fields():
+    cluster = Cluster()
+    deploy(cluster, "a")
+    spec = submission(cluster, "forged", timeout=1).spec
+    with pytest.raises(InvalidArgument, match="0 to 256"):
+        check_job(replace(spec, call=replace(spec.call, explicit=spec.call.explicit * 257)))
+
+
 def forged(cluster: Cluster, path: str, **fields: Any) -> SubmitJob:
     """Return a call with five tasks, whose options appear only in `Call.overrides`."""
     command = submission(cluster, "forged", 5)
