@@ -73,7 +73,8 @@ def commands(block: Block) -> list[tuple[str, str]]:
 
 
 def normalized(line: str) -> str:
-    is_table_row = re.search(r"\S  +\S", line)
+    is_field = re.match(r"[\w -]+: ", line)
+    is_table_row = re.search(r"\S  +\S", line) and not is_field
     for pattern, placeholder in VARYING.items():
         line = re.sub(pattern, placeholder, line)
     if is_table_row:  # its numbers depend on the machine and on the moment

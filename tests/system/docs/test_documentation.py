@@ -50,6 +50,7 @@ def test_output_may_differ_only_in_what_varies_between_runs():
         "42",
         "m0  leader  1",
     ]
+    assert missing_lines("result:    42", "result:    43") == ["result:    42"]
 
 
 @pytest.mark.parametrize("page", WITH_CODE, ids=name_of)
