@@ -1,5 +1,7 @@
-"""Wrong wall clocks for the processes of a cluster."""
+"""Wrong wall clocks for the processes of a cluster, and a virtual clock for one thread."""
 
+import threading
+import time
 from pathlib import Path
 
 _PATCH = """
@@ -22,3 +24,26 @@ class WrongClocks:
             draft = self._files[name].with_suffix(".draft")
             draft.write_text(str(round(ahead_s * 1e9)))
             draft.replace(self._files[name])
+
+
+class VirtualTime:
+    """A replacement for the module `time`. Its clock advances only in `sleep`, which returns at once.
+
+    Other threads keep the real time, because the clients of earlier tests may still be retrying in the background.
+    """
+
+    def __init__(self) -> None:
+        self._thread = threading.current_thread()
+        self._began_s = time.monotonic()
+        self.slept_s = 0.0
+
+    def monotonic(self) -> float:
+        if threading.current_thread() is not self._thread:
+            return time.monotonic()
+        return self._began_s + self.slept_s
+
+    def sleep(self, seconds: float) -> None:
+        if threading.current_thread() is self._thread:
+            self.slept_s += seconds
+        else:
+            time.sleep(seconds)

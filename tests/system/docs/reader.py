@@ -45,6 +45,7 @@ VARYING = {
     r"\b\d+(\.\d+)? ?([KMGT]i)?B\b": "SIZE",
     r"(?:(?<=\d:)|(?<=port ))\d{4,5}\b": "PORT",
     r"\b([me])\d\b": r"\1N",
+    r"\b127\.0\.0\.\d\b": "HOST",  # any master may win an election
 }
 
 

@@ -51,6 +51,7 @@ def test_output_may_differ_only_in_what_varies_between_runs():
         "m0  leader  1",
     ]
     assert missing_lines("result:    42", "result:    43") == ["result:    42"]
+    assert missing_lines("m3  127.0.0.3:10240  leader", "m1  127.0.0.1:18659  leader") == []
 
 
 @pytest.mark.parametrize("page", WITH_CODE, ids=name_of)

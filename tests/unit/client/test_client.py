@@ -19,6 +19,7 @@ from msgspec import msgpack
 
 import tiflow
 from tests.support.calls import start_map
+from tests.support.clocks import VirtualTime
 from tiflow.client.client import Client
 from tiflow.errors import (
     AlreadyExists,
@@ -326,19 +327,6 @@ def test_a_silent_master_does_not_hide_the_others(master: Any):
             assert client.jobs() == ()
 
 
-class VirtualTime:
-    """A replacement for the module `time`. Its clock advances only in `sleep`, which returns at once."""
-
-    def __init__(self) -> None:
-        self._now_s = 0.0
-
-    def monotonic(self) -> float:
-        return self._now_s
-
-    def sleep(self, seconds: float) -> None:
-        self._now_s += seconds
-
-
 @pytest.fixture
 def virtual_time(monkeypatch: pytest.MonkeyPatch) -> VirtualTime:
     """Only the pauses between the attempts of a call count toward its timeout."""
@@ -354,7 +342,7 @@ def test_an_error_without_any_master_contains_the_addresses_and_the_remedy(virtu
     assert str(caught.value) == (
         "no master answered at 127.0.0.1:1, 127.0.0.1:2: connection refused; is the cluster up? check these addresses"
     )
-    assert 0.2 <= virtual_time.monotonic() < 1, "it does not wait as long as for masters that may be up"
+    assert 0.2 <= round(virtual_time.slept_s, 6) < 1, "it does not wait as long as for masters that may be up"
 
 
 @pytest.mark.usefixtures("virtual_time")

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
+from tests.support.clocks import VirtualTime
 from tests.support.principals import issue_without_role, named
 from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
@@ -108,14 +109,12 @@ def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
     executor = certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days=1)
     elsewhere, strange = serve(Tls(*executor)), serve(Tls(*foreign))
 
-    pauses_s: list[float] = []  # one before each further round of attempts
-    monkeypatch.setattr(
-        "tiflow.rpc.to_masters.time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses_s.append)
-    )
+    clock = VirtualTime()
+    monkeypatch.setattr("tiflow.rpc.to_masters.time", clock)
     with Client(f"{elsewhere},{strange}", **ours._asdict()) as client, pytest.raises(Unavailable) as caught:
         client.jobs()
 
-    assert sum(pauses_s) < TIMEOUT_S / 2, "further attempts are useless"
+    assert clock.slept_s < TIMEOUT_S / 2, "further attempts are useless"
     message = str(caught.value)
     assert f"the certificate of {elsewhere} is not a master certificate" in message, "although it has the right host"
     assert f"the certificate of {strange} was rejected with ca-path = {tls.ca_path}" in message
