@@ -14,6 +14,7 @@ from tiflow.spec.rules import Between, Id, InProject, Length, OneOf, OptionalId
 
 Millis: TypeAlias = int  #: milliseconds; since the Unix epoch if the name ends in `at_ms` or `now_ms`
 
+CALLER_SETTINGS_MAX = 256  #: options of a call to a deployed function; each entry of `env` counts as one
 GROUPS_PER_JOB_MAX = 100
 TASKS_PER_JOB_MAX = 10_000_000
 SPEC_BYTES_MAX = 4 << 20
@@ -516,7 +517,7 @@ class Call(Record, frozen=True):
     #: for each argument, the limit keys derived from it, as in `LimitUse.keys`; empty if it cannot be a key
     keys: tuple[tuple[str, ...], ...] = ()
     #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"; `apply` merges each of them
-    explicit: Annotated[tuple[str, ...], Length(0, 256)] = ()
+    explicit: Annotated[tuple[str, ...], Length(0, CALLER_SETTINGS_MAX)] = ()
     overrides: GroupSpec | None = None  #: holds the values of the `explicit` fields
     problem: str = ""  #: why the version to which the job is bound cannot run the call; "" if it can
 

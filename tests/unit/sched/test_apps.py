@@ -16,7 +16,9 @@ from tiflow.sched.state.commands import (
     CancelJob,
     DeleteApp,
     DeleteProject,
+    DeleteSchedule,
     DeployApp,
+    PauseSchedule,
     PutSchedule,
     ScheduleStart,
     SetBounds,
@@ -69,6 +71,42 @@ def test_a_schedule_that_returns_in_a_later_version_does_not_know_its_earlier_ru
 
     unknown_before = {name: one.cron_since_ms for name, one in cluster.state.schedules.items()}
     assert unknown_before == {"shop.send": cluster.state.wall_ms, "shop.mail": 0, "shop.bill": 0}
+
+
+def test_a_schedule_of_a_deleted_app_does_not_know_its_earlier_runs():
+    cluster = Cluster()
+    cluster.apply(deployment(cluster, "a", "send"))
+    cluster.apply(PauseSchedule("shop.send", paused=True, next_at_ms=LATER_MS))
+    cluster.apply(DeleteApp("shop", cluster.state.apps["shop"].current.revision))
+
+    cluster.apply(deployment(cluster, "a", "send"))
+
+    schedule = cluster.state.schedules["shop.send"]
+    assert (schedule.cron_since_ms, schedule.paused) == (cluster.state.wall_ms, False)
+
+
+def test_a_deleted_schedule_leaves_a_note_until_it_is_created_again():
+    cluster = Cluster()
+    job = JobSpec("nightly", (GroupSpec("main", Command(("true",))),))
+    put = PutSchedule("nightly", job, "0 0 * * *", "UTC", "first", "skip", "skip", LATER_MS)
+    cluster.apply(put)
+    cluster.apply(DeleteSchedule("nightly"))
+
+    cluster.apply(replace(put, token="second"))
+
+    assert cluster.state.schedules["nightly"].cron_since_ms == cluster.state.wall_ms
+    assert not cluster.state.deleted_schedules
+
+
+def test_a_rollback_that_brings_a_paused_schedule_back_does_not_resume_it():
+    cluster = Cluster()
+    cluster.apply(deployment(cluster, "a", "send", "bill"))
+    cluster.apply(PauseSchedule("shop.bill", paused=True, next_at_ms=LATER_MS))
+    cluster.apply(deployment(cluster, "b"))
+
+    cluster.apply(deployment(cluster, "a", "send", "bill"))
+
+    assert [name for name, one in cluster.state.schedules.items() if one.paused] == ["shop.bill"]
 
 
 def test_concurrent_deploys_do_not_mix_and_a_late_repeat_undoes_nothing():

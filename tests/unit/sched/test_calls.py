@@ -165,6 +165,8 @@ def test_a_caller_cannot_override_an_unlimited_number_of_fields():
     spec = submission(cluster, "forged", timeout=1).spec
     with pytest.raises(InvalidArgument, match="0 to 256"):
         check_job(replace(spec, call=replace(spec.call, explicit=spec.call.explicit * 257)))
+    with pytest.raises(InvalidArgument, match=r"at most 256 options and entries of env.* got 300; set them on"):
+        submission(cluster, "large", env={f"A{number}": "b" for number in range(300)})
 
 
 def forged(cluster: Cluster, path: str, **fields: Any) -> SubmitJob:

@@ -18,6 +18,7 @@ from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
+    AddToken,
     AnyCommand,
     AppendCalls,
     AskOnce,
@@ -161,6 +162,8 @@ def ends_work(command: AnyCommand) -> bool:
     """Whether the command ends or removes something, so that it is accepted when the disk is nearly full."""
     if type(command) is WriteCheckpoints:
         return not command.puts
+    if type(command) is AddToken:  # the token of a master replaces its earlier token
+        return bool(command.masters)
     if type(command) is AskOnce:
         return type(command.command) in _ENDING
     return type(command) in _ENDING

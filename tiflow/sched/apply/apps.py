@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.limits import define_limits
 from tiflow.sched.apply.projects import check_project_exists
-from tiflow.sched.apply.schedules import write_schedule
+from tiflow.sched.apply.schedules import remove_schedule, write_schedule
 from tiflow.sched.state.commands import DeleteApp, DeployApp, PutSchedule
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import App, Release
@@ -55,7 +55,7 @@ def delete_app(draft: Draft, command: DeleteApp) -> None:
     draft.apps[app.name] = None
     define_limits(draft, app.project, names.bare(app.name), ())
     for name in schedules_of(draft.state, app):
-        draft.schedules[name] = None
+        remove_schedule(draft, name)
 
 
 def find_app(state: Tables, name: str) -> App:
@@ -96,7 +96,6 @@ def _write_schedules(draft: Draft, known: App | None, command: DeployApp) -> int
     state, version = draft.state, command.version
     old = schedules_of(state, known) if known else []
     more_bytes = -sum(JOB_BYTES + state.schedules[name].spec_bytes for name in old)
-    draft.schedules.update(dict.fromkeys(old))
     for function_name, function in version.functions.items():
         timing = function.timing
         if timing is None:
@@ -120,17 +119,13 @@ def _write_schedules(draft: Draft, known: App | None, command: DeployApp) -> int
             spec_bytes=start.spec_bytes,
             runs=start.runs,
         )
-        write_schedule(draft, put, command.name, has_existed=_was_scheduled(known, function_name))
+        write_schedule(draft, put, command.name)
         more_bytes += JOB_BYTES + start.spec_bytes
+    for name in old:
+        if name not in draft.schedules:
+            remove_schedule(draft, name)
     _check_schedule_count(draft, names.project_in(command.name))
     return more_bytes
-
-
-def _was_scheduled(app: App | None, function_name: str) -> bool:
-    if app is None:
-        return False
-    functions = (release.version.functions.get(function_name) for release in app.releases)
-    return any(function and function.timing for function in functions)
 
 
 def _check_schedule_count(draft: Draft, project: str) -> None:

@@ -62,6 +62,7 @@ def _begin_deletion(draft: Draft, name: str) -> None:
         raise ResourceExhausted(f"at most {state.bounds.revoked_names_max} project names can be deleted")
     draft.projects[name] = None
     draft.schedules.update((key, None) for key, one in state.schedules.items() if one.spec.project == name)
+    draft.deleted_schedules.update((key, None) for key in state.deleted_schedules if project_in(key) == name)
     draft.limits.update((id, None) for id, limit in state.limits.items() if limit.project == name)
     draft.starts.update((bucket, None) for bucket in state.starts if bucket[0] in draft.limits)
     draft.apps.update((key, None) for key, app in state.apps.items() if app.project == name)

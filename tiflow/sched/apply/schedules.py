@@ -23,7 +23,16 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, RunOutcome
-from tiflow.sched.state.model import AFTER_REPLACED_RUN, ArchivedJob, Backfill, Job, JobState, Schedule, job_state
+from tiflow.sched.state.model import (
+    AFTER_REPLACED_RUN,
+    ArchivedJob,
+    Backfill,
+    DeletedSchedule,
+    Job,
+    JobState,
+    Schedule,
+    job_state,
+)
 from tiflow.sched.state.quota import JOB_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
@@ -63,9 +72,8 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     return write_schedule(draft, command)
 
 
-def write_schedule(draft: Draft, command: PutSchedule, app: str = "", *, has_existed: bool = False) -> Schedule:
-    """Create a schedule, or replace one and keep its runs. `app`: see `Schedule.app`. `has_existed`: a deleted
-    schedule with this name may have had runs, even if none of them is left."""
+def write_schedule(draft: Draft, command: PutSchedule, app: str = "") -> Schedule:
+    """Create a schedule, or replace one and keep its runs. `app`: see `Schedule.app`."""
     state = draft.state
     known = state.schedules.get(command.name)
     paused = command.paused
@@ -115,8 +123,11 @@ def write_schedule(draft: Draft, command: PutSchedule, app: str = "", *, has_exi
                 (start, min(stop, state.wall_ms), old) for start, stop, old in known.history if start < state.wall_ms
             )
             schedule = replace(schedule, cron_since_ms=state.wall_ms, history=history)
-    elif has_existed or command.runs:
+    elif deleted := state.deleted_schedules.get(command.name):
         schedule = replace(schedule, cron_since_ms=state.wall_ms)
+        if app in state.apps:  # for example, a rollback must not resume a paused schedule
+            schedule = replace(schedule, paused=deleted.paused)
+        draft.deleted_schedules[command.name] = None
     draft.schedules[command.name] = schedule
     return schedule
 
@@ -124,7 +135,12 @@ def write_schedule(draft: Draft, command: PutSchedule, app: str = "", *, has_exi
 def delete_schedule(draft: Draft, command: DeleteSchedule) -> None:
     schedule = find_schedule(draft.state, command.name)
     _check_not_of_app(schedule)
-    draft.schedules[schedule.name] = None
+    remove_schedule(draft, schedule.name)
+
+
+def remove_schedule(draft: Draft, name: str) -> None:
+    draft.deleted_schedules[name] = DeletedSchedule(name, draft.state.schedules[name].paused)
+    draft.schedules[name] = None
 
 
 def _check_not_of_app(schedule: Schedule) -> None:

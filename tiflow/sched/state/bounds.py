@@ -29,6 +29,7 @@ class Bounds(Record, frozen=True):
     apps_max: int = 100  #: per project
     app_versions_kept: int = 10  #: earlier versions of an app that stay for rollbacks, even if no job uses them
     schedules_max: int = 1_000  #: per project
+    deleted_schedules_max: int = 10_000  #: the oldest notes are dropped
     schedule_runs_max: int = 100  #: active runs per schedule
     #: succeeded runs that a schedule lists, and separately its other ended runs; at least 1
     schedule_ended_runs: int = 10

@@ -37,6 +37,7 @@ from tiflow.sched.state.model import (
     AttemptLog,
     Bucket,
     Deleted,
+    DeletedSchedule,
     Executor,
     Failures,
     Group,
@@ -253,6 +254,10 @@ class State(Tables):
     def _limit_joins(self, _old: Submission | None, _new: Submission | None) -> None:
         if len(self.joins) > self.bounds.joins_max:
             del self.joins[next(iter(self.joins))]
+
+    def _limit_deleted_schedules(self, _old: DeletedSchedule | None, _new: DeletedSchedule | None) -> None:
+        if len(self.deleted_schedules) > self.bounds.deleted_schedules_max:
+            del self.deleted_schedules[next(iter(self.deleted_schedules))]
 
     def _limit_acknowledgements(self, _old: Acknowledgement | None, _new: Acknowledgement | None) -> None:
         if len(self.acknowledgements) > self.bounds.acknowledgements_max:
@@ -836,6 +841,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "executors": State._index_executor,
     "failures": State._limit_failures,
     "schedules": State._index_schedule,
+    "deleted_schedules": State._limit_deleted_schedules,
     "limits": State._index_limit,
     "starts": State._index_starts,
     "apps": State._charge_app,

@@ -520,6 +520,13 @@ class Schedule(Record, frozen=True):
         return ""
 
 
+class DeletedSchedule(Record, frozen=True):
+    """A note that a schedule has existed. A new schedule with this name cannot tell which earlier times have run."""
+
+    name: str
+    paused: bool
+
+
 class Release(Record, frozen=True):
     """A version of an app, and the last deploy or rollback that made it current."""
 

@@ -26,6 +26,7 @@ from tiflow.sched.state.model import (
     AttemptLog,
     Bucket,
     Deleted,
+    DeletedSchedule,
     Drain,
     Executor,
     Failures,
@@ -107,6 +108,7 @@ class Schema(Values, Generic[_Gone]):
     schedules: dict[str, Schedule | _Gone] = _table(
         Schedule, key="name", size=lambda row: row.spec_bytes + 100 * len(row.archived_runs) + 30 * len(row.history)
     )
+    deleted_schedules: dict[str, DeletedSchedule | _Gone] = _table(DeletedSchedule, key="name", newest_last=True)
     apps: dict[str, App | _Gone] = _table(
         App, key="name", size=lambda row: sum(release.spec_bytes for release in row.releases)
     )

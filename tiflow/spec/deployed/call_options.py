@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import JOB_FIELDS, with_job_options
 from tiflow.spec.limit_option import key_of
-from tiflow.spec.model import GROUP_FIELDS, INLINE_BYTES_MAX, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.model import CALLER_SETTINGS_MAX, GROUP_FIELDS, INLINE_BYTES_MAX, Call, GroupSpec, JobSpec, Python
 from tiflow.spec.options import (
     CALL_KINDS,
     FOLLOW_UPS,
@@ -114,6 +114,11 @@ def recorded(call: Call, options: Mapping[str, Any], given: Mapping[str, Any]) -
             paths.add(_PATHS[name])
     if "retries" in options and "retries" not in given:
         paths.update(_PATHS[name] for name in NEED_RETRIES)
+    if len(paths) > CALLER_SETTINGS_MAX:
+        raise InvalidArgument(
+            f"options: a caller can set at most {CALLER_SETTINGS_MAX} options and entries of {', '.join(_MERGED)}, "
+            f"got {len(paths)}; set them on the function instead, or pass them as arguments"
+        )
     overrides = None
     if not CALL_KINDS.keys().isdisjoint(options):
         own = {name: value for name, value in given.items() if name not in _OF_THE_APP}
