@@ -10,6 +10,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.submissions import Submissions, assert_no_job_was_lost
 from tests.support.volumes import MIB, Ballast, small_disks
 from tiflow.errors import NoSpace, TiflowError
+from tiflow.security.tokens import parse
 
 NewCluster = Callable[..., Cluster]
 Disks = dict[str, Ballast]
@@ -113,6 +114,10 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
     eventually(lambda: moved.info().running == 0)
 
     assert "lease_lost" not in cluster.log("e1")
+    revoked = cluster.admin_token("m2")
+    client.tokens.revoke(parse(revoked)[0])
+    eventually(lambda: cluster.admin_token("m2") not in ("", revoked))
+    eventually(lambda: cluster.get("m2", "/readyz"), retry=(OSError,))  # it has registered its new token
     for disk in disks.values():
         disk.leave(MIB)
     eventually(lambda: all(status.disk_free_bytes < 2 * MIB for status in cluster.status().values()))

@@ -5,9 +5,18 @@ import re
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from signal import SIGTERM
+from threading import Event
 
+import pytest
+
+import tiflow
 from tests.support.cluster import REPOSITORY, Cluster, eventually
+
+#: makes the masters compare their states twice per second
+OFTEN = "import tiflow.master.leader.scheduling_loop as leader; leader.MARK_EVERY_S = 0.5"
 
 
 def lead(cluster: Cluster, name: str) -> None:
@@ -27,13 +36,13 @@ def patch(tree: Path) -> str:
     return f"import sys; sys.path.insert(0, {str(tree)!r}); sys.dont_write_bytecode = False"
 
 
-def cli(tree: Path, *args: str) -> subprocess.CompletedProcess[str]:
+def cli(tree: Path, *args: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
     """Run the command line of the tiflow in a directory."""
     argv, env = (
         [sys.executable, "-m", "tiflow", *args],
         os.environ | {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""},
     )
-    return subprocess.run(argv, cwd=tree, env=env, capture_output=True, text=True, check=False)
+    return subprocess.run(argv, cwd=cwd or tree, env=env, capture_output=True, text=True, check=False)
 
 
 def changed(directory: Path, *edits: tuple[str, str, str]) -> Path:
@@ -45,3 +54,60 @@ def changed(directory: Path, *edits: tuple[str, str, str]) -> Path:
         assert count, f"{name} does not contain {pattern}"
         file.write_text(text)
     return directory
+
+
+def previous(directory: Path) -> Path:
+    """Extract the previous release to a directory. The file `previous` contains its commit."""
+    commit = (Path(__file__).parent / "previous").read_text().strip()
+    archive = subprocess.run(
+        ["git", "-C", str(REPOSITORY), "archive", commit, "tiflow", "tests/unit/golden"],
+        capture_output=True,
+        check=False,
+    )
+    if archive.returncode:
+        pytest.skip(f"this checkout lacks the commit {commit} of the previous release; run `git fetch --unshallow`")
+    subprocess.run(["tar", "x", "-C", str(directory)], input=archive.stdout, check=True)
+    return directory
+
+
+def restart(cluster: Cluster, name: str, release: str) -> None:
+    cluster.patch(name, release)
+    cluster.kill(name, SIGTERM)
+    cluster.restart(name)
+
+
+def roll_masters(cluster: Cluster, release: str) -> None:
+    """Restart the masters with a release, one at a time, while jobs run. Each master leads once, and all masters
+    must keep the same state. They must have been started with `OFTEN`."""
+    client, stop = cluster.client(), Event()
+    with ThreadPoolExecutor() as pool:
+        submitted = pool.submit(_load, client, stop)
+        try:
+            for name in cluster.masters:
+                restart(cluster, name, f"{release}\n{OFTEN}")
+                lead(cluster, name)
+                known = _newest_mark(cluster)
+                eventually(lambda known=known: _newest_mark(cluster) > known, within_s=30)
+            client.admin.raft_snapshot()  # the next release to start has to read it
+        finally:
+            stop.set()
+    assert {client.job(id).wait(timeout=60).state for id in submitted.result()} == {"succeeded"}
+    assert not cluster.crashed()
+
+
+def _load(client: tiflow.Client, stop: Event) -> list[str]:
+    """Submit jobs until `stop` is set. Return their ids."""
+    ids = []
+    while not stop.is_set():
+        ids.append(client.command(["true"], count=20).id)
+        client.job(ids[-1]).wait(timeout=60)
+    return ids
+
+
+def _newest_mark(cluster: Cluster) -> int:
+    """Return the newest revision for which all masters have reported a digest, or 0. The digests must be equal."""
+    masters = cluster.client().admin.raft_status()
+    assert not any(master.differs for master in masters), masters
+    newest = max(set.intersection(*(set(dict(master.marks)) for master in masters)), default=0)
+    assert not newest or len({dict(master.marks)[newest] for master in masters}) == 1, masters
+    return newest
