@@ -41,6 +41,10 @@ class Process(Protocol):
     def mark_step(self, number: int) -> None:
         """Blame this step if the process dies from now on. With 0, blame the workflow itself."""
 
+    def end_leftovers(self) -> None:
+        """Exit if the marked step, which has failed, has left threads or processes running. The step then counts as
+        crashed, and is retried when all of them are gone."""
+
     def is_success(self, error: SystemExit) -> bool:
         """Whether a function that has called `sys.exit` has succeeded, with the result None."""
 

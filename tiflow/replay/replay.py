@@ -127,6 +127,7 @@ class Replay:
                 if outcome is not None:
                     self.ledger.send(begin=(spec,), outcome=outcome, run_ms=run_ms)
                     return
+                self._process.end_leftovers()
             finally:
                 self._process.mark_step(0)
         if (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries

@@ -233,6 +233,9 @@ class EagerWorkflow:
     def mark_step(self, number: int) -> None:
         """Do nothing: a crash would end the test, so there is no need to attribute it to a step."""
 
+    def end_leftovers(self) -> None:
+        """Do nothing: the threads and processes belong to the test."""
+
     def is_success(self, error: SystemExit) -> bool:
         return not error.code
 

@@ -56,6 +56,9 @@ class _LocalProcess:
     def mark_step(self, number: int) -> None:
         """Do nothing: a check runs no steps."""
 
+    def end_leftovers(self) -> None:
+        """Do nothing: a check runs no steps."""
+
     def is_success(self, error: SystemExit) -> bool:
         return not error.code
 

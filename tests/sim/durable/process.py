@@ -91,6 +91,9 @@ class Process:
     def mark_step(self, number: int) -> None:
         self._step = number
 
+    def end_leftovers(self) -> None:
+        """A simulated step starts no threads or processes."""
+
     def is_success(self, error: SystemExit) -> bool:
         return False
 

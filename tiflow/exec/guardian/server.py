@@ -79,6 +79,7 @@ class Guardian:
         self._exits: dict[
             str, tuple[protocol.ChildEnded, set[int]]
         ] = {}  #: messages to send when these pids are gone
+        self._interrupted: set[int] = set()  #: see `Exited.is_interrupted`
         self._stuck: set[str] = set()  #: children whose stuck processes were reported to the agent
         self._last_kill_s = 0.0  #: when the last process was found and killed
         self._check_at_s: float | None = None  #: time of the next check of the killed processes
@@ -97,6 +98,8 @@ class Guardian:
         signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
         while not self._reader.closed:
             ended = self._wait()
+            if signal.sigtimedwait([signal.SIGTERM], 0):  # the agent never sends it, so the tasks have got it too
+                self._interrupted.update(self._tokens)
             for message, fds in self._reader.read():  # before the lease is checked: it may have been renewed
                 self._handle(message, fds)
             if procs.boot_ns() >= self._until_ns:
@@ -444,7 +447,10 @@ class Guardian:
         exited = self._measure(pid, token, status, used, is_cut=is_cut)
         started = self._started.pop(token, None)
         failure = self._failure_of(token) if exited.exit_code == _NOT_STARTED else None
-        if started is not None and failure is None:
+        if pid in self._interrupted:
+            self._interrupted.remove(pid)
+            exited = replace(exited, is_interrupted=True)
+        elif started is not None and failure is None:
             placement, index, since_s = started
             run_us = int((time.monotonic() - since_s) * 1e6)
             self._ended[token] = protocol.EndedCommand(exited, placement, index, run_us)

@@ -188,6 +188,14 @@ def counter(path: str | os.PathLike[str], key: str) -> int:
     return 0
 
 
+def is_running(pid: int) -> bool:
+    """Whether a process exists and is not a zombie."""
+    try:
+        return read(f"/proc/{pid}/stat").rpartition(b")")[2].split()[0] != b"Z"
+    except OSError:
+        return False
+
+
 def name(pid: int) -> str:
     """Return the name and pid for messages. (Reading the command line could block if the process hangs.)"""
     try:

@@ -137,6 +137,7 @@ class PythonDriver(Driver[WorkerProcess]):
         worker = self.workers.processes[end.token]
         actions: list[Action] = []
         if worker.run is not None:
+            worker.note_exit()
             actions = self._read_ends(worker.run.slot)  # the tasks that it has completed count
         if worker.is_persisting:
             self._context.tasks.spawn(self._end_when_persisted(worker, end, kill_reason))

@@ -184,6 +184,12 @@ class WorkerProcess:
             self.stopping = True
             self._words[worker.STOP] = self.run.number
 
+    def note_exit(self) -> None:
+        """Record that the process and its descendants are gone, so that `ends` returns a last End."""
+        if self._words[worker.FILLED_AT_EXIT]:
+            self._words[worker.FILLED] = self._words[worker.FILLED_AT_EXIT]
+            self.stopping = True
+
     @property
     def done(self) -> bool:
         """Whether the batch is completed."""

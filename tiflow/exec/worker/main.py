@@ -81,8 +81,13 @@ RUNNING = 17  #: set by a shared worker: the `call_id` of the call that the even
 FREE_NS = 18  #: set by a shared worker: when its event loop was last free, CLOCK_BOOTTIME
 BEGUN = 19  #: set by a shared worker: number of the newest batch that it has begun
 SERVING = 20  #: set by the worker before its first task: its interpreter has started
-WORDS = 21
+#: Set instead of FILLED by a worker that exits while the work of its last task still runs. The agent reads that End
+#: only when the process and all its descendants are gone, so that the work cannot overlap with the next attempt.
+FILLED_AT_EXIT = 21
+WORDS = 22
 ENDS_AT = WORDS * 8
+
+INTERRUPTED = "another program has sent SIGTERM to the processes of this task"
 
 LENGTH = struct.Struct("<I")
 SHARE = b"+"  #: sent instead of the first batch: the process runs async calls concurrently, see `shared`
@@ -209,6 +214,9 @@ class Worker:
         self._mask: Callable[[str], str] = str  #: hides the secrets of the last batch
         self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
         self._left_threads: set[threading.Thread] = set()  #: all threads that tasks have left running
+        self._older_threads = unfinished.threads.copy()  #: the threads at the start of the current task
+        #: whether the children of tasks may have been ended by a supervisor, so that no outcome can be trusted
+        self.is_interrupted = False
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
         self.is_leaving = False  #: see `running.Process`
@@ -273,7 +281,7 @@ class Worker:
         """See `running.Process`."""
         if self.fd < 0:
             raise RuntimeError("a child process of a workflow cannot take steps")
-        if self.is_leaving:
+        if self.is_leaving or self.is_interrupted:
             self.leave()
         self._streams.flush()  # the process may not get any further
         data = memoryview(ASK + LENGTH.pack(len(request)) + request)
@@ -288,6 +296,23 @@ class Worker:
     def mark_step(self, number: int) -> None:
         """See `running.Process`."""
         self.words[STEP] = number
+
+    def end_leftovers(self) -> None:
+        """See `running.Process`."""
+        if self._has_leftovers():
+            self._streams.flush()
+            self._exit_within(UNWIND_S_MAX, SystemExit(1), join_threads=False)
+
+    def _has_leftovers(self) -> bool:
+        """Whether threads or processes may still be working for the current task."""
+        if unfinished.running_children() - (self._children or set()):
+            return True
+        return unfinished.has_busy_threads(self._older_threads.values(), self._left_threads)
+
+    def _exit_within(self, limit_s: float, error: SystemExit | None = None, *, join_threads: bool) -> Never:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(min(1 + int(limit_s), EXIT_S_MAX))
+        exit_process(error, join_threads=join_threads)
 
     def is_success(self, error: SystemExit) -> bool:
         """See `running.Process`."""
@@ -307,6 +332,7 @@ class Worker:
                 self._streams.write_error(f"tiflow: {error}\n")
             run_us, is_failed = (boot_ns() - self.words[STARTED_NS]) // 1_000, bool(error)
             self._left = End(None, run_us, error, final=is_failed, stopped=not is_failed, leaves=not is_failed)
+            self._left = self.trusted(self._left)
         self.is_leaving = True
         self._leaves += 1
         if self.stopped or self._leaves > LEAVES_MAX or handlers.would_run():
@@ -323,9 +349,13 @@ class Worker:
             words, end = self.words, _encode(self._left)
             count, size = divmod(words[FILLED], 1 << 32)
             self._memory[ENDS_AT + size : ENDS_AT + size + len(end)] = end
-            words[FILLED] = count + 1 << 32 | size + len(end)
-            words[RECYCLE], words[DONE] = True, self._number
-            os.write(self.fd, b".")
+            filled = count + 1 << 32 | size + len(end)
+            if unfinished.running_children():
+                words[FILLED_AT_EXIT] = filled
+            else:
+                words[FILLED] = filled
+                words[RECYCLE], words[DONE] = True, self._number
+                os.write(self.fd, b".")
         finally:
             os._exit(0)
 
@@ -354,6 +384,8 @@ class Worker:
             if has_item_keys:
                 _set_variable(b"TIFLOW_ITEM_KEY", item_key(batch.items[index - batch.start]).encode())
             result = run_task(batch, index)
+            if self.is_interrupted:
+                result = self.trusted(result)
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
             has_files = not is_intact or work_dir.go_back() or has_outputs
@@ -372,11 +404,13 @@ class Worker:
             end = _encode(result)
             start, at = at, at + len(end)
             memory[start:at] = end
-            words[FILLED] = count << 32 | at - ENDS_AT  # last, so that the agent reads complete data only
+            filled = count << 32 | at - ENDS_AT
+            if result.result is None and not result.leaves and self._has_leftovers():
+                words[FILLED_AT_EXIT] = filled
+                self._exit_within(batch.spec.grace_ms / 1_000, join_threads=False)
+            words[FILLED] = filled  # last, so that the agent reads complete data only
             if not is_intact:  # the agent reads the End when this process has exited
-                signal.signal(signal.SIGALRM, signal.SIG_DFL)
-                signal.alarm(min(1 + batch.spec.grace_ms // 1_000, EXIT_S_MAX))
-                exit_process()
+                self._exit_within(batch.spec.grace_ms / 1_000, join_threads=True)
             streams.prepare_next()
             if self.stopped:
                 return  # the batch is not completed: the agent takes the rest back when this process has exited
@@ -404,6 +438,12 @@ class Worker:
                 self._work_dir.clear()
         self._tasks, self._has_files = calls_total, False
         self._become_idle(is_spent=False)
+
+    def trusted(self, end: End) -> End:
+        """Return an End, or a fault in its place if a supervisor may have cut the work of its task short."""
+        if self.is_interrupted and not self.stopped:
+            return End(None, end.run_us, INTERRUPTED, is_fault=True)
+        return end
 
     def with_usage(self, end: End) -> End:
         """Add the CPU time since the last call of this method, and the peak memory."""
@@ -491,7 +531,9 @@ class Worker:
             if not self.unwinds:
                 self.leave()
             raise TaskStopped
-        # otherwise the signal is late, or a supervisor has signaled all processes of a service, so ignore it
+        elif not self.words[STOP] and unfinished.children():  # a supervisor has signaled all processes of a service
+            self.is_interrupted = True
+            self.retire()
 
     def _run_traced_task(self, batch: Batch, index: int) -> End:
         if index not in batch.traceparents or "TRACEPARENT" in os.environ:
@@ -548,7 +590,7 @@ class Worker:
             function, arguments = self.load(batch, index, self)
             running.keep_context()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
-            older = unfinished.threads.copy()
+            older = self._older_threads = unfinished.threads.copy()
             try:
                 with running.at_end_of_task():
                     value = running.in_new_context(function, *arguments)

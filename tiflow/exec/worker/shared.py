@@ -10,13 +10,16 @@ the call whose code is running, and the last time at which the loop was free.
 
 import asyncio
 import io
+import math
 import os
+import subprocess
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Generator
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from contextvars import Context, copy_context
+from functools import wraps
 from queue import SimpleQueue
 from types import coroutine
 from typing import Any, Never
@@ -27,8 +30,9 @@ from tiflow.base.task_variables import CALL_TOKEN, call_variables
 from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
 from tiflow.exec.data.results import End
+from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import functions, main, stacks, streams
+from tiflow.exec.worker import functions, main, stacks, streams, unfinished
 from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.python import event_loop, progress, running
 from tiflow.python.exiting import exit_code, exit_process
@@ -60,6 +64,8 @@ class SharedWorker:
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
         self._kept_tasks: set[asyncio.Task[Any]] = set()  #: the asyncio tasks that `setup` and imports have started
+        self._is_loading = False
+        self.owners: dict[int, int] = {}  #: the id of the call that has started each subprocess, by pid
         self._beat: asyncio.TimerHandle | None = None
         self._measure_ns = 0  #: when the usage is measured next
         self._beat_ns = 0  #: when the next beat is due
@@ -74,6 +80,9 @@ class SharedWorker:
             file = io.TextIOWrapper(_Stream(number + 1), "utf-8", "backslashreplace", write_through=True)
             setattr(sys, name, file)
         self.loop.set_default_executor(self.threads)
+        self.loop.set_task_factory(self._new_task)
+        self.loop.run_in_executor = self._run_in_executor  # type: ignore[method-assign, assignment]
+        self._watch_subprocesses()
         self.loop.add_reader(self.worker.fd, self._receive)
         while not self._is_closed:
             for body in protocol.take_frames(self._received):
@@ -122,8 +131,7 @@ class SharedWorker:
             self._beat_ns = boot_ns()
             self._on_beat()
         worker.begin_shared(batch)
-        factory = self.loop.get_task_factory()
-        self.loop.set_task_factory(self._new_kept_task)
+        self._is_loading = True
         calls = []
         for index in range(batch.start, batch.stop):
             if worker.functions.is_reusable:
@@ -134,16 +142,43 @@ class SharedWorker:
             else:
                 worker.words[main.RECYCLE] = True
                 self.send(protocol.Refused(call_id(batch.number, index)))
-        if self.loop.get_task_factory() == self._new_kept_task:  # unless a module has set its own
-            self.loop.set_task_factory(factory)
+        self._is_loading = False
         for call, context in calls:
             call.task = self.loop.create_task(call.run(), context=context)
 
-    def _new_kept_task(self, loop: asyncio.AbstractEventLoop, function: Any, **options: Any) -> asyncio.Task[Any]:
-        task = asyncio.Task(function, loop=loop, **options)
-        self._kept_tasks.add(task)
-        task.add_done_callback(self._kept_tasks.discard)
+    # ---- which call has started what
+
+    def _new_task(self, loop: asyncio.AbstractEventLoop, function: Any, **options: Any) -> asyncio.Task[Any]:
+        task, call = asyncio.Task(function, loop=loop, **options), _current_call()
+        if self._is_loading:
+            _track(task, self._kept_tasks)
+        elif call is not None:
+            _track(task, call.tasks)
         return task
+
+    def _run_in_executor(self, executor: Executor | None, function: Callable[..., Any], *args: Any) -> Awaitable[Any]:
+        future, call = (executor or self.threads).submit(function, *args), _current_call()
+        if call is not None and not self._is_loading:
+            _track(future, call.threads)
+        return asyncio.wrap_future(future, loop=self.loop)
+
+    def _watch_subprocesses(self) -> None:
+        """Give each subprocess of a call its own process group, which also identifies its orphans."""
+        initialize = subprocess.Popen.__init__
+
+        @wraps(initialize)
+        def initialize_owned(process: subprocess.Popen[Any], *args: Any, **options: Any) -> None:
+            call = None if self._is_loading else _current_call()
+            if call is not None and not (options.get("start_new_session") or options.get("preexec_fn")):
+                options.setdefault("process_group", 0)
+            initialize(process, *args, **options)
+            if call is not None:
+                self.owners[process.pid] = call.id
+                call.has_subprocesses = True
+
+        subprocess.Popen.__init__ = initialize_owned  # type: ignore[method-assign, assignment]
+
+    # ---- ends of calls
 
     def end(self, call: "_Call", end: End) -> None:
         del self.calls[call.id]
@@ -161,6 +196,7 @@ class SharedWorker:
         still be serving the other calls."""
         for task in asyncio.all_tasks(self.loop) - self._kept_tasks - {last.task}:
             task.cancel()
+        self.owners.clear()
         self.worker.end_shared(self.calls_total)
 
     def _on_beat(self) -> None:
@@ -191,6 +227,9 @@ class _Call:
         #: replies from the leader; None means that the call is being stopped
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
+        self.tasks: set[asyncio.Task[Any]] = set()  #: unfinished asyncio tasks that it has created
+        self.has_subprocesses = False
+        self.has_failed = False  #: whether it only waits for the end of what it has started
         self.group = batch.spec
         self.current: running.CurrentAttempt | None = None
         self.at_end: ExitStack | None = None
@@ -228,7 +267,9 @@ class _Call:
             return copy_context()
 
     async def run(self) -> None:
-        end = await self._outcome()
+        end = self._worker.trusted(await self._outcome())
+        if end.result is None:
+            await self._end_leftovers()
         while threads := self.threads.copy():  # the call must not be reported as ended while its work goes on
             with suppress(asyncio.CancelledError):  # the user's code may still cancel this task
                 await asyncio.wait([asyncio.wrap_future(future) for future in threads])
@@ -237,6 +278,41 @@ class _Call:
         self._has_ended = True
         self._variables.pop(CALL_TOKEN, None)
         self._shared.end(self, end)
+
+    async def _end_leftovers(self) -> None:
+        """Wait until the asyncio tasks and subprocesses of a failed call are gone, so that no retry overlaps them.
+
+        They may also serve other calls, for example as a connection pool. So they are ended by force only if the
+        call was stopped or no other call is working. After the grace period, the process accepts no further calls."""
+        self.has_failed = True
+        retire_ns = boot_ns() + self.group.grace_ms * 10**6
+        canceled: set[asyncio.Task[Any]] = set()
+        give_up_ns = math.inf
+        while (children := self._children()) or (self.tasks and boot_ns() < give_up_ns):
+            is_alone = all(call.has_failed for call in self._shared.calls.values())
+            if self.stopped or is_alone:
+                for task in self.tasks - canceled:
+                    task.cancel()
+                canceled |= self.tasks
+                for pid in children:
+                    procs.kill_tree(pid)
+            if boot_ns() >= retire_ns:
+                self.retire()
+                if is_alone:  # tasks that ignore their cancellation end with the process
+                    give_up_ns = min(give_up_ns, boot_ns() + event_loop.CANCEL_S_MAX * 1e9)
+            with suppress(asyncio.CancelledError):  # the user's code may still cancel this task
+                await asyncio.sleep(BEAT_NS / 1e9)
+
+    def _children(self) -> list[int]:
+        """Return the children of the process that belong to this call."""
+        if not self.has_subprocesses:
+            return []
+        found = []
+        for pid in unfinished.children():
+            with suppress(ProcessLookupError):
+                if self._shared.owners.get(os.getpgid(pid)) == self.id and procs.is_running(pid):
+                    found.append(pid)
+        return found
 
     async def _outcome(self) -> End:
         is_calling = True
@@ -388,6 +464,9 @@ class _Call:
     def mark_step(self, number: int) -> None:
         """See `running.Process`. Only the function of a workflow runs other steps in its process."""
 
+    def end_leftovers(self) -> None:
+        """See `mark_step`."""
+
     def is_success(self, error: SystemExit) -> bool:
         """See `running.Process`."""
         return not (self.stopped or exit_code(error) or isinstance(error, TaskStopped))
@@ -411,6 +490,12 @@ def _current_call() -> _Call | None:
     return call
 
 
+def _track(future: Any, unfinished_ones: set[Any]) -> None:
+    """Keep a future in a set until it is done."""
+    unfinished_ones.add(future)
+    future.add_done_callback(unfinished_ones.discard)
+
+
 class _Threads(ThreadPoolExecutor):
     """The event loop's default executor. Each function runs in its call's context, and counts as part of the call."""
 
@@ -418,8 +503,7 @@ class _Threads(ThreadPoolExecutor):
         future = super().submit(copy_context().run, function, *args, **kwargs)
         call = _current_call()
         if call is not None:
-            call.threads.add(future)
-            future.add_done_callback(call.threads.discard)
+            _track(future, call.threads)
         return future
 
 

@@ -11,9 +11,10 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Set
 from contextlib import suppress
 from itertools import count, filterfalse, islice
+from queue import SimpleQueue
 from typing import Any
 from weakref import WeakSet
 
@@ -37,8 +38,7 @@ def join_threads(older: Collection[threading.Thread], timeout_s: float) -> list[
     """Wait for the threads that are neither `older` nor daemons. Return the names of those that still run."""
     until_s = time.monotonic() + timeout_s
     while True:
-        # the threads of a ThreadPoolExecutor wait for further work until the process exits
-        pooled = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
+        pooled = _pooled_threads()
         new = [
             thread
             for thread in threading.enumerate()
@@ -49,6 +49,31 @@ def join_threads(older: Collection[threading.Thread], timeout_s: float) -> list[
             return [thread.name for thread in new]
         with suppress(RuntimeError):  # it is just starting
             new[0].join(until_s - time.monotonic())
+
+
+def _pooled_threads() -> Mapping[threading.Thread, SimpleQueue[Any]]:
+    """Return the threads of all ThreadPoolExecutors with their queues. They wait for work until the process exits."""
+    return getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {})
+
+
+def has_busy_threads(older: Collection[threading.Thread], left: Set[threading.Thread]) -> bool:
+    """Whether threads may still be working for the current task: its own threads, which are not `older`, or the
+    threads of a pool that an earlier task has `left`."""
+    pooled = _pooled_threads()
+    suspects = new_threads(older) | {thread for thread in left if thread in pooled and thread.is_alive()}
+    return any(thread not in pooled or not _is_idle(thread, pooled[thread]) for thread in suspects)
+
+
+def _is_idle(thread: threading.Thread, queue: SimpleQueue[Any]) -> bool:
+    if not queue.empty():
+        return False
+    frame = sys._current_frames().get(thread.ident or 0)
+    return frame is None or (frame.f_code.co_name == "_worker" and not frame.f_locals.get("work_item"))
+
+
+def running_children() -> set[int]:
+    """Like `children`, without those that have exited."""
+    return set(filter(procs.is_running, children()))
 
 
 def children() -> set[int]:

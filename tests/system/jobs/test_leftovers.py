@@ -1,0 +1,196 @@
+# ruff: noqa: ASYNC110, ASYNC230, ASYNC240
+"""What a failed or stopped attempt has started is gone before its retry begins.
+
+The leftover of the first attempt never ends by itself, and holds the lock of a file. The retry returns whether the
+lock is free.
+"""
+
+import asyncio
+import fcntl
+import os
+import signal
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, descendants, eventually
+from tiflow.exec.worker.unfinished import has_busy_threads
+
+RETRY = {"retries": 1, "backoff": 0}
+POOL = ThreadPoolExecutor(1)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, 1, 2) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster):
+    with tiflow.connect(cluster.master_addrs) as client:
+        yield client
+
+
+def is_free(path: str) -> bool:
+    with open(path, "a") as file, suppress(BlockingIOError):
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
+def hold(path: str, until: threading.Event) -> None:
+    with open(path, "a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        until.wait()
+
+
+def orphan(path: str) -> str:
+    """Return a shell command whose child outlives it."""
+    return f"trap '' TERM; flock {path} sleep 600 >/dev/null 2>&1 &"
+
+
+def leave(kind: str, path: str) -> bool:
+    if tiflow.current().attempt > 1:
+        return is_free(path)
+    if kind == "process":
+        subprocess.run(["sh", "-c", orphan(path)], check=True)
+    elif kind == "pool":
+        POOL.submit(hold, path, threading.Event())
+    else:
+        threading.Thread(target=hold, args=(path, threading.Event()), daemon=True).start()
+    eventually(lambda: not is_free(path))
+    raise OSError("the first attempt fails")
+
+
+@tiflow.workflow
+def as_step(kind: str, path: str) -> bool:
+    return tiflow.task(leave, **RETRY)(kind, path)
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("kind", ["process", "pool", "daemon"])
+def test_a_retry_does_not_overlap_with_the_leftovers_of_a_failed_attempt(kind: str, tmp_path: Path):
+    call = tiflow.task(leave, **RETRY).submit(kind, str(tmp_path / "call"))
+    step = as_step.start(kind, str(tmp_path / "step"))
+
+    assert (call.result(timeout=120), step.result(timeout=120)) == (True, True)
+
+
+@tiflow.task(**RETRY)
+def fail_beside_an_idle_pool(path: str) -> int:
+    if tiflow.current().attempt > 1:
+        return os.getpid()
+    POOL.submit(int).result()
+    subprocess.run(["sh", "-c", "true"], check=True)
+    Path(path).write_text(str(os.getpid()))
+    eventually(lambda: not has_busy_threads((threading.main_thread(),), set()))
+    raise OSError("the first attempt fails")
+
+
+@pytest.mark.usefixtures("client")
+def test_a_failure_without_leftovers_keeps_the_warm_process(tmp_path: Path):
+    second = fail_beside_an_idle_pool.submit(str(tmp_path / "pid")).result(timeout=120)
+
+    assert second == int((tmp_path / "pid").read_text())
+
+
+@tiflow.task(calls_per_worker=10, **RETRY)
+async def leave_shared(kind: str, path: str) -> bool:
+    if tiflow.current().attempt > 1:
+        return is_free(path)
+    if kind == "bystander":
+        Path(f"{path}.up").touch()
+        while not os.path.exists(f"{path}.done"):
+            await asyncio.sleep(0.01)
+        return True
+
+    async def sibling() -> None:
+        with open(path, "a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            await asyncio.Event().wait()
+
+    if kind == "task":
+        left = asyncio.create_task(sibling())  # noqa: F841, RUF006
+    else:
+        await asyncio.create_subprocess_shell(orphan(path))
+    while is_free(path):
+        await asyncio.sleep(0.01)
+    if kind == "stopped":
+        await asyncio.Event().wait()
+    Path(f"{path}.failed").touch()
+    raise OSError("the first attempt fails")
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("kind", ["task", "process"])
+def test_a_call_in_a_shared_process_is_retried_after_its_leftovers_have_ended(kind: str, tmp_path: Path):
+    path = str(tmp_path / "lock")
+    bystander = leave_shared.submit("bystander", path)
+    eventually(Path(f"{path}.up").exists)
+
+    call = leave_shared.submit(kind, path)
+    eventually(Path(f"{path}.failed").exists)
+    for _ in range(5):  # gives a premature retry the time to start
+        Path(f"{path}.other.done").touch()
+        leave_shared.submit("bystander", f"{path}.other").result(timeout=120)
+    Path(f"{path}.done").touch()
+
+    assert (call.result(timeout=120), bystander.result(timeout=120)) == (True, True)
+
+
+@pytest.mark.usefixtures("client")
+def test_a_canceled_call_in_a_shared_process_takes_only_its_own_subprocesses_along(tmp_path: Path):
+    paths = [str(tmp_path / name) for name in "ab"]
+    canceled, other = (leave_shared.start("stopped", path) for path in paths)
+    eventually(lambda: not any(map(is_free, paths)), within_s=60)
+
+    canceled.cancel()
+
+    eventually(lambda: canceled.info().state == "canceled")
+    assert [is_free(path) for path in paths] == [True, False]
+    other.cancel()
+
+
+def run_once(path: str) -> str:
+    """Return a shell command that waits in its first run, and exits with 0 on SIGTERM."""
+    return f"trap 'exit 0' TERM; if [ ! -e {path} ]; then sleep 600 & touch {path}; wait; fi; touch {path}.done"
+
+
+@tiflow.task
+def run_unchecked(path: str) -> None:
+    subprocess.run(["sh", "-c", run_once(path)], check=False)
+
+
+@tiflow.workflow
+def unchecked_step(path: str) -> None:
+    run_unchecked(path)
+
+
+def test_tasks_run_again_if_sigterm_reaches_all_processes_of_their_executor(new_cluster, tmp_path: Path):
+    """This is what systemd does with its default KillMode."""
+    cluster = new_cluster(masters=1, executors=1, slots=3)
+    paths = [tmp_path / name for name in ("command", "function", "step")]
+    with tiflow.connect(cluster.master_addrs) as client:
+        jobs = [
+            client.command(["sh", "-c", run_once(str(paths[0]))]),
+            run_unchecked.start(str(paths[1])),
+            unchecked_step.start(str(paths[2])),
+        ]
+        eventually(lambda: all(path.exists() for path in paths), within_s=60)
+
+        processes = list(descendants(cluster.pid("e1")))
+        cluster.signal("e1", signal.SIGTERM)
+        for pid in processes:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        cluster.wait("e1")
+        cluster.restart("e1")
+
+        assert [job.wait(timeout=120).state for job in jobs] == ["succeeded"] * 3
+    assert [path.with_suffix(".done").exists() for path in paths] == [True] * 3
