@@ -120,7 +120,6 @@ LINES = (
     Line("audit --verify", list[AuditCheck]),
     Line("doctor", diagnosis.Diagnosis),
     Line("raft status", overview.RaftHealth),
-    Line("raft snapshot", dict[str, int]),
     Line("cluster finalize-upgrade", _keys(format=int)),
     Line("cluster close-joining", _keys(joining=str)),
     Line("cluster hold 20s", records.HoldInfo),
@@ -135,7 +134,7 @@ LINES = (
 OTHERS = {
     "dev", "master", "executor", "cert ca", "cert issue", "cert rotate",
     "cluster backup", "cluster restore",
-    "raft log", "metadata migrate",
+    "metadata migrate",
     "replicate precheck", "replicate status", "replicate check", "replicate skip",
     "replicate cutover", "replicate resync",
 }  # fmt: skip

@@ -15,8 +15,7 @@ A proposal takes this path: `RaftNode` hands it to the core, which appends it to
 followers. Each follower acknowledges the entry after the entry is on its disk. Once a majority has the entry, the
 core applies it, and the node returns the reply of the state machine to the caller.
 
-Two modules work on files instead of a running node: `backup` writes and restores backups, and `inspect` reads the
-data directory of a stopped master.
+`backup` works on files instead of a running node: it writes and restores backups.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014).
 docs/contributing/pysyncobj.md lists what we replace in pysyncobj.

@@ -50,7 +50,6 @@ OF_SERVERS = (
         "executor",
         "cluster backup b",
         "cluster backup --verify b",
-        "raft log .",
         "cluster backup --offline . b",
     ),
     *("metadata migrate --check", "metadata migrate", "doctor --data-dir ."),

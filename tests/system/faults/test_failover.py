@@ -396,7 +396,7 @@ def test_every_master_takes_a_snapshot_and_can_restart_from_it(new_cluster: NewC
     job = start_map(client, "marks:echo", range(1_000), path=WORK)
     job.wait(timeout=60)
 
-    cluster.cli("raft", "snapshot", check=True)
+    client.admin.raft_snapshot()
     eventually(lambda: all(status.snapshot_index > 0 for status in cluster.status().values()))
     for name in cluster.masters:
         cluster.kill(name)
@@ -413,7 +413,7 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
     job = start_map(client, "marks:echo", range(100), path=WORK)
     job.wait(timeout=60)
     wiped = next(name for name in cluster.masters if name != cluster.wait_leader())
-    cluster.cli("raft", "snapshot", check=True)
+    client.admin.raft_snapshot()
 
     cluster.kill(wiped)
     shutil.rmtree(cluster.data_dir(wiped))

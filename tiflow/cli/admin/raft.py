@@ -5,7 +5,6 @@ from collections.abc import Sequence
 import click
 
 from tiflow.base.terminal import known_size, size
-from tiflow.cli.admin.raft_log import log
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import MASTER
@@ -73,21 +72,6 @@ def transfer(to: str) -> None:
     """
     leader = connect().admin.transfer_leadership(to)
     print_outcome({"leader": leader}, f"{leader} is the leader")
-
-
-@raft.command()
-def snapshot() -> None:
-    """Write a snapshot on every master and truncate the logs.
-
-    \b
-    Example: tiflow raft snapshot
-    """
-    indexes = connect().admin.raft_snapshot()
-    if not print_data(indexes):
-        print_table(("MASTER", "SNAPSHOT INDEX"), list(indexes.items()))
-
-
-raft.add_command(log)
 
 
 HEADERS = ("NAME", "ADDRESS", "ROLE", "TERM", "LEADER", "LAG", "DISK", "CONTACT")

@@ -19,7 +19,6 @@ space: the part that was already written is cut off, and the write is retried.
 
 import contextlib
 import itertools
-import mmap
 import os
 import re
 import struct
@@ -54,7 +53,6 @@ NAME: Final = re.compile(r"journal-(\d{16})\.log")
 ENTRY, TRUNCATE, STATE, COMMIT, BASE = 1, 2, 3, 4, 5
 
 #: the contents of a segment, in memory or mapped
-Bytes = bytes | mmap.mmap
 
 #: (command, index, term): an entry in the format of pysyncobj's log
 Entry = tuple[bytes, int, int]
@@ -333,7 +331,7 @@ def _encode(record: Record, synced: int) -> bytes:
     return header + _CRC.pack(zlib.crc32(header)) + payload
 
 
-def _decode_header(data: Bytes, offset: int) -> tuple[int, int, int, int, int] | None:
+def _decode_header(data: bytes, offset: int) -> tuple[int, int, int, int, int] | None:
     if offset + HEADER_BYTES > len(data):
         return None
     header = data[offset : offset + _HEADER.size]
@@ -342,7 +340,7 @@ def _decode_header(data: Bytes, offset: int) -> tuple[int, int, int, int, int] |
     return _HEADER.unpack(header)
 
 
-def decode_record(data: Bytes, offset: int) -> tuple[Record, int, int] | None:
+def decode_record(data: bytes, offset: int) -> tuple[Record, int, int] | None:
     """Return the record at `offset`, its `synced` offset, and the offset after it; None if the record is invalid."""
     header = _decode_header(data, offset)
     if header is None:
@@ -355,12 +353,12 @@ def decode_record(data: Bytes, offset: int) -> tuple[Record, int, int] | None:
     return Record(kind, term, payload), synced, begin + length
 
 
-def data_end(data: Bytes, offset: int) -> int:
+def data_end(data: bytes, offset: int) -> int:
     """Return the offset at which the zeros at the end of a segment begin, or `offset` if that is greater."""
     return offset + len(data[offset:].rstrip(b"\0"))
 
 
-def is_torn(data: Bytes, offset: int) -> bool:
+def is_torn(data: bytes, offset: int) -> bool:
     """Whether the invalid data at `offset` could be left over from a write that a crash interrupted.
 
     Such a write ends with the file or contains sectors of zeros, because sectors reach the disk in any order.
