@@ -134,7 +134,6 @@ LINES = (
 OTHERS = {
     "dev", "master", "executor", "cert ca", "cert issue", "cert rotate",
     "cluster backup", "cluster restore",
-    "metadata migrate",
     "replicate precheck", "replicate status", "replicate check", "replicate skip",
     "replicate cutover", "replicate resync",
 }  # fmt: skip

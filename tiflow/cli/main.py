@@ -47,7 +47,6 @@ COMMANDS = {
         "executor": ("servers.executor:executor", "Run an executor; inspect and drain executors."),
         "cluster": ("admin.cluster:cluster", "Back up, restore, hold and upgrade the cluster."),
         "raft": ("admin.raft:raft", "Inspect and manage the Raft group of the masters."),
-        "metadata": ("admin.metadata:metadata", "Migrate the metadata database."),
     },
     "Manage access": {
         "config": ("access.config:config", "Save clusters as contexts, and switch between them."),

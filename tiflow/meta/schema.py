@@ -1,19 +1,17 @@
 """The schema version of the metadata database, and its migrations. All functions block."""
 
-import io
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import sqlalchemy as sa
 from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
 
-from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.meta.tables import METADATA, open_engine, reason
+from tiflow.meta.tables import METADATA, open_engine
 
 LOCK_NAME: Final = "tiflow-metadata-schema"
 LOCK_WAIT_S: Final = 30  #: maximum wait for another migration, in seconds
@@ -48,36 +46,20 @@ def ensure(engine: sa.Engine) -> str:
     return migrate(engine, newest)
 
 
-def migrate(engine: sa.Engine, to: str) -> str:
-    """Upgrade or downgrade the database to version `to`. Return its previous version. Only one migration runs at a
-    time. Raises InvalidArgument (unknown version), UnknownSchema, SQLAlchemyError."""
-    target = _target(to)
+def migrate(engine: sa.Engine, target: str) -> str:
+    """Upgrade the database to the known version `target`, and record the version after each script. Return its
+    previous version. Only one migration runs at a time. Raises UnknownSchema, SQLAlchemyError."""
+    scripts, order = _scripts(), [BASE, *known()]
     with _locked(engine) as connection:
         before = _current(connection)
         _check_known(before)
-        if before == BASE != target:
+        if before == BASE:
             _check_no_foreign_tables(connection)
-        _run(MigrationContext.configure(connection), before, target)
+        context = MigrationContext.configure(connection)
+        for version in order[order.index(before) + 1 : order.index(target) + 1]:
+            scripts.get_revision(version).module.upgrade(Operations(context))
+            context.stamp(scripts, version)
     return before
-
-
-def sql(engine: sa.Engine, to: str) -> str:
-    """Return the SQL that `migrate` would execute."""
-    target, before = _target(to), current(engine)
-    _check_known(before)
-    out = io.StringIO()
-    options: dict[str, Any] = {"as_sql": True, "output_buffer": out}
-    if before != BASE:
-        options["starting_rev"] = before
-    _run(MigrationContext.configure(dialect_name=engine.dialect.name, opts=options), before, target)
-    return out.getvalue()
-
-
-def refuse(error: Exception) -> FailedPrecondition | Unavailable:
-    """Convert an error of this module or of the database to a TiflowError."""
-    if isinstance(error, UnknownSchema):
-        return FailedPrecondition(str(error))
-    return Unavailable(f"the metadata database does not answer: {reason(error)}")
 
 
 def _scripts() -> ScriptDirectory:
@@ -87,15 +69,6 @@ def _scripts() -> ScriptDirectory:
 
 def _current(connection: sa.Connection) -> str:
     return MigrationContext.configure(connection).get_current_revision() or BASE
-
-
-def _target(to: str) -> str:
-    versions = known()
-    if to == "head":
-        return versions[-1]
-    if to != BASE and to not in versions:
-        raise InvalidArgument(f"--to {to}: unknown version; must be base, {', '.join(versions)} or head")
-    return to
 
 
 def _check_known(version: str) -> None:
@@ -109,7 +82,7 @@ def _check_known(version: str) -> None:
         )
     raise UnknownSchema(
         f"the database has schema {version}, but this release only knows {versions[-1]}; upgrade this master, or "
-        "downgrade the database with the newer release (`tiflow metadata migrate --to`)"
+        "set [metadata] url to a new, empty database"
     )
 
 
@@ -122,18 +95,6 @@ def _check_no_foreign_tables(connection: sa.Connection) -> None:
             raise UnknownSchema(
                 f"the database has a table {name} from another program; set [metadata] url to a new, empty database"
             )
-
-
-def _run(context: MigrationContext, before: str, target: str) -> None:
-    """Run the scripts between two versions, and record the version after each script."""
-    scripts, order = _scripts(), [BASE, *known()]
-    start, stop = order.index(before), order.index(target)
-    for index in range(start + 1, stop + 1):
-        scripts.get_revision(order[index]).module.upgrade(Operations(context))
-        context.stamp(scripts, order[index])
-    for index in range(start, stop, -1):
-        scripts.get_revision(order[index]).module.downgrade(Operations(context))
-        context.stamp(scripts, order[index - 1])
 
 
 @contextmanager

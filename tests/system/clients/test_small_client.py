@@ -44,15 +44,8 @@ OF_CLIENTS = (
     *("schedule list", "cert ca certs", "token create --offline", "status -o yaml"),
 )
 OF_SERVERS = (
-    *(
-        "dev",
-        "master",
-        "executor",
-        "cluster backup b",
-        "cluster backup --verify b",
-        "cluster backup --offline . b",
-    ),
-    *("metadata migrate --check", "metadata migrate", "doctor --data-dir ."),
+    *("dev", "master", "executor", "doctor --data-dir ."),
+    *("cluster backup b", "cluster backup --verify b", "cluster backup --offline . b"),
 )
 
 

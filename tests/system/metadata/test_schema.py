@@ -11,7 +11,6 @@ from structlog.testing import capture_logs
 
 from tests.system.metadata.conftest import State
 from tests.system.metadata.test_projector import in_database, projector_of, running, until
-from tiflow.errors import InvalidArgument
 from tiflow.meta import schema
 from tiflow.meta.tables import METADATA, open_engine
 
@@ -30,13 +29,6 @@ def test_the_migrations_create_the_tables_of_the_code(engine: sa.Engine) -> None
     with engine.connect() as connection:
         assert compare_metadata(MigrationContext.configure(connection), METADATA) == []
     assert schema.ensure(engine) == schema.known()[-1], "no migration is needed"
-
-
-def test_a_downgrade_removes_all_tables(engine: sa.Engine) -> None:
-    schema.ensure(engine)
-    schema.migrate(engine, "base")
-    assert set(sa.inspect(engine).get_table_names()) <= {"alembic_version"}
-    assert schema.current(engine) == "base"
 
 
 @pytest.mark.parametrize(
@@ -92,16 +84,6 @@ def test_only_one_of_many_concurrent_migrations_runs(url: str) -> None:
         thread.join()
     assert errors == []
     assert sorted(set(before)) in (["base"], [schema.known()[-1], "base"])
-
-
-def test_the_sql_of_a_migration_can_be_shown(engine: sa.Engine) -> None:
-    assert "CREATE TABLE IF NOT EXISTS job_archives" in schema.sql(engine, "head")
-    assert schema.current(engine) == "base", "nothing was executed"
-    schema.ensure(engine)
-    assert "CREATE TABLE" not in schema.sql(engine, "head")
-    assert "DROP TABLE" in schema.sql(engine, "base")
-    with pytest.raises(InvalidArgument, match="must be base, 1 or head"):
-        schema.sql(engine, "9999")
 
 
 async def test_the_projector_refuses_a_newer_schema(url: str) -> None:

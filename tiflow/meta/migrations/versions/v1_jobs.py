@@ -83,11 +83,6 @@ def upgrade(op: Operations) -> None:
     )
 
 
-def downgrade(op: Operations) -> None:
-    for table in ("job_archives", "job_checkpoints", "job_events", "jobs", "projection"):
-        op.drop_table(table, if_exists=True)
-
-
 def _key(name: str, kind: sa.types.TypeEngine[Any]) -> sa.Column[Any]:
     return sa.Column(name, kind, primary_key=True, autoincrement=False)
 
