@@ -188,7 +188,7 @@ save_context() {
     local result="It is the current context, so \`tiflow\` and the Python client on this machine use this cluster."
     if grep -qE "^[^#=]*current-context[\"']?\s*=" <<<"$others"; then
         current=
-        result="Your current context is unchanged. To use this cluster: tiflow config use-context $CONTEXT"
+        result="Your current context is unchanged. To use this cluster: tiflow config set-context $CONTEXT --use"
     fi
     write_contexts "$current$others
 

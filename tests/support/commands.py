@@ -125,9 +125,9 @@ LINES = (
     Line("cluster hold 20s", records.HoldInfo),
     Line("raft transfer", _keys(leader=str)),
     Line("config set-context other --master-addrs 127.0.0.1:1", ContextInfo),
-    Line("config use-context other", ContextInfo),
+    Line("config set-context other --use", ContextInfo),
     Line("config list", list[ContextInfo]),
-    Line("config use-context --none", None),
+    Line("config set-context other --no-use", ContextInfo),
     Line("config delete-context other", Deleted),
 )
 #: servers, and commands that work on the data of masters, on a database or on keys; their own tests run them

@@ -181,7 +181,7 @@ def test_the_contexts_of_the_user_are_kept(docker: FakeDocker, contexts: Path, t
 
     _, output = docker.run_engine("deploy", "1m1e.yaml")
 
-    assert "tiflow config use-context compose-tiflow" in output
+    assert "tiflow config set-context compose-tiflow --use" in output
     assert read_config().current_context == "prod"
     assert read_config().get("compose-tiflow").master_addrs == ("127.0.0.1:10240",)
 

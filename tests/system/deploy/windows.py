@@ -34,7 +34,7 @@ def test_commands_work_or_refuse(cluster: Cluster, run: Run):
             "job get one",
             "token create ada --role viewer",
         ),
-        *(f"config set-context own --master-addrs {cluster.master_addrs}", "config use-context own"),
+        f"config set-context own --master-addrs {cluster.master_addrs} --use",
     )
 
     check_commands(run("-c", COMMANDS, *commands, *OF_SERVERS), commands)

@@ -118,7 +118,7 @@ def test_commands_change_the_file_and_never_show_a_token(
     for line in (
         "set-context new --master-addrs ip0:10240 --ca-path ca.pem --token-stdin",
         "set-context prod --project=",
-        "use-context new",
+        "set-context new --use",
         "delete-context test",
         *(f"list -o {format}" for format in ("wide", "json")),
     ):
@@ -131,6 +131,22 @@ def test_commands_change_the_file_and_never_show_a_token(
     assert not any(token[-20:] in shown.out + shown.err for token in TOKENS.values())
     assert main(["config", "delete-context", "new"]) == 0
     assert sent(Client()) == (DEFAULT, "")
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "current"),
+    [
+        ("test --use", 0, "test"),
+        (f"new --master-addrs {OTHER} --use", 0, "new"),
+        ("test --project other", 0, "prod"),
+        ("test --no-use", 0, "prod"),
+        ("prod --no-use", 0, ""),
+        ("mistyped --use", 3, "prod"),
+    ],
+)
+def test_set_context_chooses_the_current_context(line: str, code: int, current: str):
+    assert main(["config", "set-context", *line.split()]) == code
+    assert read_config().current_context == current
 
 
 def test_concurrent_writers_lose_nothing():

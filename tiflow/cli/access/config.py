@@ -12,7 +12,7 @@ from tiflow.base.values import is_local_address, parse_addresses
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.names import PROJECT
 from tiflow.cli.common.options import complete_context
-from tiflow.cli.common.output import echo, note, print_data, print_outcome, print_table
+from tiflow.cli.common.output import echo, note, print_data, print_table
 from tiflow.cli.common.paths import hide_from_tasks
 from tiflow.cli.common.several import delete_each
 from tiflow.client.contexts import PATHS, Config, Context, check_context, edit_config, read_config
@@ -50,7 +50,7 @@ def config() -> None:
     \b
     Example:
       tiflow config set-context prod --master-addrs ip0:10240 --ca-path ca.pem --token-stdin
-      tiflow config use-context prod
+      tiflow config set-context prod --use
     """
 
 
@@ -65,20 +65,27 @@ def config() -> None:
 )
 @click.option("--token-stdin", is_flag=True, help="Prompt for the token, or read it from stdin, and store it.")
 @click.option("--project", type=PROJECT, metavar="NAME", help="Default project for jobs and schedules.")
-def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
-    """Create or change a context.
+@click.option(
+    "--use/--no-use", default=None, help="Make it the current context in all your terminals, or stop using it."
+)
+def set_context(name: str, token_stdin: bool, use: bool | None, **options: str | None) -> None:
+    """Create or change a context, or make it the current one.
 
     Options that you omit keep their values. An empty value clears a setting, and --token-file "" removes any token.
+    To use a context in one terminal only, set TIFLOW_CONTEXT.
 
     \b
     Examples:
       tiflow config set-context prod --master-addrs ip0:10240 --ca-path ca.pem --token-stdin
       tiflow config set-context prod --project research
+      tiflow config set-context prod --use
     """
     changes = _changes({key: value for key, value in options.items() if value is not None}, token_stdin)
     with edit_config() as document:
         table = document.setdefault("contexts", {}).setdefault(name, {})
         is_new = not table
+        if is_new and use is not None and not changes:
+            raise _not_found(name)
         is_moved = set(changes.get("master-addrs", ())).isdisjoint(table.get("master-addrs", ()))
         has_old_token = "token" not in changes and (table.get("token") or table.get("token-file"))
         if "master-addrs" in changes and is_moved and has_old_token:
@@ -90,6 +97,10 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
                 del table[key]
         if is_new:  # so that errors name the option, and not a key that is not in the file yet
             check_context(name, msgspec.convert(table.unwrap(), Context), "--")
+        if use:
+            document["current-context"] = name
+        elif use is False and document.get("current-context") == name:
+            del document["current-context"]
     from tiflow.security.tokens import ClientToken
 
     saved = read_config()
@@ -103,8 +114,12 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
     if not print_data(info):
         verb = "created" if is_new else "changed"
         echo(f"{verb} context {name}")
-        if not info.current:
-            note(f"to make it the current one: tiflow config use-context {name}")
+        if use:
+            echo(f"the current context is {name}: {', '.join(info.master_addrs)}")
+        elif not info.current:
+            note(f"to make it the current one: tiflow config set-context {name} --use")
+    if use is not None:
+        _warn_if_overridden(saved.current_context)
 
 
 def _changes(options: dict[str, str], token_stdin: bool) -> dict[str, Any]:
@@ -133,33 +148,6 @@ def _changes(options: dict[str, str], token_stdin: bool) -> dict[str, Any]:
     if "token-file" in changes:
         changes["token"] = ""
     return changes
-
-
-@config.command(name="use-context", local=True)
-@click.argument("name", shell_complete=complete_context, required=False)
-@click.option("--none", is_flag=True, help="Use no context; connect to `tiflow dev` or 127.0.0.1:10240.")
-def use_context(name: str | None, none: bool) -> None:
-    """Make a context the current one, in all your terminals.
-
-    For one terminal only, set TIFLOW_CONTEXT instead.
-
-    \b
-    Example: tiflow config use-context prod
-    """
-    if (name is not None) == none:
-        raise click.UsageError("specify either a context name or --none")
-    with edit_config() as document:
-        if name is None:
-            document.pop("current-context", None)
-        else:
-            _info(read_config(), name)
-            document["current-context"] = name
-    if name is None:
-        print_outcome(None, "no context is current")
-    else:
-        info = _info(read_config(), name)
-        print_outcome(info, f"the current context is {name}: {', '.join(info.master_addrs)}")
-    _warn_if_overridden(name or "")
 
 
 @config.command(name="list", local=True, reads=True)

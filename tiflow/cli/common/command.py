@@ -29,6 +29,7 @@ _ELSEWHERE = {
     "job events": "job history",
     **dict.fromkeys(("schedule create", "schedule update"), "deploy FILE"),
     **dict.fromkeys(("config view", "config current-context"), "config list"),
+    "config use-context": "config set-context NAME --use",
     **dict.fromkeys(("ps", "jobs"), "job list"),
     "logs": "job logs",
     "top": "status --watch",
