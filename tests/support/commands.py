@@ -115,7 +115,7 @@ LINES = (
     Line("token create ada --role viewer", _NewToken),
     Line("token list", list[TokenInfo]),
     Line("token revoke {token}", TokenInfo),
-    Line("cert revoke ada", _keys(name=str, revocation=int)),
+    Line("token revoke --certificates ada", _keys(name=str, revocation=int)),
     Line("audit", AuditLine, is_stream=True),
     Line("audit --verify", list[AuditCheck]),
     Line("doctor", diagnosis.Diagnosis),

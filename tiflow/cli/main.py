@@ -52,9 +52,9 @@ COMMANDS = {
         "config": ("access.config:config", "Save clusters as contexts, and switch between them."),
         "whoami": ("access.token:whoami", "Show your name, role and projects."),
         "project": ("access.project:project", "Manage projects and their quotas."),
-        "token": ("access.token:token", "Create, list and revoke tokens."),
+        "token": ("access.token:token", "Create, list and revoke tokens; revoke certificates."),
         "secret": ("access.secret:secret", "Store secrets for jobs."),
-        "cert": ("access.cert:cert", "Create, rotate and revoke TLS certificates."),
+        "cert": ("access.cert:cert", "Create and rotate TLS certificates."),
         "audit": ("access.audit:audit", "Show and verify the audit log."),
     },
 }

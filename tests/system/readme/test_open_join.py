@@ -116,7 +116,7 @@ def test_an_executor_that_joined_without_a_token_can_be_revoked(hosts: list[Host
     executor = hosts[1].start(f"{EXECUTOR} --name e1")
     executor.wait_for("session_opened")
 
-    hosts[0].run(f"tiflow cert revoke e1 {AT_MASTER}")
+    hosts[0].run(f"tiflow token revoke --certificates e1 {AT_MASTER}")
 
     master.wait_for("revoked)")
     executor.wait_for("was revoked")

@@ -333,7 +333,7 @@ def test_a_revocation_ends_open_streams(callers: Callers):
         next(stream)
 
     callers.cluster.cli("token", "revoke", token.split("_")[1], check=True)
-    callers.cluster.cli("cert", "revoke", "reader", check=True)
+    callers.cluster.cli("token", "revoke", "--certificates", "reader", check=True)
 
     for stream in streams:
         with pytest.raises(tiflow.errors.Unauthenticated, match="was revoked"):

@@ -8,14 +8,14 @@ from tiflow.cli.access.token import ROLE, projects_option
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import timeout_option
-from tiflow.cli.common.output import echo, print_data, print_fields, print_outcome
+from tiflow.cli.common.output import print_data, print_fields, print_outcome
 from tiflow.cli.common.paths import OutputPath, hide_from_tasks
 from tiflow.errors import InvalidArgument
 
 
 @click.group(cls=Group)
 def cert() -> None:
-    """Create, rotate and revoke TLS certificates.
+    """Create and rotate TLS certificates.
 
     \b
     Create a certificate authority (CA), and copy both of its files to each master:
@@ -24,6 +24,8 @@ def cert() -> None:
       tiflow cert issue certs m0 --kind master --host ip0
       tiflow cert issue certs e0 --kind executor --host ip3
       tiflow cert issue certs ops --role admin
+    Revoke the certificates of a user or an executor:
+      tiflow token revoke --certificates ops
     """
 
 
@@ -73,7 +75,7 @@ def ca(directory: Path, days: int) -> None:
     "--after-revocation",
     type=click.IntRange(1, 2**47),
     metavar="N",
-    help="The number printed by `tiflow cert revoke`; needed to reissue a revoked certificate.",
+    help="To reissue a revoked certificate: the number from `tiflow token revoke --certificates`.",
 )
 def issue(
     directory: Path,
@@ -112,33 +114,6 @@ def issue(
     paths = certificates.issue(directory, principal, hosts, days, cluster)
     hide_from_tasks(paths.key_path)  # needed after a renewal too, because running tasks see the new file
     _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path})
-
-
-@cert.command()
-@click.argument("name")
-def revoke(name: str) -> None:
-    """Revoke the certificates of a user or an executor.
-
-    Open streams are closed, and the tasks of a revoked executor move to other executors. To issue a new certificate
-    for the same name, you need the number that this command prints. Master certificates cannot be revoked.
-
-    \b
-    Example: tiflow cert revoke e7
-    """
-    client = connect()
-    tokens = [
-        one.id for one in client.tokens.list() if (one.name, one.state) == (name, "valid") and one.role != "join"
-    ]
-    is_executor = name in {one.name for one in client.admin.executors()}
-    number = client.admin.revoke_certificates(name)
-    for id in tokens:
-        echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
-    if not (is_executor or tokens):
-        echo(f"warning: no executor is named {name}; if you meant a user, check the spelling", err=True)
-    print_outcome(
-        {"name": name, "revocation": number},
-        f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`",
-    )
 
 
 @cert.command()

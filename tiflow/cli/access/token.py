@@ -27,7 +27,7 @@ projects_option = click.option(
 
 @click.group(cls=Group)
 def token() -> None:
-    """Create, list and revoke tokens.
+    """Create, list and revoke tokens, and revoke certificates.
 
     Commands read the token from --token-file, the context, $TIFLOW_TOKEN, $TIFLOW_TOKEN_FILE or
     ~/.config/tiflow/tokens/HOST:PORT. A new cluster writes its first token to the file admin-token in the data
@@ -124,20 +124,49 @@ def list_() -> None:
 
 
 @token.command()
-@click.argument("ids", nargs=-1, required=True, type=TOKEN, metavar="ID...")
-def revoke(ids: tuple[str, ...]) -> int:
-    """Revoke tokens, and end their open streams. Their jobs and schedules continue.
+@click.argument("ids", nargs=-1, type=TOKEN, metavar="[ID]...")
+@click.option("--certificates", "holder", metavar="NAME", help="Revoke the certificates of this user or executor.")
+def revoke(ids: tuple[str, ...], holder: str | None) -> int:
+    """Revoke tokens or certificates, and end their open streams.
 
-    If you revoke a master's own token, the master writes a new one to its data directory.
+    The jobs and schedules of a user continue, and the tasks of an executor move to other executors. If you revoke a
+    master's own token, the master writes a new one to its data directory.
+
+    To issue a new certificate for a revoked name, you need the number that this command prints. Master certificates
+    cannot be revoked.
 
     \b
-    Example: tiflow token revoke 3f9a1c07be52
+    Examples:
+      tiflow token revoke 3f9a1c07be52
+      tiflow token revoke --certificates e7
     """
     from tiflow.security.tokens import parse
 
+    if bool(ids) == bool(holder):
+        raise click.UsageError("specify either the ids of tokens or --certificates NAME")
+    if holder:
+        _revoke_certificates(holder)
+        return 0
     # errors may quote the ids, and the user may have passed a whole token
     public = [parse(id)[0] or id for id in ids]
     return for_each(public, connect().tokens.revoke, lambda one: echo(f"token {one.id} of {one.name} is revoked"))
+
+
+def _revoke_certificates(name: str) -> None:
+    client = connect()
+    tokens = [
+        one.id for one in client.tokens.list() if (one.name, one.state) == (name, "valid") and one.role != "join"
+    ]
+    is_executor = name in {one.name for one in client.admin.executors()}
+    number = client.admin.revoke_certificates(name)
+    for id in tokens:
+        echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
+    if not (is_executor or tokens):
+        echo(f"warning: no executor is named {name}; if you meant a user, check the spelling", err=True)
+    print_outcome(
+        {"name": name, "revocation": number},
+        f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`",
+    )
 
 
 @command(reads=True)

@@ -40,8 +40,8 @@ def close_joining() -> None:
     """Stop executors from joining without a token.
 
     A new cluster with [security] open-join lets executors join without a token for an hour. This command ends that
-    hour early, and cannot be undone. Executors that have already joined stay in the cluster; use `tiflow cert revoke
-    NAME` to remove one.
+    hour early, and cannot be undone. Executors that have already joined stay in the cluster; to remove one, use
+    `tiflow token revoke --certificates NAME`.
 
     \b
     Example: tiflow cluster close-joining

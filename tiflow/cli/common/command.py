@@ -37,6 +37,7 @@ _ELSEWHERE = {
     "completion": "--completion SHELL",
     "job submit": "job run --detach",
     "job restart": "job retry",
+    "cert revoke": "token revoke --certificates NAME",
     "cluster status": "status",
     "executor undrain": "executor drain --undo",
     "project get": "project list",
