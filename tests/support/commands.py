@@ -135,7 +135,7 @@ OTHERS = {
     "dev", "master", "executor", "cert ca", "cert issue", "cert rotate",
     "cluster backup", "cluster restore",
     "replicate precheck", "replicate status", "replicate check", "replicate skip",
-    "replicate cutover", "replicate resync",
+    "replicate cutover",
 }  # fmt: skip
 
 

@@ -116,7 +116,7 @@ def _binary_log(source: Source, database: Database) -> Iterator[Flaw]:
         yield Flaw(
             "durability",
             problem,
-            "Set the value to 1, or run `tiflow replicate resync ID` after a power failure.",
+            "Set the value to 1, or run `tiflow replicate skip ID --resync` after a power failure.",
             fatal=False,
         )
 

@@ -50,6 +50,7 @@ class Scripted(JobMaster):
         self.route("GET", "/check", lambda _: self._get(self.state["check"] or Response(404)))
         self.route("POST", "/check", self._check)
         self.route("POST", "/skip", self._skip)
+        self.route("POST", "/resync", self._check)
 
     async def run(self) -> None:
         while not (end := self.state.get("end")):

@@ -99,6 +99,16 @@ def test_a_skip_is_never_repeated(cluster: Cluster):
     assert cluster.cli("replicate", "skip", "skips").stderr == "tiflow: error: job skips: no source has stopped\n"
 
 
+def test_a_resync_waits_for_its_check(cluster: Cluster):
+    client = start(cluster, "resyncs")
+
+    with running(cluster, "replicate", "skip", "resyncs", "--resync", "--source", "a") as resync:
+        assert "check 1 repairs the tables" in resync.stderr.readline()
+        put(client, "resyncs", check=CHECKED)
+        assert resync.wait(30 * SLOWDOWN) == 1
+    assert posts(client, "resyncs") == [{"source": "a"}]
+
+
 def test_a_check_is_joined_and_survives_restarts(cluster: Cluster):
     client = start(cluster, "checks")
     assert json.loads(cluster.cli("replicate", "check", "checks", "--no-wait", "--json").stdout)["number"] == 1

@@ -4,10 +4,10 @@ import click
 
 from tiflow.cli.plugin import Group
 from tiflow_replicate.cli.precheck import precheck
-from tiflow_replicate.cli.running import check, cutover, resync, skip, status
+from tiflow_replicate.cli.running import check, cutover, skip, status
 
 
-@click.group(cls=Group, commands=[precheck, status, check, cutover, skip, resync])
+@click.group(cls=Group, commands=[precheck, status, check, cutover, skip])
 def replicate() -> None:
     """Inspect, check and finish jobs that replicate a database (beta).
 

@@ -108,38 +108,31 @@ def cutover(job_id: str, dry_run: bool, accept: tuple[str, ...], without_objects
 @command()
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--source", metavar="SOURCE-ID", help="The stopped source. Required if several have stopped.")
-def resync(job_id: str, source: str | None) -> int:
-    """Recover from a purged binary log, or from a failover that has lost transactions.
+@click.option("--resync", is_flag=True, help="Skip to the end of the binary log, and repair all tables.")
+def skip(job_id: str, source: str | None, resync: bool) -> int:
+    """Skip the transaction at which a source has stopped, or the rest of its binary log.
 
-    The stopped source resumes at the end of its log, and a check makes the target match the source. This deletes
-    rows that exist only in the target, so save them first if the source has lost them. The exit code is the same as
-    for `check`.
+    The changes of the transaction never reach the target, so apply them by hand first. Its tables are checked
+    afterwards. `tiflow replicate status` shows the statement.
 
-    \b
-    Example: tiflow replicate resync shop
-    """
-    _running_job(job_id)
-    found = _ask(job_id, "resync", Check, {"source": source})
-    note(f"the source continues at the end of its binary log; check {found.number} repairs the tables")
-    return _show_outcome(job_id, _wait(job_id, found))
-
-
-@command()
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--source", metavar="SOURCE-ID", help="The stopped source. Required if several have stopped.")
-def skip(job_id: str, source: str | None) -> None:
-    """Skip the transaction at which a source has stopped.
-
-    Its changes never reach the target, so apply them by hand first. Its tables are checked afterwards.
-    `tiflow replicate status` shows the statement.
+    --resync recovers from a purged binary log, or from a failover that has lost transactions. The source resumes at
+    the end of its log, and a check makes the target match the source. This deletes rows that exist only in the
+    target, so save them first if the source has lost them. The exit code is the same as for `check`.
 
     \b
-    Example: tiflow replicate skip shop --source a
+    Examples:
+      tiflow replicate skip shop --source a
+      tiflow replicate skip shop --resync
     """
     _running_job(job_id)
+    if resync:
+        found = _ask(job_id, "resync", Check, {"source": source})
+        note(f"the source continues at the end of its binary log; check {found.number} repairs the tables")
+        return _show_outcome(job_id, _wait(job_id, found))
     done = _ask(job_id, "skip", Skipped, {"source": source})
     if not print_data(done, [done.source]):
         echo(f"source {done.source} skips: {done.skipped}")
+    return 0
 
 
 def _running_job(job_id: str, job: JobInfo | None = None, *, may_be_paused: bool = False) -> JobInfo:

@@ -17,7 +17,7 @@ from tiflow_replicate.problems import printable
 from tiflow_replicate.rules import Rules
 from tiflow_replicate.state import Mark, State
 
-_RESYNC = "`tiflow replicate resync <job>`, which continues at the end of the log and repairs all tables."
+_RESYNC = "`tiflow replicate skip <job> --resync`, which continues at the end of the log and repairs all tables."
 
 
 def prepare_positions(config: Config, settings: Source, source: Database, state: State) -> str:

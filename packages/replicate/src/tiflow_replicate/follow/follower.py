@@ -151,7 +151,7 @@ class _Session:
         except SqlError as error:
             if error.code != BINLOG_UNREADABLE:
                 raise
-            remedy = "If this persists, run `tiflow replicate resync <job>`."
+            remedy = "If this persists, run `tiflow replicate skip <job> --resync`."
             raise Blocked(f"cannot read the binary log after {self._saved}: {error.text}. {remedy}") from None
 
     def _read_events(self) -> None:
