@@ -1,4 +1,4 @@
-"""`Job.stack` and `tiflow job stack`: where a running Python task is, without disturbing it."""
+"""`Job.stack` and `tiflow job logs --stack`: where a running Python task is, without disturbing it."""
 
 import asyncio
 import ctypes
@@ -61,10 +61,10 @@ def test_all_threads_of_a_busy_task_are_shown_without_secrets(cluster: Cluster, 
     wait_until_running(job, tmp_path / "began")
 
     eventually(lambda: functions(job.stack()) == [["busy", "spin"], ["nap"]], within_s=60)
-    printed = cluster.cli("job", "stack", job.id, "0").stdout
+    printed = cluster.cli("job", "logs", job.id, "--stack", "--task", "0").stdout
     assert "thread uses [secret tenant/stack] (most recent call last):" in printed
     assert f"line {nap.__code__.co_firstlineno + 1}, in nap" in printed
-    as_json = json.loads(cluster.cli("job", "stack", job.id, "--json").stdout)
+    as_json = json.loads(cluster.cli("job", "logs", job.id, "--stack", "--json").stdout)
     assert as_json["stacks"][1] == Http.of(cluster)("GET", f"jobs/{job.id}/stack?index=0")["stacks"][1]
     assert as_json["attempt"] == 1
 

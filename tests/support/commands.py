@@ -68,7 +68,7 @@ LINES = (
     Line("job resume stuck", _Job),
     Line("job retry bad --wait", _Job, code=1),
     Line("job signal long workers", records.MemberReply),
-    Line("job stack long", TaskStack),
+    Line("job logs long --stack", TaskStack),
     Line("job update long long.toml", records.JobChange),
     Line("job retry long", _Job),
     Line("deploy app", Deployment),

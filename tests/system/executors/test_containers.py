@@ -141,7 +141,7 @@ def test_job_stack_reaches_a_function_in_a_container(cluster: Cluster):
     with cluster.client():
         job = tiflow.task(wait_here, image=PYTHON).start()
 
-    eventually(lambda: "in wait_here" in cluster.cli("job", "stack", job.id, check=False).stdout, within_s=60)
+    eventually(lambda: "in wait_here" in cluster.cli("job", "logs", job.id, "--stack").stdout, within_s=60)
     job.cancel()
 
 

@@ -203,6 +203,10 @@ def test_shows_the_version_and_completes(run: Run):
     [
         ("top", "did you mean `tiflow status --watch`?"),
         ("job submit a.toml", "did you mean `tiflow job run --detach`?"),
+        ("job stack a", "did you mean `tiflow job logs ID --stack`?"),
+        ("job logs a --stack --tail 0", "--stack can only be combined with"),
+        ("token revoke", "specify either the ids of tokens or --certificates"),
+        ("token revoke 3f9a1c07be52 --certificates ada", "specify either the ids of tokens or --certificates"),
         ("job hstory a", "did you mean history?"),
         ("job run", "specify a job file, a deployed function, -- COMMAND, or --from ID"),
         ("job run a.py", "tiflow job run -- python a.py"),

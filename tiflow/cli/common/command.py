@@ -35,6 +35,7 @@ _ELSEWHERE = {
     "top": "status --watch",
     "version": "--version",
     "completion": "--completion SHELL",
+    "job stack": "job logs ID --stack",
     "job submit": "job run --detach",
     "job restart": "job retry",
     "cert revoke": "token revoke --certificates NAME",

@@ -9,9 +9,10 @@ import click
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
-from tiflow.cli.common.options import Duration
-from tiflow.cli.common.output import end_with_reader, note
+from tiflow.cli.common.options import Duration, given
+from tiflow.cli.common.output import echo, end_with_reader, note, print_data
 from tiflow.cli.common.tasks import Task, TaskType
+from tiflow.cli.common.watch import watch
 from tiflow.cli.job.task_list import each_placed_task, each_task, groups_of, in_group
 from tiflow.cli.job.text import task_name
 from tiflow.client.job import Job
@@ -44,6 +45,7 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 @click.option("--timestamps", is_flag=True, help="Begin each line with the time when it was written.")
 @click.option("--stdout", "only_stdout", is_flag=True, help="Only stdout.")
 @click.option("--stderr", "only_stderr", is_flag=True, help="Only stderr.")
+@click.option("--stack", is_flag=True, help="Print the stack trace of a running Python task instead.")
 def logs(
     job_id: str,
     *,
@@ -60,8 +62,9 @@ def logs(
     timestamps: bool,
     only_stdout: bool,
     only_stderr: bool,
+    stack: bool,
 ) -> int:
-    """Print the output of tasks.
+    """Print the output of tasks, or the stack trace of a running Python task.
 
     By default, this prints the output of the first failed tasks. If no task failed, it prints the output of the job
     master, or of all tasks. When several tasks are printed, each line begins with [GROUP/INDEX].
@@ -72,6 +75,9 @@ def logs(
     A task's stdout goes to stdout, and its stderr to stderr. Control characters are escaped on a terminal, but not in
     a pipe or a file. Timestamps are accurate to one second, or to 0.1% of the attempt's running time.
 
+    --stack covers all threads and waiting coroutines of --task, or of the first task that is running. The task keeps
+    running undisturbed. With --follow, the stack trace is refreshed every second.
+
     \b
     Examples:
       tiflow job logs nightly --failed --tail 5
@@ -79,6 +85,7 @@ def logs(
       tiflow job logs nightly --task convert/3 --previous --stderr
       tiflow job logs order-42 --step 7
       tiflow job logs mirror --task worker-0 --since 10m
+      tiflow job logs nightly --task convert/3 --stack
     """
     from tiflow.cli.job.log_printer import LogPrinter
 
@@ -91,6 +98,15 @@ def logs(
         stream = "stdout" if only_stdout else "stderr"
     if task:
         task = task.of(group)
+    if stack:
+        if step or failed or every or attempt or previous or tail is not None or since_s or timestamps or stream:
+            raise click.UsageError("--stack can only be combined with --task, --group and --follow")
+        if follow:
+            given().watch = True
+            watch(lambda: _print_stack(job_id, task, group))
+        else:
+            _print_stack(job_id, task, group)
+        return 0
     job = connect().job(job_id)
     info = job.info()
     if follow:
@@ -123,6 +139,15 @@ def logs(
         return 0
     chosen: Iterable[TaskInfo] = several or each_placed_task(job, info, group, states)
     return printer.print_tasks(chosen, attempt, previous)
+
+
+def _print_stack(job_id: str, task: Task | None, group: str) -> None:
+    job = connect().job(job_id)
+    found = job.stack(group=group) if task is None else job.stack(task.index, group=task.group)
+    if not print_data(found, [task_name(found)]):
+        echo(f"task {task_name(found)}, attempt {found.attempt}, on executor {found.executor}", bold=True)
+        echo()
+        echo(str(found), indent=0)
 
 
 def _call_step(job: Job[Any], number: int) -> StepInfo:
