@@ -47,6 +47,11 @@ def run(capfd: pytest.CaptureFixture[str]):
     return run
 
 
+def test_there_are_at_most_70_commands():
+    """A new command must replace another one. The commands of the replicate plug-in count, too."""
+    assert len(COMMANDS.keys() | OTHERS) <= 70
+
+
 def test_each_command_has_a_line():
     assert {name_of(line.text) for line in LINES} == COMMANDS.keys() - OTHERS
 

@@ -12,7 +12,6 @@ from tiflow.cli.job.records import JobDescription, LogRecord, ResultRecord, Sent
 from tiflow.client.files import TaskFile
 from tiflow.errors import TiflowError
 from tiflow.security.audit import AuditCheck, AuditLine
-from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.views import attempts, diagnosis, overview, records
 from tiflow.views.apps import AppInfo, Deployment
@@ -44,7 +43,6 @@ def _keys(**types: Any) -> Any:
 _Job, _Schedule, _Executor = records.JobInfo, records.ScheduleInfo, records.ExecutorInfo
 _NewToken = _keys(id=str, token=str)
 LINES = (
-    Line("whoami", Principal),
     Line("job run job.toml --id good", _Job),
     Line("job run --id inline -- echo -n hello", _Job),
     Line("job run bad.toml --id bad", _Job, code=1),

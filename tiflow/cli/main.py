@@ -35,7 +35,7 @@ COMMANDS = {
         "limit": ("access.limit:limit", "List, change and pause concurrency and rate limits."),
     },
     "Watch the cluster": {
-        "status": ("admin.status:status", "Show the state of the cluster, and what needs attention."),
+        "status": ("admin.status:status", "Show the state of the cluster, what needs attention, and your role."),
         "acknowledge": ("admin.acknowledge:acknowledge", "Mark failures as seen, and dismiss their alerts."),
         "events": ("admin.events:events", "Show recent events."),
         "ui": ("admin.ui:ui", "Open the dashboard in a browser."),
@@ -50,7 +50,6 @@ COMMANDS = {
     },
     "Manage access": {
         "config": ("access.config:config", "Save clusters as contexts, and switch between them."),
-        "whoami": ("access.token:whoami", "Show your name, role and projects."),
         "project": ("access.project:project", "Manage projects and their quotas."),
         "token": ("access.token:token", "Create, list and revoke tokens; revoke certificates."),
         "secret": ("access.secret:secret", "Store secrets for jobs."),

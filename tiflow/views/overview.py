@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from tiflow.security.principal import Principal
 from tiflow.spec.model import Millis
 from tiflow.views.records import Acknowledged, Explanation, HoldInfo, MasterInfo, MetadataInfo
 
@@ -104,6 +105,7 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
 
     masters: tuple[MasterInfo, ...]  #: current state of each master
     answered_by: str  #: name of the master that answered
+    caller: Principal  #: your name, role and projects
     #: whether no leader answered. If so, everything except `masters` comes from the answering master's own copy of
     #: the state
     stale: bool

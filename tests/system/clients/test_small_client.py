@@ -40,7 +40,7 @@ for command in sys.argv[1:]:
     print(f"{command}: exit code {main(command.split())}", flush=True)
 """
 OF_CLIENTS = (
-    *("status", "whoami", "job run job.toml --id one", "job history one", "job list", "executor list", "raft status"),
+    *("status", "job run job.toml --id one", "job history one", "job list", "executor list", "raft status"),
     *("schedule list", "cert ca certs", "token create --offline", "status -o yaml"),
 )
 OF_SERVERS = (

@@ -62,11 +62,12 @@ def check_keys_are_private(cluster: Cluster, executor: Executor) -> None:
         raise Failed(f"{executor.name} must have only its key and its token, got {sorted(found)}")
 
     # also by name: a directory that cannot be listed may contain a file that can be read
-    task = f"echo $(id -un 2>&- | tr -d 0-9); {SEARCH}; grep -ls . {' '.join(found)}; tiflow whoami --json"
+    task = f"echo $(id -un 2>&- | tr -d 0-9); {SEARCH}; grep -ls . {' '.join(found)}; tiflow status --json"
     cluster.tiflow("job", "run", "/dev/stdin", input=executor.job("search", task))
-    user, *files, caller = cluster.tiflow("job", "logs", "search").splitlines()
+    user, *files, status = cluster.tiflow("job", "logs", "search").splitlines()
     cluster.tiflow("job", "delete", "search")
-    if user != executor.user or files or (json.loads(caller)["kind"], json.loads(caller)["role"]) != TASK:
+    caller = json.loads(status)["caller"]
+    if user != executor.user or files or (caller["kind"], caller["role"]) != TASK:
         raise Failed(f"a task runs as {user}, can read the secrets in {files}, and calls the masters as {caller}")
 
 

@@ -124,9 +124,9 @@ def test_a_secret_named_tiflow_token_gives_a_task_its_role(cluster: Cluster):
     client = cluster.client()
     client.secrets.put("default/ops", client.tokens.create("ops", "operator"))
     secrets = {"TIFLOW_TOKEN": "default/ops"}
-    job = client.command([sys.executable, "-m", "tiflow", "whoami"], secrets=secrets, result="stdout")
+    job = client.command([sys.executable, "-m", "tiflow", "status"], secrets=secrets, result="stdout")
 
-    assert "operator" in next(job.results())
+    assert "ops, operator in all projects" in next(job.results())
     assert start(client, lambda: tiflow.connect().admin.whoami().role, secrets=secrets).result() == "operator"
     assert start(client, lambda: tiflow.connect().admin.whoami().role).result() == "submitter"
     with pytest.raises(tiflow.errors.InvalidArgument, match="TIFLOW_TOKEN_FILE"):

@@ -174,9 +174,9 @@ def test_a_broken_file_stops_only_commands_that_need_it(
 ):
     config_path().write_text(FILE.replace(old, new))
 
-    assert main(["whoami"]) == 2
+    assert main(["job", "list"]) == 2
     assert f"{config_path()}: {message}" in capsys.readouterr().err
-    assert (main(["token", "create", "--offline"]), main(["whoami", "--master-addrs", OTHER])) == (0, 7)
+    assert (main(["token", "create", "--offline"]), main(["job", "list", "--master-addrs", OTHER])) == (0, 7)
 
 
 def test_errors_name_the_context_and_a_public_file_gets_a_warning(
@@ -184,7 +184,7 @@ def test_errors_name_the_context_and_a_public_file_gets_a_warning(
 ):
     config_path().chmod(0o644)
 
-    assert main(["--context", "test", "whoami"]) == 7
+    assert main(["--context", "test", "job", "list"]) == 7
     assert f"no master answered at {TEST} (context test)" in capsys.readouterr().err
     assert f"chmod 600 {config_path()}" in caplog.text
 

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from tiflow.cli.admin import status
+from tiflow.security.principal import Principal
 from tiflow.views.alerts import alerts_of
 from tiflow.views.overview import ClusterOverview, Problem, Throughput
 from tiflow.views.records import HoldInfo, MasterInfo, MetadataInfo
@@ -17,6 +18,7 @@ HEALTHY = ClusterOverview(
     versions={"2.0": 1},
     masters=MASTERS,
     answered_by="m0",
+    caller=Principal("user", "ada", "viewer"),
     stale=False,
     age_ms=0,
 )

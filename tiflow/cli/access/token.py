@@ -1,4 +1,4 @@
-"""`tiflow token` and `tiflow whoami`."""
+"""`tiflow token`."""
 
 import os
 import stat
@@ -7,10 +7,10 @@ from contextlib import suppress
 
 import click
 
-from tiflow.cli.common.command import Group, command
+from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import PROJECT, TOKEN
-from tiflow.cli.common.output import echo, print_data, print_fields, print_outcome, print_table, when
+from tiflow.cli.common.output import echo, print_data, print_outcome, print_table, when
 from tiflow.cli.common.several import for_each
 from tiflow.security.tokens import TokenInfo
 
@@ -169,40 +169,7 @@ def _revoke_certificates(name: str) -> None:
     )
 
 
-@command(reads=True)
-def whoami() -> None:
-    """Show your context, name, role and projects.
-
-    \b
-    Example: tiflow whoami
-    """
-    client = connect()
-    me = client.admin.whoami()
-    if print_data(me):
-        return
-    context = client.context
-    if client.project:
-        context += f" (default project {client.project})"
-    projects = ", ".join(me.projects)
-    if not projects and me.has_role("viewer"):
-        projects = "all"
-    print_fields(
-        (
-            ("context", context),
-            ("name", me.name),
-            ("kind", me.kind),
-            ("role", "admin" if me.has_role("admin") else me.role),
-            ("projects", projects),
-            ("proof", f"{me.proof} {me.proof_id}".strip() or "none: this cluster does not require authentication"),
-            ("expires", "with this attempt" if me.kind == "task" else _expiry(me.expires_at_ms)),
-        )
-    )
-
-
 def _row(one: TokenInfo) -> tuple[str, ...]:
-    times = _expiry(one.expires_at_ms), when(one.created_at_ms)
-    return one.id, one.name, one.role, ",".join(one.projects) or "*", one.state, *times, one.by
-
-
-def _expiry(at_ms: int | None) -> str:
-    return when(at_ms) if at_ms else "never"
+    expiry = when(one.expires_at_ms) if one.expires_at_ms else "never"
+    projects = ",".join(one.projects) or "*"
+    return one.id, one.name, one.role, projects, one.state, expiry, when(one.created_at_ms), one.by

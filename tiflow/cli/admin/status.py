@@ -31,6 +31,7 @@ from tiflow.views.records import ENDED
 from tiflow.views.upgrade import pending_upgrade
 
 if TYPE_CHECKING:
+    from tiflow.security.principal import Principal
     from tiflow.views.overview import Alert, ClusterOverview, OpenJoinInfo, Throughput
 
 ALERTS_MAX = 6  #: so that the output fits 24 lines
@@ -42,12 +43,12 @@ JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", 
 
 @command(reads=True)
 def status() -> int:
-    """Show the state of the cluster, and what needs attention.
+    """Show the state of the cluster, what needs attention, and your role.
 
     Each alert suggests the command to run next. Use `tiflow acknowledge` to dismiss the alerts for failures.
 
-    --watch also lists the unfinished jobs. `-o wide` adds all alerts and details on the masters, the archive, the
-    metadata database and backups. `-o name` prints only the topics of the alerts.
+    --watch also lists the unfinished jobs. `-o wide` adds all alerts, your context, and details on the masters, the
+    archive, the metadata database and backups. `-o name` prints only the topics of the alerts.
 
     Without a leader, the command shows the last state known to a master. The exit code is 1 if the cluster cannot
     schedule, and 7 if no master answers. Warnings, such as failed jobs, do not affect the exit code.
@@ -69,6 +70,7 @@ def status() -> int:
             echo_parts(("The cluster is healthy.", "ok"))
         _show_alerts(overview.alerts)
         echo()
+        _show_caller(overview.caller)
         _show_masters(overview)
         if overview.open_join is not None:
             _show_joining(overview.open_join)
@@ -111,6 +113,21 @@ def _show_alerts(alerts: Sequence["Alert"]) -> None:
 def _show_acknowledged(overview: "ClusterOverview") -> None:
     for one in overview.acknowledged:
         _field("Acknowledged", f"{one.kind} {one.name} ({one.state}) {acknowledged_by(one.acknowledged)}")
+
+
+def _show_caller(caller: "Principal") -> None:
+    role = "admin" if caller.has_role("admin") else caller.role
+    text = f"{caller.name}, {role} in {', '.join(caller.projects) or 'all projects'}"
+    if not caller.proof:
+        text += "; this cluster does not require authentication"
+    elif caller.expires_at_ms:
+        text += f"; the {caller.proof} expires {when(caller.expires_at_ms)}"
+    _field("You", text)
+    if is_wide():
+        client = connect()
+        _field("Proof", f"{caller.proof or 'none'} {caller.proof_id}".strip())
+        _field("Context", client.context or "none")
+        _field("Project", client.project or caller.default_project or "none")
 
 
 def _show_masters(overview: "ClusterOverview") -> None:

@@ -33,6 +33,7 @@ _ELSEWHERE = {
     **dict.fromkeys(("ps", "jobs"), "job list"),
     "logs": "job logs",
     "top": "status --watch",
+    "whoami": "status",
     "version": "--version",
     "completion": "--completion SHELL",
     "job stack": "job logs ID --stack",

@@ -39,6 +39,7 @@ class StatusService:
             **asdict(overview),
             masters=tuple(masters),
             answered_by=self._name,
+            caller=caller.principal,
             stale=is_stale,
             age_ms=self._raft.status().leader_contact_ms if is_stale else 0,
         )
