@@ -213,13 +213,7 @@ PLANTS: Final[dict[str, Plant]] = {
     ),
     "damaged-snapshot-ignored": Plant(
         (
-            Edit(
-                SnapshotStore,
-                "load",
-                "    snapshot = read_snapshot(self._path)\n",
-                "    try:\n        snapshot = read_snapshot(self._path)\n"
-                "    except SnapshotDamaged:\n        return None\n",
-            ),
+            Edit(SnapshotStore, "load", 'raise SnapshotDamaged(f"{error}; {remedy}") from None', "return None"),
             Edit(Core, "_restore", "self._journal.first_index > 1", "False"),
         ),
         changes=_SNAPSHOTS | {"flip": 0.01, "kill": 0.01},

@@ -52,14 +52,14 @@ def test_an_incomplete_snapshot_is_ignored(tmp_path):
 
 
 @pytest.mark.parametrize("place", [0, 9, 25, -13, -1])
-def test_a_damaged_snapshot_is_refused_with_its_path(tmp_path, place):
+def test_a_damaged_snapshot_is_refused_with_its_path_and_a_remedy(tmp_path, place):
     save(store(tmp_path), 5, b"some state")
     path = tmp_path / "snapshot"
     data = bytearray(path.read_bytes())
     data[place] ^= 1
     path.write_bytes(data)
 
-    with pytest.raises(SnapshotDamaged, match=str(path)):
+    with pytest.raises(SnapshotDamaged, match=f"{path}: .*; move the directory away"):
         store(tmp_path).load()
 
 

@@ -168,7 +168,11 @@ class SnapshotStore:
         """Read the newest snapshot, or return None if there is none. Raises SnapshotDamaged."""
         if not self._path.exists():
             return None
-        snapshot = read_snapshot(self._path)
+        try:
+            snapshot = read_snapshot(self._path)
+        except SnapshotDamaged as error:
+            remedy = "move the directory away and restart this master, which then joins again"
+            raise SnapshotDamaged(f"{error}; {remedy}") from None
         self.index, self.size = snapshot.index, len(snapshot.body)
         return snapshot
 
