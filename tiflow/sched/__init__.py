@@ -4,7 +4,7 @@ Nothing in this package does I/O, reads a clock or draws random numbers. The mas
 without a cluster. The sub-packages, from top to bottom:
 
 - `plan` is the policy of the leader. It reads the state and returns commands, for example where tasks should run.
-- `query` answers questions about the state, and checks its invariants.
+- `query` answers questions about the state.
 - `apply` is the state machine. It has one handler for each command, and runs on every master.
 - `state` defines the commands, the records and the tables, and encodes them as snapshots.
 

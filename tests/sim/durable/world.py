@@ -18,6 +18,7 @@ from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.world import Trace
+from tests.support.invariants import check
 from tiflow.config.master import MasterConfig
 from tiflow.errors import Internal
 from tiflow.exec.run.step_calls import StepCalls
@@ -38,7 +39,6 @@ from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.deadlocks import deadlock_victim
 from tiflow.sched.plan.duties import due, due_sweep, due_timers, due_wakes, next_due_ms, recalled
 from tiflow.sched.plan.planner import first_places, plan
-from tiflow.sched.query.invariants import check
 from tiflow.sched.state import commands as c
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Group, Job, Placement, group_spec

@@ -17,6 +17,7 @@ import pytest
 from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
+from tests.support.invariants import check
 from tiflow.master.api.repairs import check_spec
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.archiving.prune import archive_of, prunable
@@ -26,7 +27,6 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.repairs import plan_digest, plan_retry, plan_upgrade
 from tiflow.sched.plan.duties import due, due_timers
 from tiflow.sched.plan.planner import plan
-from tiflow.sched.query.invariants import check
 from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
     FORMAT,

@@ -11,6 +11,7 @@ from msgspec.msgpack import encode
 from structlog.testing import capture_logs
 
 from tests.support.garbage import spoiled, spoiled_value
+from tests.support.invariants import check
 from tests.unit.master.test_full_queue import Stage
 from tests.unit.master.test_members import Harness
 from tests.unit.sched.support import Cluster
@@ -30,7 +31,6 @@ from tiflow.sched.apply import tasks
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan import candidates, explain
 from tiflow.sched.plan.planner import plan
-from tiflow.sched.query.invariants import check
 from tiflow.sched.query.tasks import job_state
 from tiflow.sched.state.commands import PlaceTasks, SubmitJob, TaskEvents
 from tiflow.sched.state.model import JobState, Placement

@@ -3,8 +3,9 @@
 import re
 from dataclasses import dataclass, field
 
+from tests.support.invariants import TASK_TRANSITIONS
 from tiflow.sched.state.commands import PutSchedule
-from tiflow.sched.state.model import TASK_TRANSITIONS, Job, JobState, Placement, TaskState
+from tiflow.sched.state.model import Job, JobState, Placement, TaskState
 from tiflow.spec.model import After, GroupSpec, RetryPolicy, Selector
 
 WAITING, PLACED, RUNNING = TaskState.WAITING, TaskState.PLACED, TaskState.RUNNING

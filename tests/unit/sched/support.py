@@ -5,11 +5,11 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tests.support.invariants import check
 from tiflow.errors import Internal
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply
 from tiflow.sched.plan.planner import plan
-from tiflow.sched.query.invariants import check
 from tiflow.sched.query.tasks import job_state, task_state
 from tiflow.sched.state.commands import (
     AnyCommand,

@@ -6,12 +6,12 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from tests.support.invariants import check
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.master.views.apps import changes
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.blobs import needed_blobs
-from tiflow.sched.query.invariants import check
 from tiflow.sched.state.commands import (
     CancelJob,
     DeleteApp,

@@ -12,7 +12,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.planner import plan
-from tiflow.sched.query.tasks import progress, task_state, tasks
+from tiflow.sched.query.tasks import task_state, tasks
 from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
@@ -24,7 +24,7 @@ from tiflow.sched.state.commands import (
     SetFormat,
     SubmitJob,
 )
-from tiflow.sched.state.model import Executor, Job, JobState, TaskState
+from tiflow.sched.state.model import Executor, Job, JobState, TaskState, progress
 from tiflow.spec.model import AFTER_PER_JOB_MAX, After, Command, GroupSpec, JobSpec, RetryPolicy
 from tiflow.spec.validate import check_job
 
@@ -137,7 +137,7 @@ def test_the_explanation_names_the_groups_that_a_group_waits_for(cluster):
     assert reasons(cluster, job) == ["", "", "after a, b (always)"]
     assert run(cluster, executor, room=2) == ["a"]
 
-    assert progress(cluster.state, cluster.state.jobs[job.id]).waiting == 4
+    assert progress(cluster.state.groups_of(cluster.state.jobs[job.id])).waiting == 4
     assert reasons(cluster, job) == ["", "after b (always)"]
 
 
@@ -159,7 +159,10 @@ def test_a_group_is_skipped_if_a_group_that_had_to_succeed_did_not_and_so_are_it
     assert cluster.status(job) is JobState.RUNNING
     assert run(cluster, executor) == ["always"]
     assert cluster.status(job) is JobState.FAILED
-    assert (progress(cluster.state, job).skipped, progress(cluster.state, job).succeeded) == (4, 2)
+    assert (progress(cluster.state.groups_of(job)).skipped, progress(cluster.state.groups_of(job)).succeeded) == (
+        4,
+        2,
+    )
 
 
 def test_a_group_is_not_skipped_before_all_groups_before_it_have_ended(cluster):
@@ -280,4 +283,4 @@ def test_a_long_chain_is_skipped_at_once(cluster):
     run(cluster, cluster.register(), g0="failed")
 
     assert cluster.status(job) is JobState.FAILED
-    assert progress(cluster.state, job).skipped == 99
+    assert progress(cluster.state.groups_of(job)).skipped == 99

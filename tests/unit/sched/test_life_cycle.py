@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from tests.support.invariants import JOB_TRANSITIONS, TASK_TRANSITIONS
 from tests.unit.sched.support import KEPT, POLICY, THREE_ATTEMPTS, Cluster
 from tiflow.errors import NotFound
 from tiflow.sched.apply.machine import Machine
@@ -27,7 +28,7 @@ from tiflow.sched.state.commands import (
     TaskEvent,
     TaskEvents,
 )
-from tiflow.sched.state.model import JOB_TRANSITIONS, TASK_TRANSITIONS, Job, JobState, TaskState
+from tiflow.sched.state.model import Job, JobState, TaskState
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
 
 DOCS = Path(__file__).parents[3] / "docs"

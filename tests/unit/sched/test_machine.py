@@ -22,6 +22,7 @@ from hypothesis.stateful import (
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tests.support.invariants import JOB_TRANSITIONS, check
 from tests.unit.sched.machine_base import KINDS, pick
 from tests.unit.sched.machine_rules import Rules
 from tiflow.sched.apply.admission import BOUNDS
@@ -30,7 +31,6 @@ from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.duties import next_due_ms
 from tiflow.sched.plan.explain import Explanation, explain
 from tiflow.sched.plan.planner import plan
-from tiflow.sched.query.invariants import check
 from tiflow.sched.query.tasks import job_state
 from tiflow.sched.state.commands import (
     CancelJob,
@@ -45,7 +45,7 @@ from tiflow.sched.state.commands import (
     TaskEvents,
 )
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import JOB_TERMINAL, JOB_TRANSITIONS, Deleted, JobState
+from tiflow.sched.state.model import JOB_TERMINAL, Deleted, JobState
 
 
 class MachineTest(Rules):

@@ -7,11 +7,11 @@ from hypothesis import HealthCheck, assume, example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from tests.support.invariants import check
 from tests.unit.sched.test_machine import EXAMPLES
 from tests.unit.sched.workload import EPOCH_MS, GRACE_MS, Arrival, Replay, Run
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.reserver import PATIENCE_MS, REVIEW_EVERY_MS
-from tiflow.sched.query.invariants import check
 from tiflow.sched.state.commands import BlockTasks, RegisterExecutor, SetProject
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.views.records import Explanation

@@ -12,7 +12,7 @@ from tiflow.errors import (
 )
 from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.tasks import backoff_ms
-from tiflow.sched.query.tasks import newest_rows, progress, results, task_state
+from tiflow.sched.query.tasks import newest_rows, results, task_state
 from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,
@@ -23,7 +23,7 @@ from tiflow.sched.state.commands import (
     TaskEvent,
     TaskEvents,
 )
-from tiflow.sched.state.model import CHUNK_TASKS, Deleted, JobState, TaskState
+from tiflow.sched.state.model import CHUNK_TASKS, Deleted, JobState, TaskState, progress
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
 
@@ -225,7 +225,7 @@ def test_an_event_can_include_tasks_of_two_chunks(cluster):
 
     found = [task_state(cluster.state, job, "g", i)[0] for i in (CHUNK_TASKS - 3, CHUNK_TASKS - 1, CHUNK_TASKS)]
     assert found == [TaskState.SUCCEEDED, TaskState.FAILED, TaskState.FAILED]
-    assert progress(cluster.state, cluster.state.jobs["j"]).failed == 4
+    assert progress(cluster.state.groups_of(cluster.state.jobs["j"])).failed == 4
 
 
 # Placement.
@@ -283,7 +283,7 @@ def test_the_end_of_a_task_is_recorded_once(cluster):
     assert cluster.event(placement, "succeeded", 0, 1, results=KEPT) == 1
     assert cluster.event(placement, "failed", 0, 1) == 1
 
-    assert progress(cluster.state, cluster.state.jobs["j"]).succeeded == 1
+    assert progress(cluster.state.groups_of(cluster.state.jobs["j"])).succeeded == 1
     assert len(results(cluster.state, job.uid, 0, 9)) == 1
 
 
@@ -295,7 +295,7 @@ def test_results_are_ignored_if_some_of_their_tasks_have_already_ended(cluster):
     assert cluster.event(placement, "succeeded", 0, 2, results=msgpack.encode([b"", b""])) == 1
     assert cluster.event(placement, "succeeded", 0, 2) == 0, "an event without results is applied to the other tasks"
 
-    assert progress(cluster.state, cluster.state.jobs["j"]).succeeded == 1
+    assert progress(cluster.state.groups_of(cluster.state.jobs["j"])).succeeded == 1
 
 
 def test_events_of_another_executor_are_ignored(cluster):

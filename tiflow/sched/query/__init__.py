@@ -9,7 +9,4 @@ The state stores tasks as cursors, ranges and bit sets. These modules turn that 
 
 They work on the live state, and on the copy of a single job that the archive returns. `tiflow.master.views` converts
 their answers to the public types.
-
-`invariants.check` verifies everything that the records and indexes promise. It reads the whole state, so only tests
-and simulators call it, usually after every command.
 """

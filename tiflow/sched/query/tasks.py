@@ -9,7 +9,7 @@ from msgspec import Struct
 from tiflow.sched.apply.tasks import fresh_runs
 from tiflow.sched.state import bitsets, model
 from tiflow.sched.state.bitsets import runs
-from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, Progress, ResultRow, Retry, TaskState
+from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, ResultRow, Retry, TaskState
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import NOTIFICATION, Command, Framework, JobSpec, Millis, Python
 
@@ -31,11 +31,6 @@ class Tasks(Struct, frozen=True):
 def job_state(state: Tables, job: Job) -> JobState:
     """Return the state of a job."""
     return model.job_state(job, state.groups_of(job))
-
-
-def progress(state: Tables, job: Job) -> Progress:
-    """Return the number of tasks of a job by state."""
-    return model.progress(state.groups_of(job))
 
 
 def job_type(job: Job) -> str:

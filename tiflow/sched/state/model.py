@@ -67,52 +67,6 @@ class TaskState(StrEnum):
 #: The `start_at_ms` of a run that waits until the run that it replaces has ended. It is later than any real time.
 AFTER_REPLACED_RUN: Millis = 1 << 48
 
-#: Allowed state changes of a job by one command. Tests check them for each command; docs/concepts/jobs.md draws them.
-JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
-    JobState.WAITING: frozenset(
-        {JobState.RUNNING, JobState.PAUSED, JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}
-    ),
-    JobState.RUNNING: frozenset(
-        {
-            JobState.PAUSING,
-            JobState.PAUSED,
-            JobState.CANCELING,
-            JobState.CANCELED,
-            JobState.SUCCEEDED,
-            JobState.FAILED,
-        }
-    ),
-    JobState.PAUSING: frozenset(
-        {JobState.PAUSED, JobState.RUNNING, JobState.CANCELING, JobState.SUCCEEDED, JobState.FAILED}
-    ),
-    JobState.PAUSED: frozenset(
-        {
-            JobState.WAITING,
-            JobState.RUNNING,
-            JobState.CANCELING,
-            JobState.CANCELED,
-            JobState.SUCCEEDED,
-            JobState.FAILED,
-        }
-    ),
-    JobState.CANCELING: frozenset({JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}),
-    # a job that has ended changes only when a user retries it
-    JobState.CANCELED: frozenset({JobState.WAITING, JobState.RUNNING}),
-    JobState.SUCCEEDED: frozenset({JobState.WAITING, JobState.RUNNING}),
-    JobState.FAILED: frozenset({JobState.WAITING, JobState.RUNNING}),
-}
-#: Allowed state changes of a task.
-TASK_TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
-    TaskState.WAITING: frozenset({TaskState.PLACED, TaskState.CANCELED, TaskState.SKIPPED}),
-    TaskState.PLACED: frozenset(
-        {TaskState.RUNNING, TaskState.WAITING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED}
-    ),
-    TaskState.RUNNING: frozenset({TaskState.WAITING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED}),
-    TaskState.SUCCEEDED: frozenset({TaskState.WAITING}),  # its result was lost with its executor
-    TaskState.FAILED: frozenset({TaskState.WAITING}),  # its job is retried
-    TaskState.CANCELED: frozenset({TaskState.WAITING}),
-    TaskState.SKIPPED: frozenset({TaskState.WAITING}),
-}
 JOB_TERMINAL = frozenset({JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED})
 
 

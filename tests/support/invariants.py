@@ -23,6 +23,7 @@ from tiflow.sched.state.model import (
     JobState,
     Placement,
     Schedule,
+    TaskState,
     group_spec,
     job_state,
 )
@@ -34,6 +35,53 @@ from tiflow.spec.model import CALLS_PER_WORKER_MAX, MASTER_GROUP
 from tiflow.spec.steps import ANY
 
 _encode = msgpack.Encoder().encode
+
+#: Allowed state changes of a job by one command. Tests check them for each command; docs/concepts/jobs.md draws them.
+JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
+    JobState.WAITING: frozenset(
+        {JobState.RUNNING, JobState.PAUSED, JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}
+    ),
+    JobState.RUNNING: frozenset(
+        {
+            JobState.PAUSING,
+            JobState.PAUSED,
+            JobState.CANCELING,
+            JobState.CANCELED,
+            JobState.SUCCEEDED,
+            JobState.FAILED,
+        }
+    ),
+    JobState.PAUSING: frozenset(
+        {JobState.PAUSED, JobState.RUNNING, JobState.CANCELING, JobState.SUCCEEDED, JobState.FAILED}
+    ),
+    JobState.PAUSED: frozenset(
+        {
+            JobState.WAITING,
+            JobState.RUNNING,
+            JobState.CANCELING,
+            JobState.CANCELED,
+            JobState.SUCCEEDED,
+            JobState.FAILED,
+        }
+    ),
+    JobState.CANCELING: frozenset({JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}),
+    # a job that has ended changes only when a user retries it
+    JobState.CANCELED: frozenset({JobState.WAITING, JobState.RUNNING}),
+    JobState.SUCCEEDED: frozenset({JobState.WAITING, JobState.RUNNING}),
+    JobState.FAILED: frozenset({JobState.WAITING, JobState.RUNNING}),
+}
+#: Allowed state changes of a task.
+TASK_TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
+    TaskState.WAITING: frozenset({TaskState.PLACED, TaskState.CANCELED, TaskState.SKIPPED}),
+    TaskState.PLACED: frozenset(
+        {TaskState.RUNNING, TaskState.WAITING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED}
+    ),
+    TaskState.RUNNING: frozenset({TaskState.WAITING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED}),
+    TaskState.SUCCEEDED: frozenset({TaskState.WAITING}),  # its result was lost with its executor
+    TaskState.FAILED: frozenset({TaskState.WAITING}),  # its job is retried
+    TaskState.CANCELED: frozenset({TaskState.WAITING}),
+    TaskState.SKIPPED: frozenset({TaskState.WAITING}),
+}
 
 
 def check(state: State) -> None:
