@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.sched_lives import lives
+from tests.support.entries import encode_entry
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.budget import ScanBudget
@@ -24,7 +25,6 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     TaskEvent,
     TaskEvents,
-    encode_entry,
 )
 from tiflow.sched.state.model import Executor, Job
 from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, Selector

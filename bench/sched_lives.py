@@ -11,6 +11,7 @@ from typing import Any
 
 from rich.table import Table
 
+from tests.support.entries import encode_entry
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.planner import plan
@@ -22,7 +23,6 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     TaskEvent,
     TaskEvents,
-    encode_entry,
 )
 from tiflow.sched.state.model import Placement
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy

@@ -20,8 +20,8 @@ from tiflow import (
     eventloop,
     log,  # noqa: F401  imported first, as in masters
 )
+from tiflow.master.server.grpc_server import SERVER_OPTIONS
 from tiflow.raft.api import Member
-from tiflow.raft.network.transport import SERVER_OPTIONS
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.security.tls import Tls, add_port
 

@@ -15,6 +15,7 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import asdict, astuple
 
+from tests.support.entries import encode_entry
 from tiflow.master.archive.rows import record_of
 from tiflow.meta.archive_file import FILE_NAME, ArchiveFile, Page
 from tiflow.meta.job_records import JobRecord
@@ -47,7 +48,7 @@ class _Recorder:
 
     def apply(self, command: commands.AnyCommand) -> Any:
         entry = commands.Entry(self.now_ms, self.now_ms, (admit(self.state, command),))
-        (reply,) = self.machine.apply(commands.encode_entry(entry))
+        (reply,) = self.machine.apply(encode_entry(entry))
         assert reply.error is None, reply.error
         return reply.value
 

@@ -21,6 +21,7 @@ import tiflow
 from bench.scale import lag
 from bench.scale.__main__ import duration_s, peak_mb
 from tests.support.cluster import Cluster, eventually, leader_overview
+from tests.support.entries import encode_entry
 from tiflow.raft import backup
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine
@@ -68,7 +69,7 @@ def state_with(calls: int, kind: str) -> bytes:
         return replace(admitted, spec=own, token=f"{0:032}#{number + 1}")
 
     def apply(*batch: commands.AnyCommand) -> None:
-        for reply in machine.apply(commands.encode_entry(commands.Entry(now_ms, now_ms, batch))):
+        for reply in machine.apply(encode_entry(commands.Entry(now_ms, now_ms, batch))):
             assert reply.error is None, reply.error
 
     apply(commands.SetFormat(commands.FORMAT, "waiting"))

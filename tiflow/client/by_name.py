@@ -108,23 +108,9 @@ class NamedFunction:
             arguments = api.EncodedArguments(group.items, len(columns), tuple(kwargs), group.attachments, count, keys)
             return self._send(arguments, upload)
 
-    def start_json(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> Job[Any]:
-        """Like `start`, but with JSON values.
-
-        The values are converted to dates, dataclasses and so on, according to the function's type hints.
-
-        Raises:
-            TypeError: An argument is not a JSON value. Numbers may also be Decimals.
-            InvalidArgument: An argument does not match its type hint.
-        """
-        kwargs = dict(kwargs or {})
-        return self._start_text(json_text([list(args), kwargs]).encode(), args, kwargs)
-
     def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
-        """Like `start_json`, with the words of a command line; see `json_arguments.Word`."""
-        return self._start_text(json_text([list(args), dict(kwargs), "words"]).encode(), args, kwargs)
-
-    def _start_text(self, text: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Job[Any]:
+        """Like `start`, with the words of a command line; see `json_arguments.Word`."""
+        text = json_text([list(args), dict(kwargs), "words"]).encode()
         with self._upload() as upload:
             if len(text) <= INLINE_BYTES_MAX:
                 return self._send(api.JsonArguments(text), upload)

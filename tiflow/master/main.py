@@ -250,7 +250,7 @@ class _Master:
 
     def _feed_status(self) -> Status:
         leader = self.context.raft.status().leader or ""
-        return Status(leader, self._monitoring.lag_ms, self.context.unhealthy_executors())
+        return Status(leader, self.context.unhealthy_executors())
 
 
 def _check_settings(context: Context) -> None:

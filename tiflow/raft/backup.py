@@ -23,7 +23,7 @@ from tiflow.base.files import sync_directory
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.raft.api import NodeStatus, StateMachine
 from tiflow.raft.storage.identity import DirectoryLock, Identity, read_identity, save_identity
-from tiflow.raft.storage.journal import JournalFile, initial_records, write_atomically
+from tiflow.raft.storage.journal import JournalFile, initial_records
 from tiflow.raft.storage.snapshot import read_snapshot, write_snapshot
 from tiflow.raft.wire.codec import REGULAR
 
@@ -126,13 +126,6 @@ def joined(parts: Iterable[bytes]) -> Backup:
             slices.append(part)
     assert backup is not None, "the stream does not begin with a head"
     return msgspec.structs.replace(backup, state=b"".join(slices))
-
-
-def save(backup: Backup, path: Path) -> None:
-    """Write a backup to a new file. Raises AlreadyExists and OSError."""
-    if path.exists():
-        raise AlreadyExists(f"{path} already exists; use another file")
-    write_atomically(path, encode(backup), fsync=True)
 
 
 def encode_in_parts(backup: Backup, slices: Sequence[bytes]) -> Iterator[bytes]:

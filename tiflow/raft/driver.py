@@ -144,8 +144,8 @@ class Driver:
     # ---- start and stop
 
     def add_to_server(self, server: grpc.aio.Server) -> None:
-        """Serve the streams of the peers on `server`. Call this before `server.start()`. The server needs
-        `transport.SERVER_OPTIONS`; otherwise it rejects snapshots and large entries."""
+        """Serve the streams of the peers on `server`. Call this before `server.start()`. The server must accept
+        messages of 14 MiB; otherwise it rejects snapshots and large entries."""
         server.add_generic_rpc_handlers((RaftHandlers(self._servicer),))
 
     async def reconnect(self) -> None:

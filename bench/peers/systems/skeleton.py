@@ -31,8 +31,8 @@ os.environ.setdefault("GRPC_EXPERIMENTS", eventloop.GRPC_EXPERIMENTS)  # gRPC re
 
 import grpc
 
+from tiflow.master.server.grpc_server import SERVER_OPTIONS
 from tiflow.raft.api import Member
-from tiflow.raft.network.transport import SERVER_OPTIONS
 from tiflow.raft.node import RaftConfig, RaftNode
 
 LEADER = Path("leader")  #: the leader writes its address into this file

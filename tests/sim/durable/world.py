@@ -18,6 +18,7 @@ from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.world import Trace
+from tests.support.entries import encode_entry
 from tests.support.invariants import check
 from tiflow.config.master import MasterConfig
 from tiflow.errors import Internal
@@ -143,7 +144,7 @@ class World:
     # ---- the log
 
     def apply(self, command: c.AnyCommand) -> Reply:
-        entry = c.encode_entry(c.Entry(self.now_ms, self.now_ms, (admit(self.state, command),)))
+        entry = encode_entry(c.Entry(self.now_ms, self.now_ms, (admit(self.state, command),)))
         ended = [uid for _, uid in self.state.finished]
         (reply,) = self.machine.apply(entry)
         self.replica.apply(entry)

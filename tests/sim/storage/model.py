@@ -6,6 +6,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tests.sim.raft.ledger import Violation
+from tests.support.entries import encode_entry
 from tiflow.errors import Internal
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
@@ -17,7 +18,6 @@ from tiflow.sched.state.commands import (
     UnarchiveJob,
     WriteCheckpoints,
     decode_entry,
-    encode_entry,
 )
 from tiflow.sched.state.model import Saved
 

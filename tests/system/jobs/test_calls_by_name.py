@@ -133,7 +133,7 @@ def test_a_call_whose_function_or_class_is_gone_fails_and_can_be_retried(shop: S
 
 def test_a_workflow_and_its_children_keep_their_version_until_a_retry(shop: Shop):
     def suspended():
-        job = shop.client.function(f"{shop.name}/flow").start_json(["2026-03-01"])
+        job = shop.client.function(f"{shop.name}/flow")._start_words(["2026-03-01"], {})
         eventually(lambda: job.info().version)
         return job
 
@@ -153,7 +153,7 @@ def test_the_command_line_converts_arguments_by_type_hints(shop: Shop, cluster: 
     done = cluster.cli("job", "run", f"{shop.name}/refund", "4512e10", "day=2026-03-01", 'item={"price": 1.10}')
     assert "('4512e10', datetime.date(2026, 3, 1), Order(price=Decimal('1.10')))" in done.stdout
     large = "x" * 200_000
-    assert shop.client.function(f"{shop.name}/echo").start_json([large]).result() == large
+    assert shop.client.function(f"{shop.name}/echo")._start_words([large], {}).result() == large
 
 
 def test_a_start_that_timed_out_can_be_repeated_with_the_id_of_its_error(shop: Shop):

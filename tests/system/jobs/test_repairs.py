@@ -188,7 +188,11 @@ def test_a_retry_that_would_run_nothing_names_the_step_from_which_to_repeat(app:
 
 def test_a_recording_has_the_arguments_in_each_encoding(app: App):
     nightly = app.client.function(f"{app.name}/nightly")
-    for job in (nightly.start(1), nightly.start_json(["2026-03-01"]), nightly.start([date.min, b"x" * 300_000])):
+    for job in (
+        nightly.start(1),
+        nightly._start_words(["2026-03-01"], {}),
+        nightly.start([date.min, b"x" * 300_000]),
+    ):
         job.wait()
         tiflow.testing.replay(app.local("nightly"), job)
 

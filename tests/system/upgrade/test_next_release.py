@@ -42,7 +42,8 @@ STATE = (
 )
 APPLY = """
 import sys
-from tiflow.sched.state.commands import Entry, SetFormat, SubmitJob, encode_entry
+from tiflow.sched.state.commands import Entry, SetFormat, SubmitJob
+from tests.support.entries import encode_entry
 from tiflow.sched.apply.machine import Machine
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 machine = Machine()

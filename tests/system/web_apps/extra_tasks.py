@@ -147,7 +147,7 @@ def check_eager():
 
 def check_cluster():
     check_backend()
-    assert tiflow.connect().function("shop/year_of").start_json(["2030-05-01"], {}).result() == 2030
+    assert tiflow.connect().function("shop/year_of")._start_words(["2030-05-01"], {}).result() == 2030
     for function in (query, query_async, query_shared):
         deadline_s = time.monotonic() + 120
         while (answer := function.start().result())[1] < 3:  # until a process has served three calls

@@ -17,6 +17,7 @@ import pytest
 from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
+from tests.support.entries import encode_entry
 from tests.support.invariants import check
 from tiflow.master.api.repairs import check_spec
 from tiflow.sched.apply.admission import admit
@@ -106,7 +107,6 @@ from tiflow.sched.state.commands import (
     WakeJobs,
     WriteCheckpoints,
     decode_entry,
-    encode_entry,
 )
 from tiflow.sched.state.model import (
     AccessToken,

@@ -56,7 +56,7 @@ class Master:
     def __init__(self, log: list[bytes]) -> None:
         self.machine, self.log, self.applied = Machine(), log, 0
         self.archive: dict[str, State] = {}
-        self.feed = feed.Feed(self.machine, self._archived, lambda: feed.Status("m1", 0, None))
+        self.feed = feed.Feed(self.machine, self._archived, lambda: feed.Status("m1", None))
         self.machine.before_commit.append(self._before_commit)
 
     async def _archived(self, job_id: str) -> State | None:

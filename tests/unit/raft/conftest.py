@@ -10,8 +10,8 @@ import grpc
 import pytest
 
 from tests.unit.raft.groups import OurGroup, PlainGroup, patch_clock
+from tiflow.master.server.grpc_server import SERVER_OPTIONS
 from tiflow.raft.api import Member
-from tiflow.raft.network.transport import SERVER_OPTIONS
 from tiflow.raft.node import RaftConfig, RaftNode
 
 #: long timeouts, because the nodes of a test share one event loop: while it or the machine is busy, they receive no

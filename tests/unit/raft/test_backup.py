@@ -7,7 +7,7 @@ import pytest
 
 from tests.unit.raft.conftest import History, until
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
-from tiflow.raft.backup import MAGIC, Backup, load, newest, read_member, restore, save
+from tiflow.raft.backup import MAGIC, Backup, encode, load, newest, read_member, restore
 from tiflow.raft.network.handshake import PROTOCOL, Greeting, pb, refusal
 from tiflow.raft.storage.identity import read_identity, save_identity
 
@@ -53,14 +53,12 @@ async def test_a_backup_of_a_member_contains_its_snapshot_and_the_later_entries(
 
     machine = History()
     made = read_member(tmp_path / name, machine)
-    save(made, tmp_path / "file")
+    (tmp_path / "file").write_bytes(encode(made))
 
     assert machine.entries == entries(40)
     assert made.member == f"{name}=127.0.0.1:{cluster.ports[name]}"
     assert (made.may_vote, made.last_term, made.last_index) == (True, term, last)
     assert load(tmp_path / "file") == made
-    with pytest.raises(AlreadyExists):
-        save(made, tmp_path / "file")
 
 
 async def test_restored_members_start_in_a_new_term_with_all_acknowledged_entries(make_cluster, tmp_path):
@@ -129,7 +127,7 @@ async def test_a_restore_never_overwrites_files(tmp_path):
 
 async def test_invalid_backup_files_are_refused_with_their_path(tmp_path):
     path = tmp_path / "file"
-    save(backup(), path)
+    path.write_bytes(encode(backup()))
     data = path.read_bytes()
     for damaged in (b"", MAGIC, data[:-1], data[:20] + bytes([data[20] ^ 1]) + data[21:], b"x" * 100):
         path.write_bytes(damaged)
@@ -141,7 +139,7 @@ async def test_invalid_backup_files_are_refused_with_their_path(tmp_path):
 
 async def test_a_backup_of_a_development_version_is_refused(tmp_path):
     path = tmp_path / "file"
-    save(backup(), path)
+    path.write_bytes(encode(backup()))
     data = b"TIFBAK01" + path.read_bytes()[len(MAGIC) : -4]
     path.write_bytes(data + zlib.crc32(data).to_bytes(4, "little"))
 

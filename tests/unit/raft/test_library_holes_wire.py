@@ -29,8 +29,10 @@ from tests.support.principals import named
 from tests.unit.raft.conftest import History, until
 from tests.unit.raft.groups import Clock, PlainGroup, patch_clock
 from tiflow.errors import ResourceExhausted
+from tiflow.master.server.grpc_server import SERVER_OPTIONS
 from tiflow.raft.api import Member
 from tiflow.raft.network import handshake, transport
+from tiflow.raft.network.direct import MESSAGE_BYTES_MAX
 from tiflow.raft.node import PROPOSALS_MAX, RaftConfig, RaftNode
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.raft_pb2_grpc import RaftStub
@@ -135,7 +137,7 @@ async def ours(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
 
         async def make(tls=None):
-            server = grpc.aio.server(options=transport.SERVER_OPTIONS)
+            server = grpc.aio.server(options=SERVER_OPTIONS)
             port = add_port(server, "127.0.0.1:0", tls)
             members = (Member("m1", "m1.example:1"), Member("m2", f"127.0.0.1:{port}"))
             config = RaftConfig(name="m2", members=members, data_dir=str(tmp_path / "m2"), fsync=False)
@@ -244,7 +246,7 @@ def test_plain_receives_messages_of_any_size(plain):
 async def test_an_oversized_message_is_refused(ours, fill, monkeypatch):
     monkeypatch.setattr(transport, "PEER_TIMEOUT_S", 600)  # on a busy machine, compressing the message takes long
     member = await ours()
-    length = transport.MESSAGE_BYTES_MAX + 1
+    length = MESSAGE_BYTES_MAX + 1
     data = bytes(length) if fill.startswith("zeros") else random.Random(1).randbytes(length)
     large = pb.Batch(messages=[pb.Message(term=1, snapshot_chunk=pb.SnapshotChunk(data=data))])
     async with _stream(member.port, max_send_message_length=-1) as call:

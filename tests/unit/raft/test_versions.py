@@ -7,8 +7,9 @@ import grpc
 import pytest
 
 from tests.unit.raft.conftest import History, until
+from tiflow.master.server.grpc_server import SERVER_OPTIONS
 from tiflow.raft.api import Member
-from tiflow.raft.network import handshake, transport
+from tiflow.raft.network import handshake
 from tiflow.raft.network.handshake import PROTOCOL, Greeting, refusal
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.raft.wire import raft_pb2 as pb
@@ -75,7 +76,7 @@ async def running(name, members, directory, server):
 
 
 async def test_a_caller_with_a_newer_protocol_is_refused_with_a_reason(tmp_path):
-    server = grpc.aio.server(options=transport.SERVER_OPTIONS)
+    server = grpc.aio.server(options=SERVER_OPTIONS)
     port = server.add_insecure_port("127.0.0.1:0")
     members = (Member("m1", f"127.0.0.1:{port}"), Member("m2", "m2.example:1"))
     async with (
@@ -96,7 +97,7 @@ async def test_a_caller_with_a_newer_protocol_is_refused_with_a_reason(tmp_path)
 
 
 async def test_a_connection_to_a_peer_with_a_newer_protocol_is_ended(tmp_path):
-    servers = [grpc.aio.server(options=transport.SERVER_OPTIONS) for _ in range(2)]
+    servers = [grpc.aio.server(options=SERVER_OPTIONS) for _ in range(2)]
     ports = [server.add_insecure_port("127.0.0.1:0") for server in servers]
     members = tuple(Member(f"m{place}", f"127.0.0.1:{port}") for place, port in enumerate(ports, 1))
     newer = NewerServer([f"{member.name}={member.address}" for member in members])

@@ -11,6 +11,7 @@ from hypothesis.stateful import (
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tests.support.entries import encode_entry
 from tests.unit.sched.simple_limits import KEYED, SHARED
 from tests.unit.sched.simple_model import ReferenceModel
 from tests.unit.sched.support import START_MS, THREE_ATTEMPTS
@@ -18,15 +19,7 @@ from tiflow.errors import Internal, Rejected
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply
 from tiflow.sched.query.tasks import results
-from tiflow.sched.state.commands import (
-    AnyCommand,
-    Entry,
-    RerunLost,
-    RetryTasks,
-    TaskEvents,
-    UpdateJob,
-    encode_entry,
-)
+from tiflow.sched.state.commands import AnyCommand, Entry, RerunLost, RetryTasks, TaskEvents, UpdateJob
 from tiflow.sched.state.model import JOB_TERMINAL, Executor, Job, JobState, Placement, job_state, progress
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import (

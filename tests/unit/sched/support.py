@@ -5,6 +5,7 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tests.support.entries import encode_entry
 from tests.support.invariants import check
 from tiflow.errors import Internal
 from tiflow.sched.apply.admission import admit
@@ -22,7 +23,6 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     TaskEvent,
     TaskEvents,
-    encode_entry,
 )
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Job, JobState, Placement, TaskState

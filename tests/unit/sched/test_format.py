@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar, get_args
 import pytest
 from msgspec import Struct, msgpack, structs
 
+from tests.support.entries import encode_entry
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply import machine
@@ -26,7 +27,6 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
     decode_entry,
     encode_command,
-    encode_entry,
 )
 from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, RetryPolicy, Ulimits
 from tiflow.spec.record import Record, Since, check_format, clear_newer_fields, share_defaults

@@ -7,6 +7,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tests.support.entries import encode_entry
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.limits import define_limits
@@ -31,7 +32,6 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     SuspendJob,
     SweepLimits,
-    encode_entry,
 )
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.grants import Grants

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.entries import encode_entry
 from tests.unit.sched.support import START_MS, Cluster
 from tiflow.errors import Unauthenticated
 from tiflow.sched.state.commands import (
@@ -16,7 +17,6 @@ from tiflow.sched.state.commands import (
     PutSecret,
     RevokeCertificates,
     SetFormat,
-    encode_entry,
 )
 from tiflow.sched.state.model import JoinedExecutor, Secret
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from tests.support.entries import encode_entry
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.budget import ScanBudget
@@ -20,7 +21,6 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     TaskEvent,
     TaskEvents,
-    encode_entry,
 )
 from tiflow.sched.state.room import room_max
 from tiflow.spec.limits import LimitUse

@@ -25,7 +25,6 @@ class Status(Struct, frozen=True):
     """The status that is not recorded in the log."""
 
     leader: str  #: "": none
-    loop_lag_ms: int
     unhealthy: dict[str, str] | None  #: reasons by name of the executor; None on a follower
 
 

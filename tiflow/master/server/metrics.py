@@ -58,10 +58,6 @@ class Monitoring:
         machine.before_commit.append(self._work.count)
         machine.on_restored.append(self.activity.note_snapshot)
 
-    @property
-    def lag_ms(self) -> int:
-        return round(self._process.lag_s * 1_000)
-
     def routes(self) -> list[Route]:
         return [
             *health_routes(self.readiness),

@@ -25,7 +25,7 @@ from tiflow.raft.consensus.library import Peer
 from tiflow.raft.consensus.persist_first import HeldTransport
 from tiflow.raft.network import copies
 from tiflow.raft.network.channel import open_channel
-from tiflow.raft.network.direct import MESSAGE_BYTES_MAX, TICKET_BYTES, Connection, Listener, connect
+from tiflow.raft.network.direct import TICKET_BYTES, Connection, Listener, connect
 from tiflow.raft.network.handshake import Greeting, refusal
 from tiflow.raft.network.streams import GrpcStream, Stream
 from tiflow.raft.storage.journal import Journal
@@ -44,12 +44,6 @@ HELLO_BYTES_MAX: Final = 64 << 10  # limits what a caller can put into `refused`
 IDENTIFY_TIMEOUT_S: Final = 4.0  # shorter than HELLO_TIMEOUT_S, so that the caller receives the refusal
 RECONNECT_MIN_S: Final = 0.05
 RECONNECT_MAX_S: Final = 0.5
-
-#: options that the gRPC server of a master needs
-SERVER_OPTIONS: Final = [
-    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-]
 
 _REFUSED = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.PERMISSION_DENIED)
 

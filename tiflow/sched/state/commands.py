@@ -902,7 +902,3 @@ def encode_command(command: AnyCommand) -> bytes:
 def join_commands(at_ms: Millis, wall_ms: Millis, commands: Sequence[bytes], term_at_ms: Millis = 0) -> bytes:
     """Return an entry with commands that are already encoded."""
     return _encode(Entry(at_ms, wall_ms, cast(Any, tuple(map(Raw, commands))), term_at_ms))
-
-
-def encode_entry(entry: Entry) -> bytes:
-    return join_commands(entry.at_ms, entry.wall_ms, tuple(map(encode_command, entry.commands)), entry.term_at_ms)

@@ -3,7 +3,6 @@
 from fnmatch import fnmatchcase
 from typing import Any
 
-import structlog
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import in_slices
@@ -18,8 +17,6 @@ from tiflow.security.principal import ADMIN, JOIN, METRICS, ROLES, Caller, Princ
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.rules import check_id
-
-log = structlog.get_logger()
 
 
 class TokenService:
