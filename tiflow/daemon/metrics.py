@@ -74,7 +74,6 @@ class ProcessMetrics:
     def __init__(self) -> None:
         self._collector = ProcessCollector(registry=None)
         self._lag = Histogram()
-        self.lag_s = 0.0  #: the newest sample
 
     async def measure_lag(self) -> None:
         """Keep measuring how late the event loop's timers fire, until canceled."""
@@ -82,8 +81,7 @@ class ProcessMetrics:
             pause_s = until_round_s(LAG_INTERVAL_S)
             due_s = time.monotonic() + pause_s
             await asyncio.sleep(pause_s)
-            self.lag_s = max(0.0, time.monotonic() - due_s)
-            self._lag.observe(self.lag_s)
+            self._lag.observe(max(0.0, time.monotonic() - due_s))
 
     def write(self, page: MetricsPage) -> None:
         page.histogram("tiflow_loop_lag_seconds", "Delay of a timer of the event loop", self._lag)

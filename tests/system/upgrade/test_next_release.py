@@ -42,14 +42,14 @@ STATE = (
 )
 APPLY = """
 import sys
-from tiflow.sched.state.commands import Entry, SetFormat, SubmitJob
-from tests.support.entries import encode_entry
+from tiflow.sched.state.commands import SetFormat, SubmitJob, encode_command, join_commands
 from tiflow.sched.apply.machine import Machine
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 machine = Machine()
 for format, id in ((1, "a"), (99, "b"))[: int(sys.argv[1])]:
     submit = SubmitJob(JobSpec(id, (GroupSpec("g", Command(("true",))),)), id, 7)
-    assert all(reply.error is None for reply in machine.apply(encode_entry(Entry(7, 7, (SetFormat(format), submit)))))
+    entry = join_commands(7, 7, [encode_command(SetFormat(format)), encode_command(submit)])
+    assert all(reply.error is None for reply in machine.apply(entry))
 assert [job.seen for job in machine.state.jobs.values()] == [0, 7][: int(sys.argv[1])]
 sys.stdout.buffer.write(b"".join(machine.snapshot()))
 """
