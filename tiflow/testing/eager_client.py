@@ -15,6 +15,7 @@ from tiflow.client.client import Client
 from tiflow.client.job import Job
 from tiflow.client.outcomes import Outcome, OutcomeReader
 from tiflow.client.threads import resolve
+from tiflow.client.workflows.submission import pickling_arguments
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import calls, runner, running, workflows
 from tiflow.python.future import Future, JobFuture
@@ -264,21 +265,8 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
 
 def _pickled(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
     """Raises InvalidArgument, and the exceptions of futures and jobs among the arguments."""
-    failures = []
-
-    def value_of(source: Any) -> Any:
-        try:
-            return _value_of(source)
-        except Exception as error:
-            failures.append(error)
-            raise
-
-    try:
+    with pickling_arguments(_value_of) as value_of:
         return pickler.dumps((args, kwargs), value_of)
-    except Exception as error:  # a user's __reduce__ may raise anything
-        if failures:
-            raise
-        raise InvalidArgument(f"the arguments cannot be pickled: {describe(error)}") from error
 
 
 def _value_of(source: Any) -> Any:

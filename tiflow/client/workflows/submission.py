@@ -1,7 +1,8 @@
 """Turns a `tiflow.workflow` function into a job spec, which includes a snapshot of the current code."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, cast
 
 from msgspec.structs import replace
@@ -36,26 +37,35 @@ def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Map
 
 def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:
     """Raises InvalidArgument, the errors of `upload`, and the exceptions of futures and jobs among the arguments."""
-    failures: list[Exception] = []
-
-    def value_of(source: Any) -> Any:
-        try:
-            return _value_of(source)
-        except Exception as error:
-            failures.append(error)
-            raise
 
     def keep(data: bytes) -> Data:
         if len(data) <= ITEM_BYTES_MAX:
             return data
         return upload.add(data)
 
-    try:
+    with pickling_arguments(_value_of) as value_of:
         return job_arguments(args, kwargs, keep, value_of)
+
+
+@contextmanager
+def pickling_arguments(read: Callable[[Any], Any]) -> Iterator[Callable[[Any], Any]]:
+    """Turn the errors of pickling into InvalidArgument. The block gets a wrapper of `read`, which returns the value
+    of a future or a job; the exceptions of `read` stay as they are."""
+    failures: list[Exception] = []
+
+    def value_of(source: Any) -> Any:
+        try:
+            return read(source)
+        except Exception as error:
+            failures.append(error)
+            raise
+
+    try:
+        yield value_of
     except Exception as error:  # a user's __reduce__ may raise anything
         if failures or isinstance(error, TiflowError):
             raise
-        raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
+        raise InvalidArgument(f"the arguments cannot be pickled: {describe(error)}") from error
 
 
 def _value_of(source: Any) -> Any:
