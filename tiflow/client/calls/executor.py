@@ -175,8 +175,12 @@ class Executor(standard.Executor):
             self.shutdown()
 
     def _ipython_display_(self) -> None:
-        queue = self._queue  # the table must not keep the executor alive
-        notebook.show_calls("executor", queue.tally, queue.is_silent, lambda: queue.refusal is not None)
+        queue, runner = self._queue, self._runner  # the table must not keep the executor alive
+
+        def is_closed() -> bool:
+            return queue.refusal is not None or runner.is_closed()
+
+        notebook.show_calls("executor", queue.tally, queue.is_silent, is_closed)
 
 
 def _close(queue: Queue) -> None:
