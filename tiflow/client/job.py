@@ -455,7 +455,8 @@ class Job(HasFuture[R_co]):
             tasks: Only retry the tasks with these indexes in `group`. Default: all tasks.
             same_version: Continue a workflow with its existing code instead of the current version.
             from_step: Also repeat the step with this number or name, and all later steps. Child workflows, and calls
-                that had succeeded, get new idempotency keys.
+                that had succeeded, get new idempotency keys. `"2.3"` continues the child workflow of step 2 at its
+                step 3, and also repeats the steps of this workflow that reacted to the child's failure.
             dry_run: Only check that the workflow can continue.
             progress: Show the progress of the check on stderr.
 

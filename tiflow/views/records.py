@@ -209,6 +209,9 @@ class JobInfo(Struct, frozen=True):
     data_bytes: int | None = None  #: size of the job's large values, items and files; only from `Job.info`
     follow_up: FollowUpInfo | None = None  #: job that `on_failure` or `on_success` started; only from `Job.info`
     parent: str = ""  #: id of the workflow of which this job is a step; only from `Job.info`
+    #: for a failed workflow of an app, the command that continues it and the steps that it repeats; only from
+    #: `Job.info`, and "" if a related job is archived or has not ended
+    retry_advice: str = ""
     #: why tasks are waiting, as structured data; `waiting` contains the summaries
     explanations: tuple[Explanation, ...] = ()
     #: what executors are preparing before tasks can start; `waiting` includes these lines

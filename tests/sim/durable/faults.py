@@ -11,7 +11,10 @@ from tiflow.sched.state import commands as c
 from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.snapshot import encode_state
+from tiflow.sched.state.step_table import JobSteps
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP
+from tiflow.spec.steps import Step
 
 #: methods of `Faults`, and the highest probability of each per event
 RATES = {
@@ -123,16 +126,21 @@ class Faults:
             world.apply(c.RetryTasks(job.id, f"retry-{world.state.revision}", same_version=True))
 
     def retry_from(self, uid: int) -> None:
-        """Repeat the last steps of a function that has raised an exception. The model cannot repeat children."""
+        """Repeat the last steps of a run or a child that has raised an exception. The model cannot start children
+        again."""
         world = self._world
         job, steps = world.state.job_of(uid), world.state.steps.of(uid)
         if job is None or steps.end is None or world.state.archived_jobs.uids:
             return
+        path: list[int] = []
+        while (last := _last_child(world.state, steps)) and self._rng.random() < 0.8:
+            path.append(last.spec.number)
+            steps = world.state.steps.of(last.child_uid)
         kept = [number for number, step in steps.steps.items() if step.child_id or step.spec.begins_round]
         numbers = range(max(kept, default=0) + 1, steps.end.spec.number)
         if numbers:
             token, first = f"retry-{world.state.revision}", self._rng.choice(numbers)
-            world.apply(c.RetryTasks(job.id, token, uid, same_version=True, from_step=first))
+            world.apply(c.RetryTasks(job.id, token, uid, same_version=True, from_step=first, child_steps=tuple(path)))
 
     def archive(self) -> None:
         state = self._world.state
@@ -171,3 +179,15 @@ class Faults:
         self._world.apply(c.SetBounds(Bounds()))
         self._world.apply(c.SetProject(DEFAULT_PROJECT))
         self._world.model.failure_rate = 0
+
+
+def _last_child(state: Tables, steps: JobSteps) -> Step | None:
+    """Return the last step that started a job, if that job is a child whose function has raised an exception."""
+    children = [step for step in steps.steps.values() if step.child_id]
+    last = max(children, key=lambda step: step.spec.number, default=None)
+    if last is None or last.outcome is None or last.outcome.is_canceled:
+        return None
+    end = state.steps.of(last.child_uid).end
+    if end is None or not end.outcome.error:
+        return None
+    return last

@@ -248,9 +248,14 @@ class Model:
             inputs = [known.ended.get(number) for number in spec.needs]
             self.require(None not in inputs, "a step has run before one that it needs", step)
 
-    def repeat_from(self, state: State, uid: int, from_step: int) -> None:
+    def repeat_from(self, state: State, uid: int, from_step: int, child_step: int) -> None:
         """A retry repeats these steps. Effects that had succeeded need new keys, and received signals are used up."""
         known, steps = self.jobs[uid], state.steps.of(uid).steps
+        if child_step:
+            self.require(steps[child_step].outcome is None, "a parent does not wait for its child again", child_step)
+            known.ended.pop(child_step, None)
+        if not from_step:
+            return
         unclaimed = {number for step in known.ended.values() for number in step.spec.unclaimed}
         for number, step in list(known.ended.items()):
             is_revived = step.outcome == FUTURE_CANCELED and number not in steps

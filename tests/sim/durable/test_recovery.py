@@ -15,7 +15,7 @@ from tests.sim.raft.ledger import Violation
 from tests.sim.raft.planted import planted
 from tiflow.master.leader import steps
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.commands import CancelJob, DeleteJob, PauseJob, ResumeJob
+from tiflow.sched.state.commands import CancelJob, DeleteJob, PauseJob, ResumeJob, RetryTasks
 from tiflow.sched.state.model import Job
 from tiflow.spec.steps import SLEEP, StepReply, StepRequest, StepSpec
 
@@ -122,6 +122,36 @@ def test_a_retry_begins_a_deleted_child_again_and_continues_the_grandchild(world
     assert [(job.id, job.done) for job in by_age(world)] == [(order.id, True), (last.id, True), (middle.id, True)]
     assert world.model.counts["effects after a loss"] == 1, "only the child has run its step again"
     assert middle.id in world.state.events[order.uid].events[-2].message
+
+
+def with_finally(*body: object) -> list[object]:
+    return ["attempt", list(body), [], [CALL], True]
+
+
+RESULT, FAIL = ["result", 0, None], ["fail"]
+INNER = child(CALL, with_finally(CALL, FAIL))
+
+
+@pytest.mark.parametrize(
+    ("program", "path", "repeated"),
+    [
+        ([CALL, INNER, RESULT], (2,), 2),
+        ([child(CALL, INNER, RESULT), RESULT], (1, 2), 2),
+        ([with_finally(child(with_finally(INNER, RESULT)), RESULT)], (1, 1), 4),
+        ([with_finally(INNER, child(CALL), RESULT, ["result", 1, None])], (1,), 3),
+    ],
+    ids=["child", "grandchild", "parents have reacted", "sibling"],
+)
+def test_a_retry_from_a_step_of_a_child_repeats_only_what_followed_it(world, program, path, repeated):
+    world.submit("order", program)
+    world.settle()
+    jobs, effects = by_age(world), world.model.counts["effects"] + world.model.counts["repeated effects"]
+
+    assert not world.apply(RetryTasks("order", "again", from_step=2, child_steps=path)).error
+    world.settle()
+
+    assert [job.uid for job in by_age(world)] == [job.uid for job in jobs]
+    assert world.model.counts["effects"] + world.model.counts["repeated effects"] == effects + repeated
 
 
 @pytest.mark.parametrize(("known", "recorded"), [(0, [1]), (4, [])])

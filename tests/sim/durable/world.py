@@ -36,6 +36,7 @@ from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.archiving.unarchive import unarchive_commands
 from tiflow.sched.apply.calls import due_rebinds
 from tiflow.sched.apply.machine import Machine, Reply
+from tiflow.sched.apply.repairs import requested_moves
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.deadlocks import deadlock_victim
 from tiflow.sched.plan.duties import due, due_sweep, due_timers, due_wakes, next_due_ms, recalled
@@ -146,14 +147,19 @@ class World:
     def apply(self, command: c.AnyCommand) -> Reply:
         entry = encode_entry(c.Entry(self.now_ms, self.now_ms, (admit(self.state, command),)))
         ended = [uid for _, uid in self.state.finished]
+        moves = []
+        if isinstance(command, c.RetryTasks) and command.from_step:
+            run = self.state.jobs[command.job_id]
+            moves = requested_moves(self.state, run, command.child_steps, command.from_step)
         (reply,) = self.machine.apply(entry)
         self.replica.apply(entry)
         self.trace("apply", command, reply.error or "")
         if isinstance(reply.error, Internal):
             raise Violation(str(reply.error))
         check(self.state)
-        if isinstance(command, c.RetryTasks) and command.from_step and not reply.error:
-            self.model.repeat_from(self.state, command.uid, command.from_step)
+        if not reply.error:
+            for move in moves:
+                self.model.repeat_from(self.state, move.job.uid, move.from_step, move.child_step)
         for uid in ended if isinstance(command, c.RetryTasks | c.RecordSteps) else ():
             if all(uid != ended for _, ended in self.state.finished):
                 self.model.check_retry(self.state, uid)

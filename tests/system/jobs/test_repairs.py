@@ -55,6 +55,14 @@ def alarming():
         raise
 
 @tiflow.workflow
+def delegating():
+    load("before")
+    try:
+        return alarming.options(id=tiflow.current().job_id + "-child").submit().result()
+    finally:
+        load("after")
+
+@tiflow.workflow
 def approval():
     extract("child")
     try:
@@ -184,6 +192,25 @@ def test_a_retry_that_would_run_nothing_names_the_step_from_which_to_repeat(app:
     names, keys = app.effects()
     assert names == ["extract", "transform", "load", "extract", "transform"]
     assert (keys[0] != keys[3], keys[1] == keys[4]) == (True, True)
+
+
+def test_a_child_continues_at_its_failed_step_with_the_command_that_is_shown(app: App, cluster: Cluster):
+    job = app.start("delegating")
+    job.wait()
+    child, command = app.client.job(f"{job.id}-child"), f"`tiflow job retry {job.id} --from 2.2`"
+    app.deploy(FIXED)
+    for one in (job, child):
+        assert command in cluster.cli("job", "get", one.id).stderr
+        with pytest.raises(FailedPrecondition, match=f"{command}.*{child.id} from step 2, job {job.id} from step 3"):
+            one.retry()
+
+    assert job.retry(from_step="2.2").repair.new_keys == 2
+    assert job.result() == 12.5
+    names, keys = app.effects()
+    assert names == ["load", "extract", "transform", "load", "load", "transform", "load"]
+    assert (keys[2] == keys[5], keys[4] != keys[6]) == (True, True)
+    with pytest.raises(FailedPrecondition, match=f"has succeeded.*tiflow job run --from {job.id}"):
+        job.retry(from_step=1)
 
 
 def test_a_recording_has_the_arguments_in_each_encoding(app: App):
@@ -333,7 +360,7 @@ def test_a_pickled_child_does_not_continue_with_its_old_code(app: App):
     job = app.start("nesting")
     job.wait()
     app.deploy(CODE.replace("1 / 0", "1 / 2"))
-    with pytest.raises(FailedPrecondition, match=r"pickled with its old code.*--from STEP"):
+    with pytest.raises(FailedPrecondition, match=r"pickled with its old code.*--from 1`"):
         job.retry()
 
     job.retry(from_step=1)

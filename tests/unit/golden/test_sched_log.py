@@ -816,6 +816,7 @@ class Recorder:
         self.propose(RetryTasks("durable", "again"), *cancels)
         assert not any(state.jobs[id].closed for id in ("durable", "child"))
         self.loop_and_cancel(replace(spec, id="loop"), on)
+        self.retry_in_child(spec, on)
         self.repair(replace(spec, id="repaired"), on)
 
     def repair(self, spec: JobSpec, on: tuple[str, int]) -> None:
@@ -851,6 +852,27 @@ class Recorder:
         retry = RetryTasks(job.id, "retry", from_step=1)
         self.propose(replace(retry, checked=plan_digest(state, plan_retry(state, state.jobs[job.id], retry))))
         assert (state.jobs[job.id].version, len(state.jobs[job.id].renewals)) == ("c" * 12, 1)
+
+    def retry_in_child(self, spec: JobSpec, on: tuple[str, int]) -> None:
+        """A workflow and its child are canceled, and continue at a step of the child."""
+        state = self.machine.state
+        failure = Outcome.of_error("ValueError")
+
+        def run(id: str, attempt: int, *records: RecordSteps) -> None:
+            own = state.next_placement
+            self.propose(PlaceTasks((Place(state.jobs[id].uid, "master", 0, 1, attempt, *on),)))
+            self.propose(*(replace(record, placement=own) for record in records))
+            self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "released"),)))
+
+        self.propose(SubmitJob(replace(spec, id="outer"), "outer", self.now_ms))
+        run("outer", 1, RecordSteps(0, begin=(StepSpec(1, JOB, "g"),), child=replace(spec, id="inner")))
+        run("inner", 1, RecordSteps(0, begin=(StepSpec(1, CALL, "f"),), outcome=failure))
+        self.propose(CancelJob("outer", force=True))
+        self.propose(CancelJob("inner", force=True))
+        self.propose(RetryTasks("outer", "in child", from_step=1, child_steps=(1,)))
+        assert not state.jobs["inner"].ended_at_ms
+        assert not state.steps.of(state.jobs["inner"].uid).steps
+        self.propose(CancelJob("outer", force=True), CancelJob("inner", force=True))
 
     def loop_and_cancel(self, spec: JobSpec, on: tuple[str, int]) -> None:
         """A workflow starts a job, cancels a future, continues as new, and is canceled twice."""

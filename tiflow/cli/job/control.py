@@ -108,7 +108,7 @@ def resume(reason: str, **options: Any) -> int:
     "--task", "tasks", multiple=True, type=TaskType(), help="Only this task; may be repeated for one group."
 )
 @click.option("--same-version", is_flag=True, help="Continue workflows with the version that they ran before.")
-@click.option("--from", "from_step", metavar="STEP", help="Rerun workflows from the step with this number or name.")
+@click.option("--from", "from_step", metavar="STEP", help="Rerun workflows from this step: a number, a name, or 2.3.")
 @click.option("--wait", "waits", is_flag=True, help="Wait until the jobs have ended, like `tiflow job wait`.")
 def retry(
     group: str, tasks: tuple[Task, ...], same_version: bool, from_step: str | None, waits: bool, **options: Any
@@ -122,6 +122,10 @@ def retry(
     A workflow continues at the step that failed. An executor first checks that the current version is compatible with
     the steps that are kept; --dry-run performs this check too. Successful steps that --from reruns get new
     idempotency keys.
+
+    If later steps reacted to the failure, for example in a `finally` block, use --from to repeat them too. --from 2.3
+    continues the child workflow of step 2 at its step 3, and also repeats the parent's steps that reacted to the
+    child's failure. `tiflow job get` prints the command for a failed run or child.
 
     The members of a long-running job are stopped if they are running, and continue from their checkpoints. Use --task
     to restart only one member.

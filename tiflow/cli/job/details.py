@@ -162,8 +162,10 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
     if info.has_members:  # the job's own error is more useful, because a failed step may be harmless
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")
-            if info.durable and info.version and not info.parent:
-                note(f"to continue after you have deployed a fix: tiflow job retry {info.id}")
+            if info.retry_advice:
+                note(f"to continue after you have deployed a fix: {info.retry_advice}")
+            elif info.durable and info.version:
+                note(f"to see how to continue: tiflow job retry {info.id} --dry-run")
         return
     if info.total == info.failed == 1 and info.errors.errors and info.function:
         (only,) = info.errors.errors

@@ -27,6 +27,7 @@ from tiflow.master.sessions.session import preparations
 from tiflow.master.views import usage
 from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure
 from tiflow.master.views.problems import failure_of, with_acknowledgement
+from tiflow.master.views.retry_advice import retry_advice
 from tiflow.master.views.step_pages import step_page
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_arguments, with_outcome
@@ -183,6 +184,9 @@ class JobService:
         used = await usage.of_job(state, leader.sessions, job) if leader and info.running else None
         self._context.record_wait(request.waiter, job.uid)
         failure = failure_of(info)
+        advice = ""
+        if job.spec.durable and job.version and info.state == "failed":
+            advice = retry_advice(state, job)
         spec = None
         if request.with_spec:
             spec = shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)
@@ -200,6 +204,7 @@ class JobService:
             spec=spec,
             follow_up=await self._follow_up_info(job.follow_up) if job.follow_up else None,
             parent=await self._parent_id(job),
+            retry_advice=advice,
         )
 
     async def _parent_id(self, job: Job) -> str:

@@ -4,9 +4,11 @@ A check is a job that runs the new code, but can only read the steps of the run.
 compares, so a repeated request finds the same check, even after a change of leader.
 """
 
+import re
 import time
 from collections import Counter
 from contextlib import suppress
+from typing import Never
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -15,8 +17,17 @@ from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, No
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info
+from tiflow.master.views.retry_advice import kept_failure_advice, retry_advice
 from tiflow.rpc import api
-from tiflow.sched.apply.repairs import Move, Plan, compared_steps, plan_digest, plan_retry, plan_upgrade
+from tiflow.sched.apply.repairs import (
+    Move,
+    Plan,
+    compared_steps,
+    plan_digest,
+    plan_retry,
+    plan_upgrade,
+    retry_command,
+)
 from tiflow.sched.apply.step_retry import renewed_keys, repeated_steps
 from tiflow.sched.state.commands import RetryTasks, UpgradeJob
 from tiflow.sched.state.commit import State
@@ -42,19 +53,17 @@ class RepairService:
         """Continue a workflow. `state` contains the job."""
         if job.retry_token == request.token:
             return replace(job_info(state, job), repair=Repair(version_of(job.spec)))
-        from_step = _step_number(state, job, request.from_step)
+        if job.parent:
+            await self._refuse_child(job)
+        child_steps, from_step = _step_path(state, job, request.from_step)
         command = RetryTasks(job.id, request.token, job.uid, request.group, request.tasks, caller.name)
-        command = replace(command, same_version=request.same_version, from_step=from_step)
-        if job.ended_at_ms and not (job.parent or job.done):
+        command = replace(command, same_version=request.same_version, from_step=from_step, child_steps=child_steps)
+        if job.ended_at_ms and not job.done:
             await self._unarchive_with_children(job)
         state = self._context.state
         plan = plan_retry(state, state.job_of(job.uid) or job, command)
         command = replace(command, checked=plan_digest(state, plan))
-        new_keys = sum(one.stop - one.start for one in renewed_keys(state, job.uid, from_step))
-        signals = _consumed_signals(state, job, from_step)
-        steps = repeated_steps(state, job.uid, from_step)
-        repeated = Counter(row_of(step.spec) for step in steps if row_of(step.spec)).most_common(ROWS_MAX)
-        repair = Repair(version_of(plan[0].spec), version_of(job.spec), from_step, new_keys, signals, dict(repeated))
+        repair = _repair_of(state, plan)
         self._check_stored(plan)
         if command.checked or _repeats_no_step(state, plan):
             verdicts = await self._check(plan, request, caller)
@@ -82,6 +91,28 @@ class RepairService:
         repair = Repair(version_of(plan[0].spec), version_of(job.spec))
         return replace(await self._jobs.submitted_info(job), repair=repair)
 
+    async def _refuse_child(self, child: Job) -> Never:
+        """A child continues only through a retry of its run. Raise an error that says how."""
+        run = child
+        while run.parent:
+            uid, state = run.parent[0], self._context.state
+            if uid not in state.job_ids:
+                state = await self._context.archived("", uid) or state
+            parent = state.job_of(uid)
+            if parent is None:
+                raise FailedPrecondition(
+                    f"job {child.id} is a step of a job that no longer exists; `tiflow job run --from "
+                    f"{names.shown(child.id)}` runs all its steps again, in a new job"
+                )
+            run = parent
+        remedy = f"retry job {run.id} after it has failed"
+        if run.done or child.done:
+            remedy = f"`tiflow job run --from {names.shown(child.id)}` runs all its steps again, in a new job"
+        elif run.ended_at_ms:
+            await self._unarchive_with_children(run)
+            remedy = retry_advice(self._context.state, child) or "retry that job instead"
+        raise FailedPrecondition(f"job {child.id} is a step of job {run.id}, and cannot be retried alone; {remedy}")
+
     async def _unarchive_with_children(self, job: Job) -> None:
         """A retry of a workflow continues its children in the same command."""
         archive = self._context.archive
@@ -90,14 +121,15 @@ class RepairService:
         await archive.unarchive(job.id, job.uid)
         uids = [job.uid]
         for uid in uids:  # the list grows during the loop
-            children = [step for step in repeated_steps(self._context.state, uid) if step.child_uid]
+            steps = self._context.state.steps.of(uid).steps.values()
+            children = [step for step in steps if step.child_uid and (step.outcome is None or step.outcome.error)]
             for step in children:
                 with suppress(FailedPrecondition):  # the child has expired, so it begins again
                     await archive.unarchive(step.child_id, step.child_uid)
                 uids.append(step.child_uid)
 
     def _check_stored(self, plan: Plan) -> None:
-        for job, spec, from_step in plan:
+        for job, spec, from_step, _ in plan:
             outcomes = (step.outcome for step in compared_steps(self._context.state, job, from_step))
             values = [one.data for one in outcomes if one and isinstance(one.data, Blob)]
             self._context.leader.blobs.check_stored(replace(job, spec=spec), values)
@@ -186,7 +218,9 @@ def judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
 
 def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
     """Raise FailedPrecondition unless the retry may happen."""
-    remedy = "nothing has changed; repeat the steps that differ with --from STEP"
+    differing = (move for move, verdict in zip(plan, verdicts, strict=True) if verdict.difference)
+    command = retry_command(state, next(differing, plan[0]).job, "STEP")
+    remedy = f"nothing has changed; repeat the step that differs and all later steps with `{command}`"
     if any(move.changes_version for move in plan):
         remedy += ", or keep the old code with --same-version"
     _require_fit(plan, verdicts, remedy)
@@ -195,21 +229,14 @@ def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
     if restarts_child or not all(verdict.error for verdict in verdicts):
         return
     job, error = plan[0].job, verdicts[0].error
-    remedy = "fix the workflow, or repeat earlier steps with --from STEP"
-    for step in compared_steps(state, job, plan[0].from_step):
-        if step.outcome and step.outcome.error == error:
-            remedy = (
-                f"the failure of step {step.spec.number}, {step.spec.name}, is kept, because later steps "
-                f"reacted to it; `tiflow job retry {names.shown(job.id)} --from {step.spec.number}` repeats them all"
-            )
-            break
+    remedy = kept_failure_advice(state, job) or "fix the workflow, or repeat earlier steps with --from STEP"
     raise FailedPrecondition(f"a retry of job {job.id} would run no step, and fail with {error}; {remedy}")
 
 
 def _repeats_no_step(state: State, plan: Plan) -> bool:
     """Whether every function raised an exception or diverged in a replay, and a retry would keep all the step
     outcomes that caused it to."""
-    for job, _, from_step in plan:
+    for job, _, from_step, _ in plan:
         repeated = [step.spec.kind for step in repeated_steps(state, job.uid, from_step) if not step.child_uid]
         has_failed_itself = not repeated and state.groups[job.uid, MASTER_GROUP].failed
         if from_step or not (repeated == [END] or has_failed_itself):
@@ -217,11 +244,33 @@ def _repeats_no_step(state: State, plan: Plan) -> bool:
     return True
 
 
-def _consumed_signals(state: State, job: Job, from_step: int) -> tuple[str, ...]:
-    """Return `Repair.signals`."""
+def _repair_of(state: State, plan: Plan) -> Repair:
+    """Describe a retry for its caller."""
+    new_keys = 0
+    signals: set[str] = set()
+    for job, _, from_step, _ in plan:
+        new_keys += sum(one.stop - one.start for one in renewed_keys(state, job.uid, from_step))
+        signals |= _consumed_signals(state, job, from_step)
+    job, spec, from_step, child_step = plan[0]
+    steps = repeated_steps(state, job.uid, from_step, child_step)
+    repeated = Counter(row_of(step.spec) for step in steps if row_of(step.spec)).most_common(ROWS_MAX)
+    first = child_step or from_step
+    return Repair(version_of(spec), version_of(job.spec), first, new_keys, tuple(sorted(signals)), dict(repeated))
+
+
+def _consumed_signals(state: State, job: Job, from_step: int) -> set[str]:
+    """Return the part of `Repair.signals` that belongs to one job."""
     unclaimed = {step.spec.number for step in state.steps.of(job.uid).unclaimed(was_stopped=True)}
     waits = (step.spec for step in repeated_steps(state, job.uid, from_step) if step.arrival)
-    return tuple(sorted({spec.name for spec in waits if spec.number not in unclaimed}))
+    return {spec.name for spec in waits if spec.number not in unclaimed}
+
+
+def _step_path(state: State, job: Job, given: int | str | None) -> tuple[tuple[int, ...], int]:
+    """Return `child_steps` and `from_step` of `RetryTasks`. "2.3" is step 3 of the child that step 2 started."""
+    if not re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})+", str(given)):
+        return (), _step_number(state, job, given)
+    *child_steps, from_step = map(int, str(given).split("."))
+    return tuple(child_steps), from_step
 
 
 def _step_number(state: State, job: Job, given: int | str | None) -> int:

@@ -5,11 +5,13 @@ out. The command recomputes the plan, and is rejected unless the digest matches 
 has the reasons.
 """
 
+from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from tiflow.errors import FailedPrecondition, ResourceExhausted
+from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.apply.calls import bound, following_parent, with_spec
 from tiflow.sched.apply.jobs import check_may_run_again, close_job, find_job
 from tiflow.sched.apply.schedules import check_may_resume
@@ -18,6 +20,7 @@ from tiflow.sched.apply.step_retry import (
     continue_job,
     continued_children,
     drop_calls,
+    first_reaction,
     renewed_keys,
     repeated_steps,
     revived_steps,
@@ -30,7 +33,8 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Python
-from tiflow.spec.steps import JOB_CANCELED, Step
+from tiflow.spec.names import shown
+from tiflow.spec.steps import END, FUTURE_CANCELED, JOB_CANCELED, Step
 
 RENEWALS_MAX = 1_000  #: see `Job.renewals`; a part of the format
 
@@ -41,6 +45,7 @@ class Move(NamedTuple):
     job: Job
     spec: JobSpec
     from_step: int = 0  #: the first of the steps that are repeated whatever their outcome; 0: none
+    child_step: int = 0  #: the step of a child that continues even if the job has reacted to its failure; 0: none
 
     @property
     def changes_version(self) -> bool:
@@ -108,7 +113,9 @@ def _child_move(state: Tables, child: Job, parent: Move) -> Move:
     if isinstance(work, Python) and work.functions and not work.deployed:
         remedy = "let it end first"
         if child.ended_at_ms:
-            remedy = "start it again with --from STEP, or keep the old code with --same-version"
+            assert child.parent is not None
+            command = retry_command(state, parent.job, child.parent[1])
+            remedy = f"repeat it and all later steps with `{command}`, or keep the old code with --same-version"
         raise FailedPrecondition(
             f"job {child.id} cannot use the current version, because its workflow {work.function} is not defined at "
             f"the top level of a module, and was pickled with its old code; {remedy}"
@@ -144,14 +151,13 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
         raise FailedPrecondition(f"job {job.id} can only continue as a whole; do not specify a group or tasks")
     _check_is_root(state, job, "retry")
     if job.done:
-        raise FailedPrecondition(f"job {job.id} has finished; submit it again")
-    undone = cleanup_step(state, job.uid)
-    first = state.steps.of(job.uid).steps.get(command.from_step)
-    if undone and (first is None or first.spec.is_cleanup):
         raise FailedPrecondition(
-            f"job {job.id} was canceled, and has begun to undo its work at step {undone.spec.number} "
-            f"({undone.spec.line}); start a new job, or specify the first undone step with --from STEP"
+            f"job {job.id} has succeeded, so it cannot be retried; `tiflow job run --from {shown(job.id)}` runs all "
+            "its steps again, in a new job"
         )
+    requested = requested_moves(state, job, command.child_steps, command.from_step)
+    for move in requested:
+        _check_not_undone(state, move)
     check_may_resume(state, job)
     check_may_run_again(state, job)
     spec = job.spec
@@ -159,16 +165,75 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
     keeps_code = is_pinned or not version_of(spec)
     if not keeps_code:
         spec = _current_spec(state, job)
-    plan = [Move(job, spec, command.from_step)]
+    plan = [requested[0]._replace(spec=spec)]
+    below = {parent.job.uid: child for parent, child in pairwise(requested)}
     for move in plan:  # the list grows during the loop
-        for child in continued_children(state, move.job, move.from_step):
+        children = {one.uid: Move(one, one.spec) for one in continued_children(state, move.job, move.from_step)}
+        if child := below.get(move.job.uid):
+            children[child.job.uid] = child
+        for child in children.values():
             if keeps_code:
-                plan.append(Move(child, child.spec))
+                plan.append(child)
             else:
-                plan.append(_child_move(state, child, move))
-    if command.from_step:
-        _check_can_repeat(state, job, command.from_step)
+                plan.append(child._replace(spec=_child_move(state, child.job, move).spec))
+    for move in requested:
+        if move.from_step:
+            _check_can_repeat(state, move.job, move.from_step)
     return plan
+
+
+def requested_moves(state: Tables, job: Job, child_steps: Sequence[int], from_step: int) -> list[Move]:
+    """Return the moves from a run down to the job that has `from_step`, still with their old code."""
+    moves = []
+    for number in child_steps:
+        step = state.steps.of(job.uid).steps.get(number)
+        child = None
+        if step is not None and step.outcome != FUTURE_CANCELED:
+            child = state.job_of(step.child_uid)
+        if step is None or child is None or child.done:
+            raise FailedPrecondition(
+                f"step {number} of job {job.id} is not a failed child workflow that still exists; "
+                f"`{retry_command(state, job, number)}` repeats that step as a whole, and all later steps"
+            )
+        moves.append(Move(job, job.spec, first_reaction(state, job.uid, step), number))
+        job = child
+    if child_steps and not 0 < from_step <= end_number(state, job):
+        raise InvalidArgument(
+            f"job {job.id} has no step {from_step}; `tiflow job get {shown(job.id)}` lists the steps"
+        )
+    return [*moves, Move(job, job.spec, from_step)]
+
+
+def end_number(state: Tables, job: Job) -> int:
+    """Return the number that the END step of a job has, or would have."""
+    steps = state.steps.of(job.uid).steps
+    return 1 + max((number for number, step in steps.items() if step.spec.kind != END), default=0)
+
+
+def path_to(state: Tables, job: Job) -> tuple[Job, list[int]]:
+    """Return the oldest ancestor of a job that is in the state, and the steps that lead from there to the job."""
+    child_steps: list[int] = []
+    while job.parent and (parent := state.job_of(job.parent[0])):
+        child_steps.insert(0, job.parent[1])
+        job = parent
+    return job, child_steps
+
+
+def retry_command(state: Tables, job: Job, step: int | str) -> str:
+    """Return the command line that repeats a step of a job, which may be a child."""
+    root, child_steps = path_to(state, job)
+    return f"tiflow job retry {shown(root.id)} --from {'.'.join(map(str, (*child_steps, step)))}"
+
+
+def _check_not_undone(state: Tables, move: Move) -> None:
+    undone = cleanup_step(state, move.job.uid)
+    first = state.steps.of(move.job.uid).steps.get(move.from_step)
+    if undone and (first is None or first.spec.is_cleanup):
+        raise FailedPrecondition(
+            f"job {move.job.id} was canceled, and has begun to undo its work at step {undone.spec.number} "
+            f"({undone.spec.line}); start a new job, or repeat the first undone step and all later steps with "
+            f"`{retry_command(state, move.job, 'STEP')}`"
+        )
 
 
 def _check_can_repeat(state: Tables, job: Job, from_step: int) -> None:
@@ -180,7 +245,7 @@ def _check_can_repeat(state: Tables, job: Job, from_step: int) -> None:
         if step.child_uid:
             raise FailedPrecondition(
                 f"a step that would be repeated has canceled job {step.child_id}; repeat that job, too, with "
-                f"--from {number}"
+                f"`{retry_command(state, job, number)}`"
             )
     for number, step in state.steps.of(job.uid).steps.items():
         if number < from_step or not step.child_id:
@@ -203,7 +268,7 @@ def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
     plan = plan_retry(draft.state, job, command)
     _require_check(draft.state, plan, command.checked)
     for move in plan:
-        continue_job(draft, _moved(draft, move), command.token, move.from_step)
+        continue_job(draft, _moved(draft, move), command.token, move.from_step, move.child_step)
     return draft.jobs[job.id]
 
 

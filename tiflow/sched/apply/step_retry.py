@@ -6,6 +6,8 @@ calls, so that the replay starts them again. The step of a child that was delete
 child starts from the beginning, with the same keys.
 
 A retry from a given step also deletes that step, all later steps, and the earlier steps that they have canceled.
+If that step is in a child, each ancestor waits for its child again, and repeats the steps that may have reacted to
+the child's failure.
 """
 
 import math
@@ -51,8 +53,8 @@ def continued_children(state: Tables, job: Job, from_step: int = 0) -> Iterator[
             yield child
 
 
-def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step]:
-    """Yield the steps of a job that a retry repeats."""
+def repeated_steps(state: Tables, uid: int, from_step: int = 0, child_step: int = 0) -> Iterator[Step]:
+    """Yield the steps of a job that a retry repeats. See `repairs.Move` for the arguments."""
     steps = state.steps.of(uid)
     last = steps.end
     has_raised = last and last.outcome and last.outcome.error
@@ -68,7 +70,7 @@ def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step
     for number, step in steps.steps.items():
         # the step that begins a round holds the arguments
         is_later = 0 < from_step <= number and not step.spec.begins_round
-        if is_later or number in revived:
+        if is_later or number in revived or number == child_step:
             yield step
             continue
         if step.outcome == FUTURE_CANCELED and step is not last:
@@ -83,6 +85,20 @@ def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step
             or (step.outcome and step.outcome.error and (number not in kept or step is last))
         ):
             yield step
+
+
+def first_reaction(state: Tables, uid: int, failed: Step) -> int:
+    """Return the number of the first step that may depend on the failure of a step; 0 if there is none."""
+    if failed in repeated_steps(state, uid):
+        return 0
+    reactions = []
+    for number, step in state.steps.of(uid).steps.items():
+        if number <= failed.spec.number or step.spec.kind == END:
+            continue
+        began_earlier = step.order < failed.order or step.began_at_ms < failed.ended_at_ms
+        if not began_earlier or failed.spec.number in step.spec.needs:
+            reactions.append(number)
+    return min(reactions, default=0)
 
 
 def revived_steps(state: Tables, uid: int, from_step: int) -> dict[int, Step]:
@@ -142,12 +158,12 @@ def drop_calls(draft: Draft, job: Job, groups: Iterable[Group], steps: Iterable[
     return replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt)
 
 
-def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None:
+def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0, child_step: int = 0) -> None:
     """Continue one job. The caller does the same for its `continued_children`."""
     state, uid = draft.state, job.uid
     gone: list[str] = []
     groups = state.groups_of(job)
-    repeated = list(repeated_steps(state, uid, from_step))
+    repeated = list(repeated_steps(state, uid, from_step, child_step))
     job = drop_calls(draft, job, groups[1:], repeated)
     unclaimed = state.steps.of(uid).unclaimed(was_stopped=True)
     requeue_signals(draft, uid, [step for step in unclaimed if 0 < from_step <= step.spec.number])
@@ -157,7 +173,7 @@ def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None
         elif (child := state.job_of(step.child_uid)) is None:
             draft.job_steps[uid, step.spec.number] = None
             gone.append(step.child_id)
-        elif child.ended_at_ms and cleanup_step(state, child.uid):
+        elif child.ended_at_ms and cleanup_step(state, child.uid) and step.spec.number != child_step:
             outcome = Outcome.of_error(f"job {child.id} was canceled, and has undone its work")
             draft.write_step(uid, replace(step, outcome=outcome, order=draft.next_order(uid)))
         else:

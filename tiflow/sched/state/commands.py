@@ -247,6 +247,8 @@ class RetryTasks(Record, frozen=True, tag=30):
     by: str = ""
     same_version: bool = False  #: whether a workflow of an app keeps its version
     from_step: int = 0  #: a workflow also repeats this step and all later ones; 0: none
+    #: if `from_step` is a step of a descendant, the steps of the children that lead to it, the outermost first
+    child_steps: tuple[int, ...] = ()
     checked: str = ""  #: see `repairs.plan_digest`
 
 
