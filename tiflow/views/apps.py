@@ -116,3 +116,4 @@ class Deployment(Struct, frozen=True):
     version: str  #: id of the version that is current now
     previous: str  #: id of the version that was current before, which may be the same; "" if the app is new
     changes: tuple[Change, ...] = ()  #: the differences between these versions
+    warnings: tuple[str, ...] = ()  #: the waiting calls that this version cannot run, by function, with the remedy

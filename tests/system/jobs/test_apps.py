@@ -172,6 +172,11 @@ def test_rollback_and_delete(cluster: Cluster, tmp_path: Path):
     assert f"version {old} (replaces {new})" in cluster.cli("app", "rollback", "back", check=True).stdout
     assert client.function("back/word").start().result() == "a"
     waiting = client.function("back/word").options(delay="1h").start()
+    renamed = write_app(tmp_path, WORD.format("c").replace("word", "term"), app="back")
+    for flags in (["--dry-run"], []):
+        warning = cluster.cli("deploy", str(renamed), *flags, check=True).stderr
+        assert "warning: back/word: the app back has no such function; 1 of its waiting calls will fail" in warning
+    assert client.apps.rollback("back").warnings == ()
     with pytest.raises(FailedPrecondition, match="unfinished jobs"):
         client.apps.delete("back")
     client.apps.delete("back", force=True)

@@ -1,5 +1,6 @@
 """Delayed and unique jobs, and calls that wait in a compact form."""
 
+import asyncio
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -8,9 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import POLICY, Cluster
-from tests.unit.sched.test_calls import deploy, rebind, submission
+from tests.unit.sched.test_calls import deploy, rebind, send, submission
 from tiflow.errors import FailedPrecondition, Rejected
 from tiflow.master.archive.backup_check import Available, problems
+from tiflow.master.views.apps import call_warnings
+from tiflow.python.signatures import parameters_of
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.plan.duties import due
 from tiflow.sched.plan.explain import explain
@@ -285,6 +288,26 @@ def test_queued_calls_stay_deferred_after_a_deploy_that_changes_their_limit(clus
         release(cluster)
 
     assert len(cluster.state.deferred) == 6
+
+
+@pytest.mark.parametrize(
+    ("name", "function", "problem"),
+    [("send", send, ""), ("renamed", send, "has no such function"), ("send", lambda customer, lang: 0, "lang")],
+)
+def test_a_deploy_warns_of_the_waiting_calls_that_it_cannot_run(cluster, name, function, problem):
+    deploy(cluster, "a")
+    for number in range(8):
+        cluster.apply(submission(cluster, f"j{number}"))
+    cluster.apply(submission(cluster, "map", 3))
+    assert len(cluster.state.deferred) == 6
+    old = cluster.state.apps["shop"].current.version
+    new = replace(old, functions={name: replace(old.functions["send"], parameters=parameters_of(function))})
+
+    warnings = asyncio.run(call_warnings(cluster.state, "shop", new))
+
+    assert len(warnings) == bool(problem)
+    assert all(one.startswith("shop/send") and "; 11 of its waiting" in one and problem in one for one in warnings)
+    assert asyncio.run(call_warnings(cluster.state, "other", new)) == ()
 
 
 def test_a_deploy_frees_deferred_calls_from_a_paused_limit_that_it_removes(cluster):

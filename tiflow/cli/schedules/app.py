@@ -105,7 +105,7 @@ def delete(names: tuple[str, ...], force: bool) -> int:
 
 
 def print_deployment(deployment: Deployment, *, dry_run: bool = False, err: bool = False) -> None:
-    """Print the new version of an app, and a line for each change."""
+    """Print the new version of an app, a line for each change, and the warnings."""
     if not deployment.previous:
         outcome = "new"
     elif deployment.previous == deployment.version:
@@ -119,6 +119,8 @@ def print_deployment(deployment: Deployment, *, dry_run: bool = False, err: bool
         if change.detail:
             line += f": {change.detail}"
         echo(line, err=err)
+    for warning in deployment.warnings:
+        echo(f"warning: {warning}", err=True)
 
 
 def _print_details(info: AppInfo | FunctionDetails) -> None:

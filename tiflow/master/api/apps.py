@@ -12,7 +12,7 @@ from tiflow.master.context import Context
 from tiflow.master.monitoring.activity import PERIOD_MS, SHOWN, Activity
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.views import functions as views
-from tiflow.master.views.apps import app_info, changes, function_info
+from tiflow.master.views.apps import app_info, call_warnings, changes, function_info
 from tiflow.master.views.schedules import orphaned_runs
 from tiflow.rpc import api
 from tiflow.sched.apply.apps import deploy_app, find_app
@@ -209,7 +209,8 @@ class AppService:
         releases = known.releases if known else ()
         previous = next((one.version for one in releases if one.revision == request.replaces), None)
         changed_parts = await offload(lambda: changes(names.bare(name), previous, version))
-        deployment = Deployment(name, version.id, previous.id if previous else "", changed_parts)
+        warnings = await call_warnings(self._context.state, name, version)
+        deployment = Deployment(name, version.id, previous.id if previous else "", changed_parts, warnings)
         if request.dry_run:
             deploy_app(Draft(self._context.state), command)
         else:

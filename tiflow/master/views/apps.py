@@ -1,16 +1,23 @@
 """Converts apps to the values that clients see, and compares their versions."""
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from tiflow.base import terminal
+from tiflow.daemon.pacing import in_slices
+from tiflow.errors import InvalidArgument
 from tiflow.sched.state.model import App
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import packages
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, schedule_name
+from tiflow.spec.deployed.calls import app_key, fitting_function
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
+from tiflow.spec.model import JobSpec
 from tiflow.views.apps import AppInfo, Change, FunctionInfo, VersionInfo
+
+WARNINGS_MAX = 20  #: in the reply to a deploy
 
 
 def app_info(state: Tables, app: App) -> AppInfo:
@@ -21,6 +28,38 @@ def app_info(state: Tables, app: App) -> AppInfo:
     )
     functions = tuple(function_info(name, current.functions[name]) for name in sorted(current.functions))
     return AppInfo(app.name, app.project, current.id, app.current.revision, functions, versions, sum(jobs.values()))
+
+
+async def call_warnings(state: Tables, app: str, version: AppVersion) -> tuple[str, ...]:
+    """Return `Deployment.warnings`. `app` is the key of the app."""
+    problems: Counter[str] = Counter()
+    async for spec, calls in in_slices(_waiting_calls(state, app)):
+        if not calls:
+            continue
+        try:
+            fitting_function(spec, version)
+        except InvalidArgument as error:
+            problems[str(error)] += calls
+    return tuple(
+        f"{problem}; {calls:,} of its waiting calls will fail in this version. Deploy a version that keeps the "
+        "function and gives new parameters a default, and use `tiflow job retry` for calls that have failed by then"
+        for problem, calls in problems.most_common(WARNINGS_MAX)
+    )
+
+
+def _waiting_calls(state: Tables, app: str) -> Iterator[tuple[JobSpec, int]]:
+    """Yield the specs of the jobs that follow the current version of an app, with their numbers of waiting calls.
+    Deferred jobs, of which there can be millions, are counted by their templates. The state may change meanwhile."""
+    uids = [uid for (key, _), following in state.following.items() if key == app for uid in following]
+    for example, jobs in state.deferred.examples():
+        calls = 0
+        if example.follows_app and app_key(example.spec) == app:
+            calls = jobs * example.spec.groups[0].count
+        yield example.spec, calls
+    for uid in uids:
+        job = state.job_of(uid)
+        if job is not None and job.follows_app:
+            yield job.spec, state.groups_of(job)[0].waiting
 
 
 def function_info(name: str, function: AppFunction) -> FunctionInfo:

@@ -56,10 +56,7 @@ def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False, h
         problem = f"{name}: the app is not deployed anymore; deploy it, and retry the job"
         return _with_problem(spec, call, NO_APP, problem)
     try:
-        function = version.functions.get(name.partition("/")[2])
-        if function is None:  # `apply` binds many jobs at once, so it cannot afford to search for similar names
-            raise InvalidArgument(_no_function(name))
-        _check_fits(spec, call, name, function, is_child=is_child)
+        function = fitting_function(spec, version, is_child=is_child)
         group = with_code(called_group(function, spec.groups[0], call), version)
         if has_started and group.gang != spec.groups[0].gang:
             raise InvalidArgument(f"{name}: its option gang was changed after the job had started")
@@ -115,12 +112,18 @@ def check_arguments(name: str, function: AppFunction, call: Call) -> None:
         raise InvalidArgument(f"{name}{signature_text(function.parameters)[:300]}: {error}") from None
 
 
-def _check_fits(spec: JobSpec, call: Call, name: str, function: AppFunction, *, is_child: bool) -> None:
+def fitting_function(spec: JobSpec, version: AppVersion, *, is_child: bool = False) -> AppFunction:
+    """Return the function of a version for a call by name. Raises InvalidArgument if no function takes the call."""
+    name, _ = name_and_version(spec)
+    function = version.functions.get(name.partition("/")[2])
+    if function is None:  # `apply` binds many jobs at once, so it cannot afford to search for similar names
+        raise InvalidArgument(_no_function(name))
     if spec.durable != function.is_workflow:
         raise InvalidArgument(f"{name}: was changed from a task to a workflow, or the reverse")
     # A follow-up is passed its cause only if it has a parameter, and a child's arguments come from its parent's code.
     if spec.groups[0].cause is None and not is_child:
-        check_arguments(name, function, call)
+        check_arguments(name, function, spec.call or Call())
+    return function
 
 
 def _with_problem(spec: JobSpec, call: Call, version_id: str, problem: str) -> JobSpec:

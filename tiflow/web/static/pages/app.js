@@ -24,10 +24,13 @@ async function rollBack(app, version) {
   const path = pathOf("apps", app.name, "rollback");
   const body = { version, replaces: app.revision };
   try {
-    const { changes } = await send("POST", path, { ...body, dry_run: true });
+    const { changes, warnings = [] } = await send("POST", path, { ...body, dry_run: true });
     confirm({
       title: `Roll ${app.name} back to ${version}?`,
-      text: "New and waiting calls will use this version. Workflows that have started keep their own version.",
+      text: [
+        "New and waiting calls will use this version. Workflows that have started keep their own version.",
+        ...warnings.map((warning) => `${warning}.`),
+      ].join(" "),
       verb: "Roll back",
       form: () => html`<${Changes} changes=${changes} />`,
       async run(_, key) {
