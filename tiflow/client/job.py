@@ -123,7 +123,7 @@ class Job(HasFuture[R_co]):
             return_exceptions: Yield the exception of a task instead of raising it.
             details: Yield a `tiflow.types.Result` for each task, with its index, its state, and its value or error.
             pickles: Load pickled values, which can run arbitrary code. Use False for jobs from untrusted users. Each
-                pickled value is then replaced by its JSON copy, and a task whose value has no copy counts as failed.
+                pickled value is then replaced by its JSON copy, and a value that has no copy is reported as an error.
             rerun_lost: Retry the tasks whose results cannot be read. A job that has ended then reruns, and may fail.
         """
         reader = JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)

@@ -52,7 +52,7 @@ class Result:
     group: str  #: name of the task's group
     index: int  #: index of the task, and of its item
     value: Any  #: return value of the function, or output of a command with `result="stdout"`; None if there is none
-    error: str  #: why the task did not succeed; "" if it did
+    error: str  #: why the task did not succeed, or why its value cannot be read here; "" otherwise
     attempt: int  #: number of the last attempt; 0 if unknown, for example for canceled tasks
     state: str  #: one of "succeeded", "failed", "canceled" or "skipped"
 
@@ -76,8 +76,8 @@ class Result:
 
     @property
     def ok(self) -> bool:
-        """Whether the task succeeded."""
-        return self.state == "succeeded"
+        """Whether the task succeeded, and its value could be read."""
+        return self.state == "succeeded" and not self.error
 
 
 class JobReader:
@@ -238,10 +238,10 @@ class JobReader:
             value = self._decode(outcome.data) if outcome.data else None  # type: ignore[arg-type]  # it was fetched
         except NoJson as error:
             reason = f"the task succeeded, but its result has no JSON copy: {error}; use Job.results in Python"
-            return Result(group, index, None, reason, attempt, "failed")
+            return Result(group, index, None, reason, attempt, "succeeded")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
             reason = f"its result cannot be loaded here: {describe_with_notes(error)}"
-            return Result(group, index, None, reason, attempt, "failed", error)
+            return Result(group, index, None, reason, attempt, "succeeded", error)
         return Result(group, index, value, "", attempt, "succeeded")
 
     def _result_without_row(self, key: Key) -> Result:

@@ -496,7 +496,19 @@ def test_a_value_is_unpickled_or_replaced_by_its_json_representation(client: Cli
     assert [repr(result) for result in client.job("a").results(pickles=False)] == ["1", "[1, 2]"]
 
 
-def test_a_task_whose_value_cannot_be_loaded_counts_as_failed(client: Client, master: Any):
+def test_a_task_whose_value_has_no_json_copy_has_still_succeeded(client: Client, master: Any):
+    master.add_job("a", 1)
+    master.add_row("a", 0, 1, encode([calls.encode(object())]))
+    master.end("a")
+
+    (result,) = client.job("a").results(details=True, pickles=False)
+
+    assert (result.state, result.ok, "no JSON copy" in result.error) == ("succeeded", False, True)
+    with pytest.raises(tiflow.TaskFailed, match="no JSON copy"):
+        next(client.job("a").results(pickles=False))
+
+
+def test_a_value_that_cannot_be_loaded_is_an_error(client: Client, master: Any):
     unknown = calls.encode(Decimal(1)).replace(b"decimal", b"dezimal")
     master.add_job("a", 3)
     master.add_row("a", 0, 3, encode([b"\xc1", unknown, encode(1)]))
@@ -506,7 +518,7 @@ def test_a_task_whose_value_cannot_be_loaded_counts_as_failed(client: Client, ma
 
     assert damaged.error.startswith("its result cannot be loaded here: DecodeError: ")
     assert missing.error == "its result cannot be loaded here: ModuleNotFoundError: No module named 'dezimal'"
-    assert good.value == 1
+    assert (missing.state, missing.ok, good.value) == ("succeeded", False, 1)
     with pytest.raises(ValueError, match="MessagePack data is malformed"):
         next(client.job("a").results())
 

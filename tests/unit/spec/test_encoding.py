@@ -165,7 +165,7 @@ def test_a_value_has_a_complete_and_small_json_copy_or_none(value: object, reaso
 
 def test_json_lines_do_not_hide_a_missing_value_or_nan(capsys: pytest.CaptureFixture[str]):
     file = io.BytesIO()
-    results = [Result("g", 0, [math.inf, None], "", 1, "succeeded"), Result("g", 1, None, "no copy", 1, "failed")]
+    results = [Result("g", 0, [math.inf, None], "", 1, "succeeded"), Result("g", 1, None, "no copy", 1, "succeeded")]
 
     assert write_results(file, results) == {"succeeded", "failed"}
 

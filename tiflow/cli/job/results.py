@@ -78,17 +78,24 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
             states = set()
             for one in found:
                 print_record(_with_named_floats(one), task_name(one))
-                states.add(one.state)
+                states.add(_outcome(one))
     return 0 if states <= {"succeeded"} else 1
 
 
+def _outcome(result: Result) -> str:
+    """Return the state that counts for the exit code, where a value that cannot be printed is a failure."""
+    if result.state == "succeeded" and not result.ok:
+        return "failed"
+    return result.state
+
+
 def _show_first(job: Job[Any], found: Iterator[Result]) -> set[str]:
-    """Print a table of the first results. Return the states of all results, up to the first that did not succeed."""
+    """Print a table of the first results. Return the outcome of the first of all results that has no value."""
     first = list(islice(found, PAGE + 1))
     show_results(job, first[:PAGE])
     if len(first) > PAGE:
         note(f"these are the first {PAGE} results; without -o, all are printed")
-    return {one.state for one in islice((one for one in chain(first, found) if not one.ok), 1)}
+    return {_outcome(one) for one in islice((one for one in chain(first, found) if not one.ok), 1)}
 
 
 def show_results(job: Job[Any], found: Sequence[Result]) -> None:
@@ -174,7 +181,7 @@ def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
 
 
 def write_results(file: IO[bytes], results: Iterable[Result]) -> set[str]:
-    """Write results as JSON lines, with a warning about the first one that is missing. Return their states."""
+    """Write results as JSON lines, with a warning about the first one that is missing. Return the outcomes."""
     states: set[str] = set()
     results = iter(results)
     first = list(islice(results, 1))
@@ -188,7 +195,7 @@ def write_results(file: IO[bytes], results: Iterable[Result]) -> set[str]:
         file.write(line)
         if file is sys.stdout.buffer:
             file.flush()  # a program that reads from a pipe gets each result immediately
-        if result.state == "failed" and "failed" not in states:
+        if _outcome(result) == "failed" and "failed" not in states:
             echo(f"warning: results are missing; first: {result.group}/{result.index}: {result.error}", err=True)
-        states.add(result.state)
+        states.add(_outcome(result))
     return states
