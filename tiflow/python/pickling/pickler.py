@@ -169,6 +169,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return self._reduce_input(obj)
         if kind.__module__ in reducers.REFUSED:
             raise pickle.PicklingError(reducers.REFUSED[kind.__module__])
+        if reducers.writes_to_file(obj):
+            return reducers.reduce_read_only(obj)
         reduced = singletons.reduce(obj)
         if reduced is None and singletons.is_generator(kind):
             self.generators.append(obj)

@@ -169,6 +169,29 @@ def _file(obj: Any) -> Any:
     return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
 
+def writes_to_file(obj: Any) -> bool:
+    """Whether an object is a writable `numpy.memmap`, or a writable view of one."""
+    numpy: Any = sys.modules.get("numpy")
+    if not issubclass(type(obj), getattr(numpy, "ndarray", ())) or not obj.flags.writeable:
+        return False
+    while obj is not None:
+        if isinstance(obj, numpy.memmap) and obj.mode in ("r+", "w+"):
+            return True
+        obj = getattr(obj, "base", None)
+    return False
+
+
+def reduce_read_only(array: Any) -> Reduced:
+    """Reduce an array to a read-only copy, because writes to the copy would never reach the array's file."""
+    view = array.view()
+    return _read_only, (_read_only(view),)
+
+
+def _read_only(array: Any) -> Any:
+    array.setflags(write=False)
+    return array
+
+
 TABLE: dict[type, Callable[[Any], Any]] = {
     type(functools.cache(len)): _cached,
     functools.cached_property: _cached_property,
