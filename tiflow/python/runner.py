@@ -139,6 +139,12 @@ class Function:
                 raise AttributeError(f"{self.__name__} has no method {name}; write {instead}")
             return getattr(self._wrapped, name)
 
+        def __setattr__(self, name: str, value: Any) -> None:
+            """IPython's autoreload updates a function by assigning it the `__dict__` of its edited version."""
+            if name == "__dict__" and "__wrapped__" in value:
+                self._wrapped = value["__wrapped__"]
+            object.__setattr__(self, name, value)
+
     def __reduce__(self) -> str | tuple[Any, ...]:
         if self.__module__ != "__main__" and find_by_name(self) is self:
             return self.__qualname__

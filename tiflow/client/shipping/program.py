@@ -1,7 +1,8 @@
 """The program that this process runs: the id of its code version, its import path, and its modules.
 
 Executors reuse worker processes for all jobs with the same `Program`. Its id is random, so each run of a script is a
-different program. The id also changes in a forked child, and when one of the user's modules is reloaded.
+different program. The id also changes in a forked child, and when one of the user's modules is reloaded or
+patched by IPython's autoreload.
 """
 
 import os
@@ -15,6 +16,7 @@ from functools import cache, lru_cache
 import tiflow.python
 from tiflow.base import terminal
 from tiflow.base.systems import after_fork
+from tiflow.client.shipping import autoreload
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python import code, versions
@@ -31,7 +33,7 @@ _sources: code.Sources = {}  #: the sources as first sent, because a later edit 
 def current(path: tuple[str, ...]) -> Program:
     """Return the program of this process. `path`: the directories with the user's modules."""
     for name, spec in _specs.copy().items():
-        if getattr(sys.modules.get(name), "__spec__", None) is not spec:
+        if getattr(sys.modules.get(name), "__spec__", None) is not spec or autoreload.has_patched(name):
             _specs.pop(name, None)
             _sources.pop(name, None)
             renew()
@@ -60,8 +62,9 @@ def _program() -> Program:
 
 @lru_cache(maxsize=16)
 def _watch(path: tuple[str, ...], _module_count: int) -> None:
-    for name, (_, spec) in code.own_modules(path).items():
-        _specs.setdefault(name, spec)
+    for name, (file, spec) in code.own_modules(path, set(_specs)).items():
+        autoreload.watch(name, file)
+        _specs[name] = spec
 
 
 def import_path(more: Sequence[str] = ()) -> tuple[str, ...]:
