@@ -197,10 +197,32 @@ def _namespace_of(kind: type, field: str) -> dict[str, Any]:
 
 
 def _pydantic_model(kind: Any, value: Any) -> Any:
-    """Pydantic ignores unknown fields by default, which would silently drop them."""
+    """Pydantic ignores unknown fields by default, which would silently drop them. They are refused, unless the model
+    that gets them sets `extra` itself."""
     if "extra" not in inspect.signature(kind.model_validate_json).parameters:
         raise TypeError("JSON arguments need pydantic 2.12 or newer, which can report unknown fields")
-    extra = kind.model_config.get("extra")
-    if extra != "allow":
-        extra = "forbid"
-    return kind.model_validate_json(json_text(value), extra=extra)
+    validate = partial(kind.model_validate_json, json_text(value))
+    try:
+        return validate(extra="forbid")  # this overrides the setting of every nested model, too
+    except ValueError:
+        settings = set(_extra_settings(validate(extra="allow")))
+        if not settings or None in settings:
+            raise
+    return validate()
+
+
+def _extra_settings(value: Any) -> abc.Iterator[str | None]:
+    """Yield the setting `extra` of each pydantic model in a value that has unknown fields."""
+    parts: abc.Iterable[Any] = ()
+    if hasattr(type(value), "model_validate_json"):
+        parts = vars(value).values()
+        if value.model_extra:
+            yield value.model_config.get("extra")
+    elif dataclasses.is_dataclass(value):
+        parts = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    elif isinstance(value, dict):
+        parts = value.values()
+    elif isinstance(value, list | tuple | set | frozenset):
+        parts = value
+    for part in parts:
+        yield from _extra_settings(part)

@@ -97,6 +97,25 @@ def test_a_pydantic_model_drops_no_field():
         from_json(taking(Customer), b'[[{"address": {"since": "2026-03-01", "zip": 1}}], {}]')
 
 
+class Open(pydantic.BaseModel, extra="allow"):
+    address: Address | None = None
+
+
+class Lenient(pydantic.BaseModel, extra="ignore"):
+    pass
+
+
+class Outer(pydantic.BaseModel):
+    parts: tuple[Open, Lenient]
+
+
+def test_each_pydantic_model_keeps_its_explicit_setting_for_unknown_fields():
+    (value,), _ = from_json(taking(Outer), b'[[{"parts": [{"a": 1}, {"b": 2}]}], {}]')
+    assert value.model_dump() == {"parts": ({"address": None, "a": 1}, {})}
+    with pytest.raises(InvalidArgument, match=r"address\.zip"):
+        from_json(taking(Open), b'[[{"a": 1, "address": {"since": "2026-03-01", "zip": 1}}], {}]')
+
+
 def test_a_string_from_the_command_line_stays_as_it_was_typed():
     def refund(order: str, version: str | None, amount: float, day: date, tags):
         pass
