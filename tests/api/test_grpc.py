@@ -126,6 +126,9 @@ def test_a_deployed_function_keeps_large_integers_in_both_apis(cluster: Cluster,
             jobs = JobsStub(grpc.intercept_channel(plain, WithToken(cluster.admin_token())))
             call = v1.FunctionCall(function="sums/add", args_json=f"[{2**70}]", kwargs_json='{"b": 3}')
             *_, ended = jobs.WatchJob(v1.WatchJobRequest(id=jobs.StartJob(v1.StartJobRequest(call=call)).id))
+            spliced = v1.FunctionCall(function="sums/add", args_json="[1", kwargs_json="2],{}")
+            with pytest.raises(grpc.RpcError, match="args_json: must be valid JSON"):
+                jobs.StartJob(v1.StartJobRequest(call=spliced))
     finally:
         apps.delete("sums")
 

@@ -14,7 +14,7 @@ import structlog
 from google.protobuf.message import DecodeError
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
-from msgspec import Raw
+from msgspec import Raw, json
 
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
 from tiflow.errors import Internal, InvalidArgument, NotFound, PermissionDenied, Throttled, TiflowError, Unavailable
@@ -174,13 +174,21 @@ def _parse(kind: Any, data: bytes) -> Any:
         raise InvalidArgument(f"{kind.__name__}: cannot be parsed ({error})") from None
 
 
+def _json_value(text: str, name: str) -> Raw:
+    try:
+        return json.decode(text.encode(), type=Raw)
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"{name}: must be valid JSON ({error})") from None
+
+
 async def _start_job(call: Call, request: v1.StartJobRequest) -> AsyncGenerator[v1.Job, None]:
     call.headers = {"idempotency-key": request.idempotency_key}
     match request.WhichOneof("work"):
         case "call":
             given = request.call
             call.url_path += f"/{given.function}"  # as in REST, each function has its own idempotency keys
-            args, kwargs = Raw(given.args_json.encode() or b"[]"), Raw(given.kwargs_json.encode() or b"{}")
+            args = _json_value(given.args_json or "[]", "args_json")
+            kwargs = _json_value(given.kwargs_json or "{}", "kwargs_json")
             options = json_object(given.options_json.encode(), "options_json")
             job = await functions.start_call(call, given.function, functions.Arguments(args, kwargs), options)
         case "job_json":
