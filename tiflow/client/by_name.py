@@ -30,7 +30,7 @@ from tiflow.spec.deployed.call_options import (
     argument_keys,
     check_caller_options,
 )
-from tiflow.spec.deployed.json_arguments import json_text
+from tiflow.spec.deployed.json_arguments import json_digest, json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, GroupSpec, Python
 from tiflow.spec.options import Options
 
@@ -61,7 +61,7 @@ class NamedFunction:
     def start(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Start a job that makes this call, and return it. Each attempt runs the app's current version.
 
-        If a job with the given `id` already makes the same call with the same arguments, that job is returned.
+        If a job with the given `id` already makes the same call with equal arguments, that job is returned.
 
         Raises:
             NotFound: The app or the function is not deployed.
@@ -79,7 +79,8 @@ class NamedFunction:
                     pickled = submission.pickle_item(submission.Arguments(args, kwargs), None, None, Packer(upload))
                 item = call_item(0, attachments.encode(pickled, 0))
             items = (msgpack.encode([item]),)
-            return self._send(_of_one_call(items, args, kwargs, attachments.result()), upload)
+            digest = self._digest(args, kwargs)
+            return self._send(_of_one_call(items, args, kwargs, attachments.result(), digest), upload)
 
     async def astart(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Like `start`, without blocking the event loop."""
@@ -105,7 +106,12 @@ class NamedFunction:
             group = GroupSpec("main", Python("app:function"), count, blocks, attachments=attachments.result())
             group = ship.with_pages(group, upload)
             keys = argument_keys((*columns, *([value] for value in kwargs.values())))
-            arguments = api.EncodedArguments(group.items, len(columns), tuple(kwargs), group.attachments, count, keys)
+            digest = 0
+            if all(isinstance(items, Sequence) for items in iterables):  # others may be exhausted now
+                digest = self._digest("map", iterables, kwargs)
+            arguments = api.EncodedArguments(
+                group.items, len(columns), tuple(kwargs), group.attachments, count, keys, digest=digest
+            )
             return self._send(arguments, upload)
 
     def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
@@ -117,7 +123,16 @@ class NamedFunction:
             blob = upload.add(text, name="the arguments")
             items = (msgpack.encode([json_item(blob)]),)
             attachments = (Attachment(blob, "value", 0, 1),)
-            return self._send(_of_one_call(items, args, kwargs, attachments), upload)
+            digest = json_digest(text) if self._options.get("id") else 0
+            return self._send(_of_one_call(items, args, kwargs, attachments, digest), upload)
+
+    def _digest(self, *arguments: object) -> int:
+        """Return `Call.digest`. Only a call with an id can be repeated, so other calls do not pay for it."""
+        if not self._options.get("id"):
+            return 0
+        from tiflow.replay.digests import complete_digest  # imported late: most calls do not need it
+
+        return complete_digest(arguments)
 
     def _project(self) -> str:
         """Return the project from the name or the options, or "" to use the connection's project."""
@@ -144,11 +159,15 @@ class NamedFunction:
 
 
 def _of_one_call(
-    items: tuple[bytes, ...], args: Sequence[Any], kwargs: Mapping[str, Any], attachments: tuple[Attachment, ...]
+    items: tuple[bytes, ...],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    attachments: tuple[Attachment, ...],
+    digest: int,
 ) -> api.EncodedArguments:
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
     return api.EncodedArguments(
-        items, len(args), tuple(kwargs), attachments, keys=keys, texts=describe_arguments(args, kwargs)
+        items, len(args), tuple(kwargs), attachments, keys=keys, texts=describe_arguments(args, kwargs), digest=digest
     )
 
 

@@ -191,6 +191,12 @@ class Digest:
         return [items, pairs, len(args), *args, *(self._attributes(value, one) for one in states)]
 
 
+def complete_digest(value: object) -> int:
+    """Return the digest of a value, or 0 if a part of the value cannot be compared."""
+    digest = Digest(value)
+    return 0 if digest.uncompared else digest.number
+
+
 class _BuiltinPickler(pickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
         raise pickle.PicklingError

@@ -163,6 +163,7 @@ class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     #: display texts for the arguments of a single call (see `texts.describe_arguments`). The master adds the
     #: parameter names
     texts: Annotated[Sequence[tuple[Text, Text]], Meta(max_length=100)] = ()
+    digest: Annotated[int, Meta(ge=0)] = 0
 
 
 class StartCall(Request[JobInfo], frozen=True):

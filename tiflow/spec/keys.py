@@ -20,7 +20,7 @@ from hashlib import sha256
 from msgspec import Raw, msgpack
 
 from tiflow.base.values import show
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import AlreadyExists, FailedPrecondition
 
 KEY_CHARS = 32
 #: Reached in the year 2246. It leaves room for 2^48 placements below 2^53, up to which JavaScript counts exactly.
@@ -54,4 +54,11 @@ def key_was_reused(job_id: str) -> FailedPrecondition:
     return FailedPrecondition(
         f"this idempotency key was already used for job {job_id} with a different request, so nothing was started; "
         "repeat that request unchanged, or use a new key for new work"
+    )
+
+
+def id_is_taken(job_id: str, difference: str = "") -> AlreadyExists:
+    return AlreadyExists(
+        f'job {job_id} already exists{difference}; get it with client.job("{job_id}") or `tiflow job get {job_id}`. '
+        "To start a second job, use another id, or delete the first job after it has ended"
     )

@@ -520,6 +520,8 @@ class Call(Record, frozen=True):
     explicit: Annotated[tuple[str, ...], Length(0, CALLER_SETTINGS_MAX)] = ()
     overrides: GroupSpec | None = None  #: holds the values of the `explicit` fields
     problem: str = ""  #: why the version to which the job is bound cannot run the call; "" if it can
+    #: is the same for equal arguments, even if their encodings differ; 0 if it is unknown, or the id was generated
+    digest: Annotated[int, Between(0, (1 << 63) - 1)] = 0
 
 
 class JobSpec(Record, frozen=True):

@@ -12,11 +12,12 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.workflows import Arguments
+from tiflow.replay.digests import complete_digest
 from tiflow.rpc import api
-from tiflow.spec.keys import holder_is_stopping
+from tiflow.spec.keys import holder_is_stopping, id_is_taken
 from tiflow.spec.model import JobSpec, Python
 from tiflow.spec.steps import Outcome
 from tiflow.testing.eager_calls import EagerCall
@@ -165,7 +166,7 @@ class EagerMasters:
             known = self.jobs[spec.id]
             if _what_is_called(known.calls) == _what_is_called(calls):
                 return known
-            raise AlreadyExists(f"job {spec.id} already exists with a different function or different arguments")
+            raise id_is_taken(spec.id, " with a different function or different arguments")
         if spec.unique:
             for known in list(self.jobs.values()):
                 if known.spec.unique == spec.unique and known.ended_at_ms is None:
@@ -345,8 +346,15 @@ class EagerMasters:
         self._advance_workflows()
 
 
-def _what_is_called(calls: list[EagerCall]) -> list[tuple[Any, bytes]]:
-    return [(call.function, call.arguments) for call in calls]
+def _what_is_called(calls: list[EagerCall]) -> list[tuple[Any, int | bytes]]:
+    return [(call.function, _digest(call.arguments)) for call in calls]
+
+
+def _digest(arguments: bytes) -> int | bytes:
+    """Equal arguments can have different pickles. A child workflow has no pickle."""
+    if not arguments:
+        return arguments
+    return complete_digest(pickle.loads(arguments)) or arguments
 
 
 def _now_ms() -> int:

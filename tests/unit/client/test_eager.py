@@ -220,3 +220,8 @@ def test_a_repeated_signal_is_ignored_and_one_that_is_left_is_reported():
 
         assert job.result() == ("book", 3, 4)
         assert job.info().warnings == ("the workflow ended without receiving these signals: add (1)",)
+
+
+def test_a_start_can_be_repeated_with_equal_arguments(tiflow_eager):
+    once = echo.options(id="once")
+    assert once.start({"a": 1, "b": 2}).uid == once.start({"b": 2, "a": 1}).uid

@@ -492,7 +492,7 @@ class Recorder:
         state = self.machine.state
         self.propose(first)
         second = replace(first, version=replace(version, id="b" * 12), token="second", replaces=state.revision)
-        call = Call(0, ("order",), (("7",),), ("timeout_ms",), replace(job.groups[0], timeout_ms=5), "none")
+        call = Call(0, ("order",), (("7",),), ("timeout_ms",), replace(job.groups[0], timeout_ms=5), "none", 7)
         for id, own in (("by-name", call), ("misfit", Call(2))):
             submission = SubmitJob(replace(job, id=id, call=own), id, self.now_ms)
             self.propose(submission, PlaceTasks((), id, id, version=version.id))

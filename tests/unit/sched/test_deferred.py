@@ -214,7 +214,7 @@ def test_delayed_calls_by_name_share_a_template_keep_their_limit_and_follow_a_de
     deploy(cluster, "a", limits=limits)
     for customer in ("ada", "bob"):
         command = submission(cluster, customer, delay=1)
-        spec = replace(command.spec, call=replace(command.spec.call, keys=((customer,),)))
+        spec = replace(command.spec, call=replace(command.spec.call, keys=((customer,),), digest=ord(customer[0])))
         job = cluster.apply(replace(command, spec=spec))
         assert cluster.state.jobs[customer] == job
     assert len(cluster.state.deferred.templates) == 1

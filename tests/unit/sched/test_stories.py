@@ -82,7 +82,7 @@ def test_the_same_token_returns_the_same_job(cluster):
 def test_another_token_with_the_id_of_an_existing_job_is_rejected(cluster):
     job = cluster.submit("j")
 
-    with pytest.raises(AlreadyExists, match="job j already exists; use another id"):
+    with pytest.raises(AlreadyExists, match=r'job j already exists; get it with client.job\("j"\).*use another id'):
         cluster.apply(SubmitJob(job.spec, "another", cluster.now_ms))
 
 

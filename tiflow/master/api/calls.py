@@ -1,6 +1,7 @@
 """The handler that starts a function of an app by its name. It turns the request into an ordinary submission."""
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from msgspec import msgpack
@@ -22,8 +23,9 @@ from tiflow.spec import names
 from tiflow.spec.deployed import calls
 from tiflow.spec.deployed.apps import AppFunction, deployed_work
 from tiflow.spec.deployed.call_options import argument_keys, with_caller_options
-from tiflow.spec.deployed.json_arguments import convert_arguments, parse_arguments
+from tiflow.spec.deployed.json_arguments import convert_arguments, json_digest, parse_arguments
 from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD
+from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import Call, JobSpec
 from tiflow.views.records import JobInfo
 
@@ -55,18 +57,24 @@ class CallService:
             if request.is_id_generated:
                 raise
             state, earlier = await self._context.find(await self._context.read(), request.new_id)
-            if _what_is_called(earlier.spec) != _what_is_called(spec):
-                raise
+            if not _is_same_call(earlier.spec, spec):
+                raise id_is_taken(request.new_id, " with a different function or different arguments") from None
             return job_info(state, earlier)
 
 
-def _what_is_called(spec: JobSpec) -> object:
-    """Return the function and the arguments of a call by name; None for other jobs."""
-    work = deployed_work(spec)
-    if work is None:
-        return None
+def _is_same_call(earlier: JobSpec, new: JobSpec) -> bool:
+    """Whether two jobs call the same function by name, with equal arguments."""
+    earlier_work, new_work = deployed_work(earlier), deployed_work(new)
+    if earlier_work is None or new_work is None or earlier_work.deployed != new_work.deployed:
+        return False
+    if earlier.call and new.call and earlier.call.digest == new.call.digest != 0:
+        return True
+    return _encoded_arguments(earlier) == _encoded_arguments(new)
+
+
+def _encoded_arguments(spec: JobSpec) -> object:
     group = spec.groups[0]
-    return work.deployed, group.items, [attachment for attachment in group.attachments if attachment.stop]
+    return group.items, [attachment for attachment in group.attachments if attachment.stop]
 
 
 async def scheduled_call(state: Tables, request: api.CreateSchedule) -> JobSpec:
@@ -77,7 +85,8 @@ async def scheduled_call(state: Tables, request: api.CreateSchedule) -> JobSpec:
             f"function = {request.function[:200]}: must be in the project of the schedule, {project}"
         )
     function = names.key_of(project, names.bare(request.function))
-    return await _spec_of(state, api.StartCall(function, request.arguments, request.name, request.token, 0))
+    call = api.StartCall(function, request.arguments, request.name, request.token, 0, is_id_generated=True)
+    return await _spec_of(state, call)
 
 
 async def _spec_of(state: Tables, request: api.StartCall) -> JobSpec:
@@ -86,11 +95,11 @@ async def _spec_of(state: Tables, request: api.StartCall) -> JobSpec:
     function = _find(state, request)
     arguments = request.arguments
     if isinstance(arguments, api.JsonArguments):
-        text = arguments.text
-        if len(text) > INLINE_BYTES_MAX:
-            arguments = await offload(lambda: _from_json(name, function, text))
+        convert = partial(_from_json, name, function, arguments.text, needs_digest=not request.is_id_generated)
+        if len(arguments.text) > INLINE_BYTES_MAX:
+            arguments = await offload(convert)
         else:
-            arguments = _from_json(name, function, text)
+            arguments = convert()
     return _job(request.new_id, name, function, arguments, request.options)
 
 
@@ -117,7 +126,7 @@ def _find(state: Tables, request: api.StartCall) -> AppFunction:
     return function
 
 
-def _from_json(name: str, function: AppFunction, text: bytes) -> api.EncodedArguments:
+def _from_json(name: str, function: AppFunction, text: bytes, *, needs_digest: bool) -> api.EncodedArguments:
     args, kwargs = parse_arguments(text)
     calls.check_arguments(name, function, Call(len(args), tuple(kwargs)))
     try:
@@ -126,7 +135,8 @@ def _from_json(name: str, function: AppFunction, text: bytes) -> api.EncodedArgu
         raise InvalidArgument(f"{name}: {error}") from None
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
     items, described = (msgpack.encode([json_item(text)]),), texts.describe_arguments(args, kwargs)
-    return api.EncodedArguments(items, len(args), tuple(kwargs), keys=keys, texts=described)
+    digest = json_digest(text) if needs_digest else 0
+    return api.EncodedArguments(items, len(args), tuple(kwargs), keys=keys, texts=described, digest=digest)
 
 
 def _job(
@@ -136,7 +146,7 @@ def _job(
         raise InvalidArgument(f"{name} is a workflow and does not support start_map; start it once per item")
     if not all(one.stop and one.role in ("value", "items") for one in arguments.attachments):
         raise InvalidArgument("attachments: must be the arguments of tasks")
-    call = Call(arguments.positional, arguments.keywords, arguments.keys)
+    call = Call(arguments.positional, arguments.keywords, arguments.keys, digest=arguments.digest)
     calls.check_arguments(name, function, call)
     is_map = arguments.map_count is not None
     spec = replace(function.job, id=id, call=call, is_call=not (is_map or function.is_workflow))

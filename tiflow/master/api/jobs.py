@@ -35,7 +35,7 @@ from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.calls import bound, without_parent
 from tiflow.sched.apply.dependencies import why_not
-from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, runs_again
+from tiflow.sched.apply.jobs import Submitted, may_rerun, runs_again
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
 from tiflow.sched.state.commands import (
@@ -53,6 +53,7 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job, Submission, new_groups
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
+from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.rules import is_generated_id
 from tiflow.spec.steps import RunInput, StepPage

@@ -19,12 +19,12 @@ from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.jobs import id_is_taken
 from tiflow.sched.query.tasks import job_state
 from tiflow.sched.state.commands import AskOnce, StartWorkers, StopWorkers, SubmitJob, UpdateJob
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.quota import Level, shortage
 from tiflow.security.principal import Caller
+from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import ERROR_CHARS_MAX, MASTER_GROUP
 from tiflow.spec.names import shown
 from tiflow.spec.steps import Need

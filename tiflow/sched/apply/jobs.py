@@ -6,7 +6,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.values import show
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from tiflow.sched.apply.calls import bound, in_new_lane, with_spec
 from tiflow.sched.apply.limits import check_limits
 from tiflow.sched.apply.projects import check_job_fits
@@ -41,7 +41,7 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.keys import derive_key, holder_is_stopping
+from tiflow.spec.keys import derive_key, holder_is_stopping, id_is_taken
 from tiflow.spec.model import JobSpec, KeptResult, Millis
 from tiflow.spec.steps import FUTURE_CANCELED
 
@@ -107,10 +107,6 @@ def check_may_join(holder: Job) -> None:
     work, and a second job would overlap with it."""
     if holder.cancel_requested or holder.cancel_order or holder.failure:
         raise holder_is_stopping(holder.id, holder.spec.unique)
-
-
-def id_is_taken(job_id: str) -> AlreadyExists:
-    return AlreadyExists(f"job {job_id} already exists; use another id, or delete the job after it has ended")
 
 
 def start_job(

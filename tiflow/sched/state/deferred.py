@@ -55,6 +55,7 @@ class Row(Struct, frozen=True, gc=False, array_like=True):
     items: tuple[bytes, ...]  #: the items of the first group
     limit_keys: tuple[tuple[str, ...], ...]  #: the limit keys of the first group
     argument_keys: tuple[tuple[str, ...], ...]  #: `Call.keys`
+    argument_digest: int  #: `Call.digest`
     lane: int
     tasks: int  #: number of waiting tasks
     events: JobEvents
@@ -373,6 +374,7 @@ def _with_arguments(
     items: tuple[bytes, ...],
     limit_keys: tuple[tuple[str, ...], ...],
     argument_keys: tuple[tuple[str, ...], ...],
+    argument_digest: int,
 ) -> JobSpec:
     """Return a spec with other values in the fields that depend on the arguments of its calls."""
     first, *others = spec.groups
@@ -380,12 +382,12 @@ def _with_arguments(
     spec = replace(spec, groups=(replace(first, items=items, limits=limits), *others))
     if spec.call is None:
         return spec
-    return replace(spec, call=replace(spec.call, keys=argument_keys))
+    return replace(spec, call=replace(spec.call, keys=argument_keys, digest=argument_digest))
 
 
 def _without_row(job: Job) -> Job:
     """Return the template of a job."""
-    spec = _with_arguments(job.spec, (), ((),) * len(job.spec.groups[0].limits), ())
+    spec = _with_arguments(job.spec, (), ((),) * len(job.spec.groups[0].limits), (), 0)
     spec = replace(spec, id="", delay_ms=0, start_at_ms=0, unique="", labels={})
     job = replace(job, id="", uid=0, spec=spec, mod_revision=0, token="", key="", spec_bytes=0)
     return replace(job, submitted_at_ms=0, start_at_ms=0, deadline_at_ms=0, queue_deadline_at_ms=0)
@@ -413,6 +415,7 @@ def _row_of(records: Deferred, template: bytes) -> Row:
         items=spec.groups[0].items,
         limit_keys=_limit_keys(job),
         argument_keys=spec.call.keys if spec.call else (),
+        argument_digest=spec.call.digest if spec.call else 0,
         lane=lane_of(job),
         tasks=sum(group.queued for group in groups),
         events=records.events,
@@ -422,7 +425,7 @@ def _row_of(records: Deferred, template: bytes) -> Row:
 
 def _joined(template: Job, row: Row) -> Deferred:
     spec = replace(
-        _with_arguments(template.spec, row.items, row.limit_keys, row.argument_keys),
+        _with_arguments(template.spec, row.items, row.limit_keys, row.argument_keys, row.argument_digest),
         id=row.id,
         delay_ms=row.spec_delay_ms,
         start_at_ms=row.spec_start_at_ms,

@@ -173,7 +173,8 @@ def _with_keys(use: LimitUse, function: AppFunction, own: GroupSpec, call: Call)
     name = use.limit.key
     if not name or not own.count:
         return use
-    if call == Call(explicit=call.explicit, overrides=call.overrides):  # a child has only the keys that it was given
+    without_arguments = Call(explicit=call.explicit, overrides=call.overrides, digest=call.digest)
+    if call == without_arguments:  # a child has only the keys that it was given
         for earlier in own.limits:
             if earlier.limit.key == name and earlier.keys:
                 return replace(use, keys=earlier.keys)

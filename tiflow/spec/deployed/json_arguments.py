@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from hashlib import sha256
 from itertools import count
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -91,6 +92,15 @@ def parse_arguments(text: bytes) -> tuple[list[Any], dict[str, Any]]:
         case [list() as args, dict() as kwargs, "words"]:
             return list(map(Word, args)), {key: Word(word) for key, word in kwargs.items()}
     raise InvalidArgument("args must be an array, and kwargs must be an object")
+
+
+def json_digest(text: bytes) -> int:
+    """Return `Call.digest` for JSON arguments. Spaces and the order of keys do not count. Raises InvalidArgument."""
+    try:
+        canonical = json.dumps(parse_json(text), sort_keys=True, default=repr)
+    except RecursionError:
+        return 0
+    return int.from_bytes(sha256(canonical.encode()).digest()[:8]) >> 1
 
 
 def convert_arguments(

@@ -11,7 +11,6 @@ from msgspec.structs import astuple, replace
 
 from tiflow.base.parts import in_parts
 from tiflow.errors import FailedPrecondition, NotFound
-from tiflow.sched.apply.jobs import id_is_taken
 from tiflow.sched.state import bitsets, result_table, step_table
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
@@ -20,6 +19,7 @@ from tiflow.sched.state.model import Ended, Saved
 from tiflow.sched.state.quota import GROUP_BYTES, Level, check_quota, job_bytes
 from tiflow.sched.state.result_table import numbered
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.keys import id_is_taken
 from tiflow.spec.steps import Need
 
 PART_BYTES, PART_RECORDS = 512 << 10, 500
