@@ -4,10 +4,13 @@ import asyncio
 import time
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
+
+import pytest
 
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
+from tiflow.errors import Unavailable
 from tiflow.master.replica.clocks import Clocks, correction_ms
 from tiflow.types import MasterInfo
 
@@ -79,6 +82,32 @@ async def test_a_leader_with_a_wrong_clock_uses_the_time_of_the_others_if_none_c
     await clocks.compare()
 
     assert (clocks.is_trusted(), round(clocks.now_ms(), -5), raft.transfer.called) == (True, 9_000_000, False)
+
+
+@pytest.mark.parametrize(
+    ("others_s", "is_trusted"),
+    [
+        ((None, None), False),
+        ((-86_400, None), False),
+        ((-5, None), True),
+        ((86_400, None), True),
+        ((-86_400, 0), True),
+    ],
+)
+async def test_timers_wait_until_a_majority_of_the_clocks_has_reached_the_time(
+    others_s: tuple[int | None, ...], is_trusted: bool
+):
+    async def ask(address: str, *_, **__):
+        offset_s = others_s[int(address)]
+        if offset_s is None:
+            raise Unavailable("it is down")
+        return [MasterInfo(clock_at_ms=10**12 + 1_000 * offset_s)]
+
+    clocks = Clocks(Mock(now_ms=lambda: 10**12), Mock(term=1, is_leader=False), ["0", "1"], Mock(ask=ask))
+    with patch("tiflow.master.replica.clocks.time", Mock(monotonic=lambda: 0.0)):
+        await clocks.compare()
+
+        assert clocks.is_trusted() is is_trusted
 
 
 async def test_clocks_are_read_rarely_until_one_jumps(monkeypatch):

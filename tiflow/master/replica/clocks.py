@@ -28,6 +28,9 @@ INTERVAL_S = 2.0
 SETTLED_INTERVAL_S = 10.0  #: the interval while all clocks agree; a new leader compares them at once
 ANSWER_S = 1.0
 RESIGN_PAUSE_S = 60.0  #: a transfer that fails blocks the log for seconds
+#: How far a leader may be ahead of the only other clock that it knows. Nothing shows which of the two is right, so a
+#: larger difference stops the timers until a third master answers. A smaller one is ordinary drift.
+UNCONFIRMED_MS_MAX = 60_000
 DRIFT = 1e-4  #: by how much the rates of two clocks may differ; the error of a reading grows with its age
 
 log = structlog.get_logger()
@@ -95,10 +98,17 @@ class Clocks:
         return own_ms + self._corrected[1]
 
     def is_trusted(self) -> bool:
-        """Whether this master's clock was compared in this term, and the majority does not contradict it. If no
-        other master can lead, the majority's time is trusted instead."""
-        compared = not self._others or self._compared_term == self._raft.term
-        return compared and (time.monotonic() < self._resign_at_s or not self._correction_ms(self.own.now_ms()))
+        """Whether timers may fire, and old jobs may expire. This master's clock must have been compared in this
+        term, and a majority of the clocks must have reached about the same time. If the majority contradicts this
+        clock and no other master can lead, the majority's time is trusted instead."""
+        if not self._others:
+            return True
+        masters, offsets = len(self._others) + 1, list(self.offsets_ms().values())
+        wrong_by_ms = correction_ms(offsets, masters)
+        if self._compared_term != self._raft.term or (wrong_by_ms and time.monotonic() >= self._resign_at_s):
+            return False
+        witnesses = sum(offset_ms >= wrong_by_ms - UNCONFIRMED_MS_MAX for offset_ms in (0, *offsets))
+        return witnesses > masters // 2
 
     def offsets_ms(self, own_ms: int | None = None) -> dict[str, int]:
         """Return by how much the clocks of the other masters are ahead of this one, by address."""
