@@ -396,6 +396,7 @@ def write_sbom(release: Release, arch: str, bundle: Path, image: Layout) -> None
 
 def build_bundle(release: Release, arch: str, bundle: Path) -> None:
     for name, path in BUNDLED.items():
+        (bundle / name).parent.mkdir(parents=True, exist_ok=True)
         if (release.source / path).is_dir():
             shutil.copytree(release.source / path, bundle / name, symlinks=True)
         else:
