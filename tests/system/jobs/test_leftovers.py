@@ -7,6 +7,7 @@ lock is free.
 
 import asyncio
 import fcntl
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -115,7 +116,9 @@ async def leave_shared(kind: str, path: str) -> bool:
             fcntl.flock(file, fcntl.LOCK_EX)
             await asyncio.Event().wait()
 
-    if kind == "task":
+    if kind == "fork":
+        multiprocessing.get_context("fork").Process(target=hold, args=(path, threading.Event())).start()
+    elif kind == "task":
         left = asyncio.create_task(sibling())  # noqa: F841, RUF006
     else:
         await asyncio.create_subprocess_shell(orphan(path))
@@ -128,7 +131,7 @@ async def leave_shared(kind: str, path: str) -> bool:
 
 
 @pytest.mark.usefixtures("client")
-@pytest.mark.parametrize("kind", ["task", "process"])
+@pytest.mark.parametrize("kind", ["task", "process", "fork"])
 def test_a_call_in_a_shared_process_is_retried_after_its_leftovers_have_ended(kind: str, tmp_path: Path):
     path = str(tmp_path / "lock")
     bystander = leave_shared.submit("bystander", path)
@@ -145,16 +148,63 @@ def test_a_call_in_a_shared_process_is_retried_after_its_leftovers_have_ended(ki
 
 
 @pytest.mark.usefixtures("client")
-def test_a_canceled_call_in_a_shared_process_takes_only_its_own_subprocesses_along(tmp_path: Path):
+def test_a_call_in_a_shared_process_is_canceled_only_when_its_subprocesses_are_gone(tmp_path: Path):
     paths = [str(tmp_path / name) for name in "ab"]
-    canceled, other = (leave_shared.start("stopped", path) for path in paths)
-    eventually(lambda: not any(map(is_free, paths)), within_s=60)
+    canceled = leave_shared.options(grace=1).start("stopped", paths[0])
+    bystander = leave_shared.options(grace=1).start("bystander", paths[1])
+    eventually(lambda: not is_free(paths[0]) and os.path.exists(f"{paths[1]}.up"), within_s=60)
 
     canceled.cancel()
 
     eventually(lambda: canceled.info().state == "canceled")
-    assert [is_free(path) for path in paths] == [True, False]
-    other.cancel()
+    assert is_free(paths[0])
+    Path(f"{paths[1]}.done").touch()
+    assert bystander.result(timeout=120)
+
+
+SHARED: dict[str, asyncio.Task[str]] = {}
+
+
+@tiflow.task(calls_per_worker=10, grace=60)
+async def await_shared(path: str, name: str) -> str:
+    async def fetch() -> str:
+        while not os.path.exists(f"{path}.done"):
+            await asyncio.sleep(0.01)
+        return "token"
+
+    if path not in SHARED:
+        SHARED[path] = asyncio.create_task(fetch())
+    Path(f"{path}.{name}").touch()
+    try:
+        return await asyncio.shield(SHARED[path])
+    finally:
+        Path(f"{path}.{name}.left").touch()
+
+
+@pytest.mark.usefixtures("client")
+def test_canceling_a_call_does_not_break_what_it_shares_with_other_calls(tmp_path: Path):
+    path, jobs = str(tmp_path / "cache"), {}
+    for name in ("first", "second"):
+        jobs[name] = await_shared.start(path, name)
+        eventually(Path(f"{path}.{name}").exists, within_s=60)
+
+    jobs["first"].cancel()
+    eventually(Path(f"{path}.first.left").exists)
+    Path(f"{path}.done").touch()
+
+    assert jobs["second"].result(timeout=120) == "token"
+
+
+@tiflow.task
+def clean_up_with_kill_0(path: str) -> None:
+    subprocess.run(["sh", "-c", f"trap '' TERM; echo ran >>{path}; kill 0"], check=True)
+
+
+@pytest.mark.usefixtures("client")
+def test_a_script_may_signal_its_own_process_group(tmp_path: Path):
+    clean_up_with_kill_0.submit(str(tmp_path / "log")).result(timeout=120)
+
+    assert (tmp_path / "log").read_text() == "ran\n"
 
 
 def run_once(path: str) -> str:
@@ -164,7 +214,7 @@ def run_once(path: str) -> str:
 
 @tiflow.task
 def run_unchecked(path: str) -> None:
-    subprocess.run(["sh", "-c", run_once(path)], check=False)
+    os.system(run_once(path))
 
 
 @tiflow.workflow

@@ -177,8 +177,6 @@ class Exited(Message, frozen=True):
     is_cut: bool = False  #: whether other processes of a command were still running when its grace period ended
     oom: bool = False  #: whether the kernel killed it because its cgroup ran out of memory
     limit_bytes: int = 0  #: the memory limit of that cgroup, or 0
-    #: whether a supervisor has sent SIGTERM to all processes of the executor, so that the exit code means nothing
-    is_interrupted: bool = False
 
     @property
     def exit_code(self) -> int:
@@ -213,7 +211,8 @@ class Stuck(Message, frozen=True):
 
 
 class LeaseExpired(Message, frozen=True):
-    """The lease has expired, so the guardian kills its children and starts no new ones."""
+    """The guardian kills its children, because it has received SIGTERM or the lease has expired. It starts no
+    children without a lease."""
 
 
 ChildEnded: TypeAlias = Exited | StartFailed

@@ -79,14 +79,14 @@ class Guardian:
         self._exits: dict[
             str, tuple[protocol.ChildEnded, set[int]]
         ] = {}  #: messages to send when these pids are gone
-        self._interrupted: set[int] = set()  #: see `Exited.is_interrupted`
         self._stuck: set[str] = set()  #: children whose stuck processes were reported to the agent
         self._last_kill_s = 0.0  #: when the last process was found and killed
         self._check_at_s: float | None = None  #: time of the next check of the killed processes
         self._unanswered = 0  #: number of `KillChildren` requests that were not answered
         self._wake_r, self._wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._sigterm = procs.signal_descriptor(signal.SIGTERM)
         self._poll = select.poll()
-        for file in (agent, self._wake_r, self._timer):
+        for file in (agent, self._wake_r, self._timer, self._sigterm):
             self._poll.register(file, select.POLLIN)
         self._failures_r, self._failures_w = os.pipe2(os.O_CLOEXEC)  #: shared by all children
         os.set_blocking(self._failures_r, False)
@@ -98,13 +98,14 @@ class Guardian:
         signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
         while not self._reader.closed:
             ended = self._wait()
-            if signal.sigtimedwait([signal.SIGTERM], 0):  # the agent never sends it, so the tasks have got it too
-                self._interrupted.update(self._tokens)
             for message, fds in self._reader.read():  # before the lease is checked: it may have been renewed
                 self._handle(message, fds)
             if procs.boot_ns() >= self._until_ns:
                 self._expire()
-            if (ended and self._reap()) or (self._check_at_s is not None and time.monotonic() >= self._check_at_s):
+            has_reaped = ended and self._reap()
+            if signal.sigtimedwait([signal.SIGTERM], 0):  # before the exits that it has caused are reported
+                self._abandon_tasks()
+            if has_reaped or (self._check_at_s is not None and time.monotonic() >= self._check_at_s):
                 self._check_killed()
             self._flush()
             if not self._launchers.batch_size():
@@ -319,7 +320,7 @@ class Guardian:
             os.close(fd)
         self._agent.close()
         self._timer.close()
-        for fd in (self._wake_r, self._wake_w, self._failures_r, self._failures_w):
+        for fd in (self._wake_r, self._wake_w, self._sigterm, self._failures_r, self._failures_w):
             os.close(fd)
         for fd, _ in self._memories.values():
             os.close(fd)
@@ -401,6 +402,14 @@ class Guardian:
             self._kill_all()
             self._send(protocol.LeaseExpired())
 
+    def _abandon_tasks(self) -> None:
+        """Treat SIGTERM like the end of the lease. The agent never sends it, so a supervisor has signaled all
+        processes of the executor, and a task that exits with 0 now may not have done its work."""
+        self._kill_all()
+        self._started.clear()
+        self._ended.clear()
+        self._send(protocol.LeaseExpired())
+
     def _reap(self) -> bool:
         """Reap the exited children. Return whether there were any."""
         ended = False
@@ -447,10 +456,7 @@ class Guardian:
         exited = self._measure(pid, token, status, used, is_cut=is_cut)
         started = self._started.pop(token, None)
         failure = self._failure_of(token) if exited.exit_code == _NOT_STARTED else None
-        if pid in self._interrupted:
-            self._interrupted.remove(pid)
-            exited = replace(exited, is_interrupted=True)
-        elif started is not None and failure is None:
+        if started is not None and failure is None:
             placement, index, since_s = started
             run_us = int((time.monotonic() - since_s) * 1e6)
             self._ended[token] = protocol.EndedCommand(exited, placement, index, run_us)

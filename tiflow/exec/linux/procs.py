@@ -188,12 +188,14 @@ def counter(path: str | os.PathLike[str], key: str) -> int:
     return 0
 
 
-def is_running(pid: int) -> bool:
-    """Whether a process exists and is not a zombie."""
+def is_running(pid: int, since_ns: int = 0) -> bool:
+    """Whether a process exists, is not a zombie, and may have started after this time of CLOCK_BOOTTIME."""
     try:
-        return read(f"/proc/{pid}/stat").rpartition(b")")[2].split()[0] != b"Z"
+        fields = read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
     except OSError:
         return False
+    started_ticks = int(fields[19])
+    return fields[0] != b"Z" and started_ticks >= since_ns * os.sysconf("SC_CLK_TCK") // 10**9
 
 
 def name(pid: int) -> str:
@@ -257,6 +259,15 @@ def kill_children() -> list[int]:
             return left
         # poll instead of waiting: while processes exit, /proc may omit a child that was just orphaned
         time.sleep(0.001)
+
+
+def signal_descriptor(signum: int) -> int:
+    """Return a file descriptor that is readable while this blocked signal is pending."""
+    mask = (1 << signum - 1).to_bytes(128, "little")  # a sigset_t
+    fd = int(_libc.signalfd(-1, mask, os.O_CLOEXEC))
+    if fd < 0:
+        raise OSError(ctypes.get_errno(), "signalfd failed")
+    return fd
 
 
 class BootTimer:

@@ -27,8 +27,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, identity_variables
 from tiflow.exec.run.pipes import OutputPipes, open_log
 from tiflow.exec.worker import streams
-from tiflow.exec.worker.main import INTERRUPTED
-from tiflow.spec.model import ERROR_CHARS_MAX, EXECUTOR_FAULT, NOT_STARTED, Result
+from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Result
 
 
 class ProgramProcess:
@@ -211,8 +210,6 @@ class ProgramDriver(Driver[P]):
         """Return the outcome of a program as far as the guardian knows it."""
         if isinstance(end, StartFailed):
             return Outcome(end.error[:ERROR_CHARS_MAX], NOT_STARTED, Used(cpu_us=0, memory_bytes=0), end.final)
-        if end.is_interrupted and not kill_reason:
-            return Outcome(INTERRUPTED, EXECUTOR_FAULT, Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes))
         error = kill_reason
         if end.exit_code and not error:
             error = self._describe_exit(end)

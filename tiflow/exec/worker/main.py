@@ -59,6 +59,7 @@ END_BYTES_MAX = 4 * (ERROR_CHARS_MAX + TRACEBACK_CHARS_MAX + KEPT_TEXT_CHARS_MAX
 #: exceptions are stored like the results of a batch, so that a million failures do not fill the masters' memory.
 LOGGED_EXCEPTIONS_BYTES = 8 << 20
 UNWIND_S_MAX = 2.0  #: time for the `finally` blocks of a workflow that must wait
+FOREIGN_SIGTERM_S = 1.0  #: time for the guardian to kill this process, if it has received the same SIGTERM
 LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another step before its process exits
 
 #: words at the beginning of the shared memory
@@ -86,8 +87,6 @@ SERVING = 20  #: set by the worker before its first task: its interpreter has st
 FILLED_AT_EXIT = 21
 WORDS = 22
 ENDS_AT = WORDS * 8
-
-INTERRUPTED = "another program has sent SIGTERM to the processes of this task"
 
 LENGTH = struct.Struct("<I")
 SHARE = b"+"  #: sent instead of the first batch: the process runs async calls concurrently, see `shared`
@@ -153,6 +152,14 @@ def ends(memory: mmap.mmap, before: int, filled: int, most: int, *, is_durable: 
         raise Damaged(str(error)) from None
 
 
+def must_end_leftovers(batch: Batch, end: End) -> bool:
+    """Whether the work that a task has left running must end before the task is reported, because the task was
+    stopped or will be retried. After any other end, the warm process is worth more."""
+    if end.result is not None or end.leaves:
+        return False
+    return end.stopped or end.is_fault or (not end.final and batch.spec.retry.allows_retry(batch.failures + 1))
+
+
 def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
     """Run batches from the socket `fd` until it is closed, and exit. Only a shared worker is returned.
 
@@ -215,8 +222,6 @@ class Worker:
         self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
         self._left_threads: set[threading.Thread] = set()  #: all threads that tasks have left running
         self._older_threads = unfinished.threads.copy()  #: the threads at the start of the current task
-        #: whether the children of tasks may have been ended by a supervisor, so that no outcome can be trusted
-        self.is_interrupted = False
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
         self.is_leaving = False  #: see `running.Process`
@@ -281,7 +286,7 @@ class Worker:
         """See `running.Process`."""
         if self.fd < 0:
             raise RuntimeError("a child process of a workflow cannot take steps")
-        if self.is_leaving or self.is_interrupted:
+        if self.is_leaving:
             self.leave()
         self._streams.flush()  # the process may not get any further
         data = memoryview(ASK + LENGTH.pack(len(request)) + request)
@@ -301,7 +306,7 @@ class Worker:
         """See `running.Process`."""
         if self._has_leftovers():
             self._streams.flush()
-            self._exit_within(UNWIND_S_MAX, SystemExit(1), join_threads=False)
+            self._exit_within(0, SystemExit(1), join_threads=False)
 
     def _has_leftovers(self) -> bool:
         """Whether threads or processes may still be working for the current task."""
@@ -332,7 +337,6 @@ class Worker:
                 self._streams.write_error(f"tiflow: {error}\n")
             run_us, is_failed = (boot_ns() - self.words[STARTED_NS]) // 1_000, bool(error)
             self._left = End(None, run_us, error, final=is_failed, stopped=not is_failed, leaves=not is_failed)
-            self._left = self.trusted(self._left)
         self.is_leaving = True
         self._leaves += 1
         if self.stopped or self._leaves > LEAVES_MAX or handlers.would_run():
@@ -384,8 +388,6 @@ class Worker:
             if has_item_keys:
                 _set_variable(b"TIFLOW_ITEM_KEY", item_key(batch.items[index - batch.start]).encode())
             result = run_task(batch, index)
-            if self.is_interrupted:
-                result = self.trusted(result)
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
             has_files = not is_intact or work_dir.go_back() or has_outputs
@@ -405,9 +407,9 @@ class Worker:
             start, at = at, at + len(end)
             memory[start:at] = end
             filled = count << 32 | at - ENDS_AT
-            if result.result is None and not result.leaves and self._has_leftovers():
+            if must_end_leftovers(batch, result) and self._has_leftovers():
                 words[FILLED_AT_EXIT] = filled
-                self._exit_within(batch.spec.grace_ms / 1_000, join_threads=False)
+                self._exit_within(batch.spec.grace_ms / 1_000 if self.stopped else 0, join_threads=False)
             words[FILLED] = filled  # last, so that the agent reads complete data only
             if not is_intact:  # the agent reads the End when this process has exited
                 self._exit_within(batch.spec.grace_ms / 1_000, join_threads=True)
@@ -438,12 +440,6 @@ class Worker:
                 self._work_dir.clear()
         self._tasks, self._has_files = calls_total, False
         self._become_idle(is_spent=False)
-
-    def trusted(self, end: End) -> End:
-        """Return an End, or a fault in its place if a supervisor may have cut the work of its task short."""
-        if self.is_interrupted and not self.stopped:
-            return End(None, end.run_us, INTERRUPTED, is_fault=True)
-        return end
 
     def with_usage(self, end: End) -> End:
         """Add the CPU time since the last call of this method, and the peak memory."""
@@ -531,9 +527,8 @@ class Worker:
             if not self.unwinds:
                 self.leave()
             raise TaskStopped
-        elif not self.words[STOP] and unfinished.children():  # a supervisor has signaled all processes of a service
-            self.is_interrupted = True
-            self.retire()
+        elif not self.words[STOP]:  # a supervisor may have ended the task's children, so the task must not go on
+            time.sleep(FOREIGN_SIGTERM_S)
 
     def _run_traced_task(self, batch: Batch, index: int) -> End:
         if index not in batch.traceparents or "TRACEPARENT" in os.environ:

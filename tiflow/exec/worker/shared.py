@@ -10,7 +10,6 @@ the call whose code is running, and the last time at which the loop was free.
 
 import asyncio
 import io
-import math
 import os
 import subprocess
 import sys
@@ -65,7 +64,8 @@ class SharedWorker:
         self._is_closed = False
         self._kept_tasks: set[asyncio.Task[Any]] = set()  #: the asyncio tasks that `setup` and imports have started
         self._is_loading = False
-        self.owners: dict[int, int] = {}  #: the id of the call that has started each subprocess, by pid
+        self.owners: dict[int, int] = {}  #: the id of the call that has started each subprocess, or 0, by pid
+        self.exits_at_once = False  #: whether only the end of the process can stop the work of a failed call
         self._beat: asyncio.TimerHandle | None = None
         self._measure_ns = 0  #: when the usage is measured next
         self._beat_ns = 0  #: when the next beat is due
@@ -153,28 +153,23 @@ class SharedWorker:
         if self._is_loading:
             _track(task, self._kept_tasks)
         elif call is not None:
-            _track(task, call.tasks)
+            _track(task, call.leftovers)
         return task
 
     def _run_in_executor(self, executor: Executor | None, function: Callable[..., Any], *args: Any) -> Awaitable[Any]:
         future, call = (executor or self.threads).submit(function, *args), _current_call()
         if call is not None and not self._is_loading:
-            _track(future, call.threads)
+            _track(future, call.leftovers)
         return asyncio.wrap_future(future, loop=self.loop)
 
     def _watch_subprocesses(self) -> None:
-        """Give each subprocess of a call its own process group, which also identifies its orphans."""
         initialize = subprocess.Popen.__init__
 
         @wraps(initialize)
         def initialize_owned(process: subprocess.Popen[Any], *args: Any, **options: Any) -> None:
-            call = None if self._is_loading else _current_call()
-            if call is not None and not (options.get("start_new_session") or options.get("preexec_fn")):
-                options.setdefault("process_group", 0)
             initialize(process, *args, **options)
-            if call is not None:
-                self.owners[process.pid] = call.id
-                call.has_subprocesses = True
+            call = None if self._is_loading else _current_call()
+            self.owners[process.pid] = call.id if call else 0
 
         subprocess.Popen.__init__ = initialize_owned  # type: ignore[method-assign, assignment]
 
@@ -188,6 +183,8 @@ class SharedWorker:
             self._measure_ns = boot_ns() + BEAT_NS
             end = self.worker.with_usage(end)
         self.send(protocol.Ended(call.id, end, call.was_held_up()))  # type: ignore[arg-type]
+        if self.exits_at_once and not self.calls:
+            os._exit(0)
 
     def _become_idle(self, last: "_Call") -> None:
         """Clean up before the process gives up its slot.
@@ -227,8 +224,7 @@ class _Call:
         #: replies from the leader; None means that the call is being stopped
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
-        self.tasks: set[asyncio.Task[Any]] = set()  #: unfinished asyncio tasks that it has created
-        self.has_subprocesses = False
+        self.leftovers: set[Any] = set()  #: its unfinished asyncio tasks, and work that it has given to other pools
         self.has_failed = False  #: whether it only waits for the end of what it has started
         self.group = batch.spec
         self.current: running.CurrentAttempt | None = None
@@ -267,8 +263,8 @@ class _Call:
             return copy_context()
 
     async def run(self) -> None:
-        end = self._worker.trusted(await self._outcome())
-        if end.result is None:
+        end = await self._outcome()
+        if main.must_end_leftovers(self._batch, end):
             await self._end_leftovers()
         while threads := self.threads.copy():  # the call must not be reported as ended while its work goes on
             with suppress(asyncio.CancelledError):  # the user's code may still cancel this task
@@ -280,39 +276,35 @@ class _Call:
         self._shared.end(self, end)
 
     async def _end_leftovers(self) -> None:
-        """Wait until the asyncio tasks and subprocesses of a failed call are gone, so that no retry overlaps them.
+        """Wait until the work that this call has left running is gone.
 
-        They may also serve other calls, for example as a connection pool. So they are ended by force only if the
-        call was stopped or no other call is working. After the grace period, the process accepts no further calls."""
+        That work may also serve other calls, for example as a connection pool or a cache. So it is ended by force
+        only when no other call is working, and the process accepts no further calls after the grace period. If the
+        call was stopped, the agent kills the process at that time instead."""
         self.has_failed = True
         retire_ns = boot_ns() + self.group.grace_ms * 10**6
-        canceled: set[asyncio.Task[Any]] = set()
-        give_up_ns = math.inf
-        while (children := self._children()) or (self.tasks and boot_ns() < give_up_ns):
+        canceled: set[Any] = set()
+        while (children := self._children()) or self.leftovers:
             is_alone = all(call.has_failed for call in self._shared.calls.values())
-            if self.stopped or is_alone:
-                for task in self.tasks - canceled:
-                    task.cancel()
-                canceled |= self.tasks
+            is_late = boot_ns() >= retire_ns
+            if is_late or (is_alone and children):
+                self.retire()
+            if is_alone:
+                if is_late and not children and self.leftovers <= canceled:  # they ignore their cancellation
+                    self._shared.exits_at_once = True
+                    return
+                for future in self.leftovers - canceled:
+                    future.cancel()
+                canceled |= self.leftovers
                 for pid in children:
                     procs.kill_tree(pid)
-            if boot_ns() >= retire_ns:
-                self.retire()
-                if is_alone:  # tasks that ignore their cancellation end with the process
-                    give_up_ns = min(give_up_ns, boot_ns() + event_loop.CANCEL_S_MAX * 1e9)
             with suppress(asyncio.CancelledError):  # the user's code may still cancel this task
                 await asyncio.sleep(BEAT_NS / 1e9)
 
     def _children(self) -> list[int]:
-        """Return the children of the process that belong to this call."""
-        if not self.has_subprocesses:
-            return []
-        found = []
-        for pid in unfinished.children():
-            with suppress(ProcessLookupError):
-                if self._shared.owners.get(os.getpgid(pid)) == self.id and procs.is_running(pid):
-                    found.append(pid)
-        return found
+        """Return the children of the process that this call may have started, including orphans."""
+        owners = self._shared.owners
+        return [pid for pid in unfinished.running_children(self._sent_ns) if owners.get(pid, self.id) == self.id]
 
     async def _outcome(self) -> End:
         is_calling = True

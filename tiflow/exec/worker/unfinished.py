@@ -71,9 +71,9 @@ def _is_idle(thread: threading.Thread, queue: SimpleQueue[Any]) -> bool:
     return frame is None or (frame.f_code.co_name == "_worker" and not frame.f_locals.get("work_item"))
 
 
-def running_children() -> set[int]:
-    """Like `children`, without those that have exited."""
-    return set(filter(procs.is_running, children()))
+def running_children(since_ns: int = 0) -> set[int]:
+    """Like `children`, without those that have exited, or have started before this time of CLOCK_BOOTTIME."""
+    return {pid for pid in children() if procs.is_running(pid, since_ns)}
 
 
 def children() -> set[int]:
