@@ -111,8 +111,6 @@ class _Converter:
             return value.isoformat()  # msgspec refuses subclasses, such as the Timestamp of pandas
         if isinstance(value, _AS_TEXT):
             return to_builtins(value)
-        if hasattr(type(value), "__pydantic_root_model__"):
-            return _model_fields(value)
         if (names := _field_names(value)) is not None:
             return {name: getattr(value, name) for name in names}
         if type(value).__module__.partition(".")[0] in _ARRAY_PACKAGES and hasattr(value, "tolist"):
@@ -122,14 +120,6 @@ class _Converter:
                 value = value.astype(str)
             return value.tolist()
         raise NoJson(f"JSON has no equivalent of the type {ascii(type(value).__name__)[1:-1]:.100}")
-
-
-def _model_fields(model: Any) -> object:
-    """Return the data of a pydantic model. `model_dump` would expand shared parts without any limit."""
-    if model.__pydantic_root_model__:
-        return model.root
-    excluded = {name for name, field in type(model).model_fields.items() if field.exclude}
-    return {name: part for name, part in model if name not in excluded}
 
 
 def _field_names(value: Any) -> list[str] | None:

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Any
 
-import pydantic
 import pytest
 from msgspec import msgpack
 
@@ -132,16 +131,6 @@ class Bomb:
 )
 def test_readers_without_pickles_get_a_json_representation(value: object, json: object):
     assert decode_plain(calls.encode(value)) == json
-
-
-class Account(pydantic.BaseModel, extra="allow"):
-    days: pydantic.RootModel[list[datetime.date]]
-    password: str = pydantic.Field(exclude=True)
-
-
-def test_a_pydantic_model_has_a_json_copy_without_its_excluded_fields():
-    account = Account(days=["2026-01-02"], password="secret", note=1)
-    assert decode_plain(calls.encode(account)) == {"days": ["2026-01-02"], "note": 1}
 
 
 def doubled(pair: Any) -> Any:
