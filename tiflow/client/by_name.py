@@ -130,9 +130,9 @@ class NamedFunction:
         """Return `Call.digest`. Only a call with an id can be repeated, so other calls do not pay for it."""
         if not self._options.get("id"):
             return 0
-        from tiflow.replay.digests import complete_digest  # imported late: most calls do not need it
+        from tiflow.replay.digests import exact_digest  # imported late: most calls do not need it
 
-        return complete_digest(arguments)
+        return exact_digest(arguments)
 
     def _project(self) -> str:
         """Return the project from the name or the options, or "" to use the connection's project."""

@@ -7,7 +7,7 @@ import sys
 import types
 import typing
 from collections import abc
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import lru_cache, partial
 from pathlib import PurePath
@@ -201,28 +201,25 @@ def _pydantic_model(kind: Any, value: Any) -> Any:
     that gets them sets `extra` itself."""
     if "extra" not in inspect.signature(kind.model_validate_json).parameters:
         raise TypeError("JSON arguments need pydantic 2.12 or newer, which can report unknown fields")
-    validate = partial(kind.model_validate_json, json_text(value))
+    text = json_text(value)
+    model = kind.model_validate_json(text)
     try:
-        return validate(extra="forbid")  # this overrides the setting of every nested model, too
-    except ValueError:
-        settings = set(_extra_settings(validate(extra="allow")))
-        if not settings or None in settings:
+        kind.model_validate_json(text, extra="forbid")  # this overrides the setting of every nested model, too
+    except ValueError as error:
+        problems = error.errors()  # type: ignore[attr-defined]
+        if not all(_sets_extra(model, problem["loc"][:-1]) for problem in problems):
             raise
-    return validate()
+    return model
 
 
-def _extra_settings(value: Any) -> abc.Iterator[str | None]:
-    """Yield the setting `extra` of each pydantic model in a value that has unknown fields."""
-    parts: abc.Iterable[Any] = ()
-    if hasattr(type(value), "model_validate_json"):
-        parts = vars(value).values()
-        if value.model_extra:
-            yield value.model_config.get("extra")
-    elif dataclasses.is_dataclass(value):
-        parts = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
-    elif isinstance(value, dict):
-        parts = value.values()
-    elif isinstance(value, list | tuple | set | frozenset):
-        parts = value
-    for part in parts:
-        yield from _extra_settings(part)
+def _sets_extra(model: Any, location: Sequence[str | int]) -> bool:
+    """Whether the value at a location of a pydantic error is a model that decides about unknown fields itself."""
+    for step in location:
+        if isinstance(model, dict | list | tuple):
+            try:
+                model = model[step]  # type: ignore[index]
+            except (LookupError, TypeError):
+                return False
+        elif step != type(model).__name__:  # the name selects a member of a union
+            model = getattr(model, str(step), None)
+    return getattr(model, "model_config", {}).get("extra") in ("allow", "ignore")

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.workflows import Arguments
-from tiflow.replay.digests import complete_digest
+from tiflow.replay.digests import exact_digest
 from tiflow.rpc import api
 from tiflow.spec.keys import holder_is_stopping, id_is_taken
 from tiflow.spec.model import JobSpec, Python
@@ -354,7 +354,7 @@ def _digest(arguments: bytes) -> int | bytes:
     """Equal arguments can have different pickles. A child workflow has no pickle."""
     if not arguments:
         return arguments
-    return complete_digest(pickle.loads(arguments)) or arguments
+    return exact_digest(pickle.loads(arguments)) or arguments
 
 
 def _now_ms() -> int:

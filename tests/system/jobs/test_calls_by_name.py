@@ -166,7 +166,7 @@ def test_a_start_that_timed_out_can_be_repeated_with_the_id_of_its_error(shop: S
         echo.start(2)
 
 
-@pytest.mark.parametrize("method", ["start", "start_map", "start_json"])
+@pytest.mark.parametrize("method", ["start", "start_map"])
 @pytest.mark.parametrize("size", [1, 200_000])
 def test_a_call_can_be_repeated_with_equal_arguments_that_are_encoded_differently(shop: Shop, method: str, size: int):
     echo = shop.client.function(f"{shop.name}/echo").options(id=f"{shop.name}-{method}-{size}", delay="1h")

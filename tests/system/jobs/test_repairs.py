@@ -63,6 +63,29 @@ def delegating():
         load("after")
 
 @tiflow.workflow
+def tolerant():
+    try:
+        transform("no number")
+    except ValueError:
+        load("payment")
+    try:
+        transform("no number")
+    finally:
+        extract("cleanup")
+
+@tiflow.workflow
+def reserving():
+    extract("reserve")
+    try:
+        try:
+            nightly.submit(1).result()
+        except ValueError:
+            tiflow.signal("go").result()
+    except tiflow.Canceled:
+        load("release")
+        raise
+
+@tiflow.workflow
 def approval():
     extract("child")
     try:
@@ -192,6 +215,23 @@ def test_a_retry_that_would_run_nothing_names_the_step_from_which_to_repeat(app:
     names, keys = app.effects()
     assert names == ["extract", "transform", "load", "extract", "transform"]
     assert (keys[0] != keys[3], keys[1] == keys[4]) == (True, True)
+
+
+def test_the_advice_names_the_last_failure_and_the_successful_steps_that_it_repeats(app: App):
+    job = app.start("tolerant")
+    job.wait()
+
+    assert re.search(r"--from 3`.*new idempotency keys: extract;", job.info().retry_advice)
+
+
+def test_a_step_of_a_child_is_no_way_around_the_undone_work_of_its_parent(app: App):
+    job = app.start("reserving")
+    eventually(lambda: any("signal go" in one.reason for one in job.info().explanations), within_s=60)
+    job.cancel()
+    job.wait()
+
+    with pytest.raises(FailedPrecondition, match="has begun to undo its work"):
+        job.retry(from_step="2.2")
 
 
 def test_a_child_continues_at_its_failed_step_with_the_command_that_is_shown(app: App, cluster: Cluster):

@@ -1,11 +1,13 @@
 """The digests by which a replay compares arguments."""
 
+import cmath
 import collections
 import dataclasses
 import datetime
 import decimal
 import functools
 import io
+import math
 import pickle
 import re
 import threading
@@ -18,7 +20,7 @@ import numpy as np
 import pydantic
 import pytest
 
-from tiflow.replay.digests import Digest
+from tiflow.replay.digests import Digest, exact_digest
 from tiflow.replay.plain_calls import ChangeCheck
 
 
@@ -224,3 +226,22 @@ def test_a_step_may_give_a_shared_object_a_connection_but_no_data(make, is_lost)
 )
 def test_a_lost_change_of_data_is_an_error(make, step):
     assert lost_change(make(), step)
+
+
+@dataclasses.dataclass
+class Tagged:
+    names: set[str]
+    note: str = dataclasses.field(default="", compare=False)
+
+
+class Tags(pydantic.BaseModel):
+    names: set[int]
+
+
+def test_an_exact_digest_ignores_only_the_order_of_sets_and_dicts():
+    paths = ["/mnt/a/work/2025/w01/in.csv", "/mnt/b/work/2026/w52/in.csv"]
+    different = [*paths, math.sqrt, cmath.sqrt, Tagged({"a"}), Tagged({"a"}, "x"), 1, 1.0, True, [1], (1,), {1}]
+
+    assert len({exact_digest([value]) for value in different} - {0}) == len(different)
+    assert exact_digest({"a": Tags(names=[0, 8]), "b": 1}) == exact_digest({"b": 1, "a": Tags(names=[8, 0])}) != 0
+    assert exact_digest(threading.Lock()) == 0

@@ -127,3 +127,21 @@ def test_a_string_from_the_command_line_stays_as_it_was_typed():
     )
     with pytest.raises(InvalidArgument, match="has no parameter dya"):
         from_json(refund, b'[["x"], {"dya": "2026-03-01"}, "words"]')
+
+
+@dataclasses.dataclass
+class Flags:
+    dry_run: bool = False
+
+
+class Mixed(pydantic.BaseModel):
+    meta: Open
+    flags: Flags
+
+
+def test_a_model_that_allows_unknown_fields_hides_no_typo_beside_it_and_stays_usable():
+    with pytest.raises(InvalidArgument, match="dryrun"):
+        from_json(taking(Mixed), b'[[{"meta": {"x": 1}, "flags": {"dryrun": true}}], {}]')
+    (value,), _ = from_json(taking(Open), b"[[{}], {}]")
+    value.note = "added"
+    assert value.model_extra == {"note": "added"}

@@ -1,12 +1,17 @@
 """Finds the command that continues a failed workflow at its failed step, which may be in a child."""
 
+from collections import Counter
+from itertools import islice
+
 from tiflow.errors import Rejected
 from tiflow.sched.apply.repairs import Move, end_number, path_to, requested_moves, retry_command
 from tiflow.sched.apply.step_retry import cleanup_step, repeated_steps
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.names import shown
-from tiflow.spec.steps import END, Step
+from tiflow.spec.steps import CALL, END, Step
+
+NAMES_MAX = 10  #: names of steps in a warning
 
 
 def retry_advice(state: Tables, job: Job) -> str:
@@ -17,6 +22,8 @@ def retry_advice(state: Tables, job: Job) -> str:
         return ""
     last, failed = _origin(state, job)
     if failed is not None and failed.child_uid and failed.child_uid not in state.job_ids:
+        return ""
+    if _has_undone_work(state, last):
         return ""
     plain = f"`tiflow job retry {shown(run.id)}`"
     advice = kept_failure_advice(state, job)
@@ -32,14 +39,15 @@ def kept_failure_advice(state: Tables, job: Job) -> str:
     last, failed = _origin(state, job)
     run, child_steps = path_to(state, last)
     end = from_step = end_number(state, last)
-    if cleanup_step(state, last.uid):
-        from_step = 1
-    elif failed is not None and failed not in repeated_steps(state, last.uid):
+    if _has_undone_work(state, last):  # only the user knows from which step to repeat
+        return ""
+    if failed is not None and failed not in repeated_steps(state, last.uid):
         from_step = failed.spec.number
     try:
-        *ancestors, _ = requested_moves(state, run, child_steps, from_step)
+        moves = requested_moves(state, run, child_steps, from_step)
     except Rejected:  # an ancestor has succeeded, or has canceled its child
         return ""
+    ancestors = moves[:-1]
     repeated = [f"job {shown(move.job.id)} from step {move.from_step}" for move in ancestors[::-1] if move.from_step]
     if from_step == end and all(_waits_again(state, move) for move in ancestors):
         return ""
@@ -47,9 +55,34 @@ def kept_failure_advice(state: Tables, job: Job) -> str:
         repeated.insert(0, f"job {shown(last.id)} from step {from_step}")
     return (
         f"`{retry_command(state, last, from_step)}` repeats the failed step and the steps that followed it "
-        f"({', '.join(repeated)}), with new idempotency keys for those that succeeded; without --from, the failure "
-        "is kept, because later steps reacted to it"
+        f"({', '.join(repeated)}){_successes_warning(state, moves)}; without --from, the failure is kept, because "
+        "later steps reacted to it"
     )
+
+
+def _successes_warning(state: Tables, moves: list[Move]) -> str:
+    """Name the successful steps that a retry would repeat, so that nobody repeats a payment by accident."""
+    names: Counter[str] = Counter()
+    for move in reversed(moves):
+        for step in repeated_steps(state, move.job.uid, move.from_step):
+            if (step.spec.kind == CALL or step.child_id) and step.outcome and not step.outcome.error:
+                names[step.spec.name] += 1
+    if not names:
+        return ""
+    listed = [name if count == 1 else f"{name} ({count:,} times)" for name, count in islice(names.items(), NAMES_MAX)]
+    if len(names) > NAMES_MAX:
+        listed.append("others")
+    return f", and so runs these successful steps again with new idempotency keys: {', '.join(listed)}"
+
+
+def _has_undone_work(state: Tables, job: Job) -> bool:
+    """Whether a job or one of its ancestors was canceled, and has begun to clean up."""
+    current: Job | None = job
+    while current is not None:
+        if cleanup_step(state, current.uid):
+            return True
+        current = state.job_of(current.parent[0]) if current.parent else None
+    return False
 
 
 def _waits_again(state: Tables, parent: Move) -> bool:
@@ -70,18 +103,18 @@ def _origin(state: Tables, job: Job) -> tuple[Job, Step | None]:
 
 
 def _failed_step(state: Tables, job: Job) -> Step | None:
-    """Return the step that most likely made a job fail. Prefer a step with the job's error, and then a step that
-    every retry repeats."""
+    """Return the step that most likely made a job fail. Prefer a step with the job's error, then a step that
+    every retry repeats, and then the last one, because earlier failures may have been tolerated."""
     error = _error(state, job)
     repeated = {step.spec.number for step in repeated_steps(state, job.uid)}
     steps = state.steps.of(job.uid).steps
     ranks = []
     for number, step in steps.items():
         if step.spec.kind != END and step.outcome and step.outcome.error and not step.outcome.is_canceled:
-            ranks.append((step.outcome.error != error, number not in repeated, number))
+            ranks.append((step.outcome.error != error, number not in repeated, -number))
     if not (ranks and error):
         return None
-    return steps[min(ranks)[-1]]
+    return steps[-min(ranks)[-1]]
 
 
 def _error(state: Tables, job: Job) -> str:

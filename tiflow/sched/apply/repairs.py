@@ -228,7 +228,8 @@ def retry_command(state: Tables, job: Job, step: int | str) -> str:
 def _check_not_undone(state: Tables, move: Move) -> None:
     undone = cleanup_step(state, move.job.uid)
     first = state.steps.of(move.job.uid).steps.get(move.from_step)
-    if undone and (first is None or first.spec.is_cleanup):
+    is_chosen = first is not None and not first.spec.is_cleanup and not move.child_step  # by the user
+    if undone and not is_chosen:
         raise FailedPrecondition(
             f"job {move.job.id} was canceled, and has begun to undo its work at step {undone.spec.number} "
             f"({undone.spec.line}); start a new job, or repeat the first undone step and all later steps with "
