@@ -10,6 +10,9 @@ from contextvars import ContextVar
 
 #: The token of such a call while it runs. Other tasks read their token from TIFLOW_TOKEN_FILE.
 CALL_TOKEN = "TIFLOW_CALL_TOKEN"
+#: Names a file with every value of TIFLOW_MASTER_ADDRS that the executor has given to tasks, one per line. The last
+#: line is the current value, so a process that started before the cluster moved can find the new masters.
+MASTERS_FILE = "TIFLOW_MASTERS_FILE"
 
 call_variables: ContextVar[Mapping[str, str] | None] = ContextVar("call_variables", default=None)
 

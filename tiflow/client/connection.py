@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 from tiflow.base.arguments import check_type
 from tiflow.base.clock import SystemClock
 from tiflow.base.systems import after_fork
+from tiflow.base.task_variables import MASTERS_FILE
 from tiflow.base.values import parse_addresses, parse_duration_ms
 from tiflow.client.contexts import Context
 from tiflow.client.fetch import Fetcher
@@ -115,6 +116,7 @@ class Connection:
             tls=tls,
             token=chosen.token,
             token_file=chosen.token_file,
+            masters_file="" if name else os.environ.get(MASTERS_FILE, ""),
             context=name,
             project=chosen.project,
         )
@@ -204,7 +206,7 @@ class Connection:
         try:
             if self._local is not None:
                 for other in _to_close.copy():
-                    if other is not self and other._masters.addresses == self._masters.addresses:
+                    if other is not self and other._masters.given_addresses == self._masters.given_addresses:
                         other._close(cancels_calls=cancels_calls, cancels_jobs=cancels_jobs, fetch=fetch)
             if self._own_calls is not None:
                 self._own_calls.close(cancel=cancels_calls, fetch=fetch)

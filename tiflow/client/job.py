@@ -73,7 +73,7 @@ class Job(HasFuture[R_co]):
     _cluster: frozenset[str] = field(init=False, repr=False)  #: jobs of different clusters are never equal
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "_cluster", frozenset(self._client._masters.addresses))
+        object.__setattr__(self, "_cluster", frozenset(self._client._masters.given_addresses))
 
     # ---- waiting
 

@@ -75,6 +75,7 @@ class MasterChannel:
         tls: Certificates for TLS. Default: the CA whose fingerprint is in the token, if it has one.
         token: See `ClientToken`. A client with a certificate uses a token only if it is passed here.
         token_file: The file with the token of `context`.
+        masters_file: In a task, the file in which the executor lists the masters; see `follow_move`.
         context: Name of the context that these settings come from, if any.
         project: See `Caller.project`.
         anonymous: Whether to send no token, not even one that is saved or in the environment.
@@ -90,12 +91,15 @@ class MasterChannel:
         tls: Tls | None = None,
         token: str = "",
         token_file: str = "",
+        masters_file: str = "",
         context: str = "",
         project: str = "",
         anonymous: bool = False,
         renewal: bytes = b"",
     ) -> None:
-        self.addresses = tuple(addresses)
+        self.given_addresses = tuple(addresses)
+        self.addresses = self.given_addresses  #: changes if the cluster moves
+        self._masters_file = masters_file
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
         self.given_tls = self._tls = tls  #: `given_tls` does not include the CA that a token names
@@ -123,6 +127,25 @@ class MasterChannel:
         self.has_answered = False  #: whether a call has ever succeeded
         #: called with the error of a read that is about to fail in an outage; returns whether to try again
         self.goes_on: Callable[[TiflowError], bool] = lambda _: False
+
+    def follow_move(self) -> None:
+        """Switch to the masters that the task's executor knows now, if the given addresses came from that executor.
+
+        Other addresses may belong to another cluster, or select one master on purpose.
+        """
+        if not self._masters_file:
+            return
+        try:
+            with open(self._masters_file) as file:
+                lines = file.read().splitlines()
+        except OSError:  # the executor's disk is full
+            return
+        if ",".join(self.given_addresses) not in lines:
+            return
+        current = tuple(lines[-1].split(","))
+        if current != self.addresses:
+            self.preferred = current[0]
+            self.addresses = current
 
     def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
         """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
@@ -346,15 +369,20 @@ class _Attempts:
         self._master = master
         self._timeout_s = timeout_s
         self._began = time.monotonic()
-        self._first = master.preferred
-        addresses = list(dict.fromkeys((self._first, *master.addresses)))
-        backoff = Backoff(BACKOFF_S_MIN / len(addresses), BACKOFF_S_MAX / len(addresses))
-        self._search = LeaderSearch(addresses, backoff)
-        self._untried = set(master.addresses)
-        self._distrusted: dict[str, str] = {}  #: address → problem with the certificate
-        self._hung_up = ""  #: address of a server that has closed a connection without TLS
         self._answer: TiflowError | None = None  #: the last error from a master, for example that there is no leader
         self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
+        master.follow_move()
+        self._begin_search()
+
+    def _begin_search(self) -> None:
+        self._known = self._master.addresses
+        self._first = self._master.preferred
+        addresses = list(dict.fromkeys((self._first, *self._known)))
+        backoff = Backoff(BACKOFF_S_MIN / len(addresses), BACKOFF_S_MAX / len(addresses))
+        self._search = LeaderSearch(addresses, backoff)
+        self._untried = set(self._known)
+        self._distrusted: dict[str, str] = {}  #: address → problem with the certificate
+        self._hung_up = ""  #: address of a server that has closed a connection without TLS
 
     @property
     def address(self) -> str:
@@ -382,6 +410,10 @@ class _Attempts:
         if not isinstance(error, Unavailable | OutcomeUnknown):
             raise (error if is_ours(failure) else type(error)(f"{address}: {error}")) from None
         self.may_have_succeeded |= isinstance(error, OutcomeUnknown)
+        self._master.follow_move()
+        if self._master.addresses != self._known:
+            self._begin_search()
+            return
         self._untried.discard(address)
         if is_ours(failure):
             self._answer = error

@@ -147,7 +147,7 @@ class EagerJob:
 class EagerMasters:
     """Takes the place of a client's `MasterChannel`. A job runs in the thread that starts it or waits for it."""
 
-    addresses = ("eager",)
+    addresses = given_addresses = ("eager",)
     timeout_s = 1.0
 
     def __init__(self, now: datetime | None = None) -> None:

@@ -8,13 +8,14 @@ import asyncio
 import itertools
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING
 
+from tiflow.base.task_variables import MASTERS_FILE
 from tiflow.daemon.eventloop import next_round
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout
@@ -30,7 +31,7 @@ if TYPE_CHECKING:  # an executor imports this module before it may import gRPC
     from tiflow.security.tls import Tls
 
 FREE_MAX = 48
-PUBLISH_S = 1.0  #: interval at which the tasks' copy of the CA is compared with the original
+PUBLISH_S = 1.0  #: interval at which the tasks' copies of the CA and of the masters' addresses are updated
 #: removes files in the background; there may be millions, and removing them must not delay other work
 REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
 _OF_ANOTHER_USER = re.compile(
@@ -143,7 +144,8 @@ class Boxes:
         self._used_uids: set[int] = set()
         # uids are assigned round-robin, from a start that another executor on this machine is unlikely to choose
         self._turn = SystemRandom().randrange(len(uids))
-        self._ca = b""
+        self._masters: list[str] = []  #: the lines of the file that MASTERS_FILE names
+        self._published: dict[str, bytes] = {}  #: the content of the public files, by path
         for old in (*Path(layout.boxes_dir(data_dir)).glob("*"), layout.boxes_dir(data_dir)):
             clear(str(old))
         for directory in (layout.boxes_dir(data_dir), layout.public_dir(data_dir)):
@@ -172,6 +174,7 @@ class Boxes:
         while os.path.isdir(path := f"{layout.boxes_dir(self._data_dir)}/{next(self._numbers)}"):
             pass  # it could not be removed at the start, and may have the files of another task
         variables = self._temporary(path) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
+        variables[MASTERS_FILE] = layout.masters_path(self._data_dir)
         variables[progress.FILE_VARIABLE] = layout.progress_path(path)
         with suppress(OSError):
             os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
@@ -198,29 +201,44 @@ class Boxes:
             variables["TIFLOW_OWN_TMP"] = "1"
         return variables
 
-    async def keep_ca_published(self) -> None:
-        """Let the clients in running tasks and in warm workers follow a rotation of the CA, until canceled."""
+    def set_masters(self, addresses: Sequence[str]) -> None:
+        """Tell the clients in running tasks and in warm workers where the masters are."""
+        current = ",".join(addresses)
+        former = [line for line in self._masters if line != current]
+        self._masters = [*former, current]
+        self._publish_masters()
+
+    async def keep_published(self) -> None:
+        """Let the clients in tasks follow a rotation of the CA, and repeat failed writes, until canceled."""
         while True:
             self._publish_ca()
+            self._publish_masters()
             await next_round(PUBLISH_S)
 
     def has_current_ca(self) -> bool:
         """Whether tasks trust the same CAs as the executor. They do not if their copy cannot be written."""
         self._publish_ca()
-        return self._tls is None or self._ca == self._tls.trusted_pem()
+        return self._tls is None or self._published.get(layout.ca_path(self._data_dir)) == self._tls.trusted_pem()
 
     def _publish_ca(self) -> dict[str, str]:
         """Copy the CA certificate whenever it changes. The original is often next to a key, hidden from tasks."""
         if self._tls is None:
             return {}
-        copy = f"{layout.public_dir(self._data_dir)}/ca.pem"
+        copy = layout.ca_path(self._data_dir)
         with suppress(OSError):
-            current = self._tls.trusted_pem()
-            if current != self._ca:
-                write_file(Path(copy), current, mode=0o644)
-                os.chmod(copy, 0o644)  # regardless of the umask
-                self._ca = current
+            self._publish(copy, self._tls.trusted_pem())
         return {"TIFLOW_CA_PATH": copy}
+
+    def _publish_masters(self) -> None:
+        with suppress(OSError):
+            self._publish(layout.masters_path(self._data_dir), "\n".join(self._masters).encode())
+
+    def _publish(self, path: str, content: bytes) -> None:
+        """Write a file that all tasks can read, unless it is up to date. Raises OSError."""
+        if content != self._published.get(path):
+            write_file(Path(path), content, mode=0o644)
+            os.chmod(path, 0o644)  # regardless of the umask
+            self._published[path] = content
 
 
 def clear(path: str) -> None:

@@ -18,6 +18,7 @@
     work/<box>/container/                                its changes to its image; see `sandbox.container`
     work/<box>.batch                                     see `salvage`
     public/ca.pem                                        the certificate by which tasks recognize the masters
+    public/masters                                       the addresses of the masters; see `base.task_variables`
     public/blobs/…                                       see `store.files`
     public/outputs/…                                     see `task_files`
     public/envs/…                                        see `envs.cache`
@@ -49,6 +50,14 @@ def boxes_dir(data_dir: str) -> str:
 
 def public_dir(data_dir: str) -> str:
     return f"{data_dir}/public"
+
+
+def ca_path(data_dir: str) -> str:
+    return f"{public_dir(data_dir)}/ca.pem"
+
+
+def masters_path(data_dir: str) -> str:
+    return f"{public_dir(data_dir)}/masters"
 
 
 def images_dir(data_dir: str) -> str:

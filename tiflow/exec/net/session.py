@@ -355,6 +355,7 @@ class Session:
         self._received_at = now()
         self._context.cluster.id = welcome.cluster_id
         self._context.cluster.masters = tuple(welcome.masters or self._masters)
+        self._context.boxes.set_masters(self._context.cluster.masters)
         self._context.masters.follow(address, self._masters)
         self._runner.members.resend_all()
         self._context.progress.resend_all()

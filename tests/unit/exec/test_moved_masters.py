@@ -1,0 +1,60 @@
+"""The clients in tasks use the masters that their executor knows now."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.unit.exec.conftest import boxes_in
+from tiflow.client.client import Client
+from tiflow.errors import Unavailable
+from tiflow.exec.boxes.pool import Boxes
+from tiflow.rpc import api
+from tiflow.rpc.status import CallError, StatusCode
+from tiflow.security import tokens
+
+OLD, NEW = ("127.0.0.1:1", "127.0.0.1:2"), ("127.0.0.1:3", "127.0.0.1:4")
+
+
+@pytest.fixture
+def boxes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Boxes]:
+    """Make this process a task that started before the move."""
+    boxes = boxes_in(tmp_path)
+    boxes.set_masters(OLD)
+    box = boxes.take("task")
+    for name, value in box.variables.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("TIFLOW_MASTER_ADDRS", ",".join(OLD))
+    monkeypatch.setenv("TIFLOW_TOKEN", tokens.new_token())
+    yield boxes
+    box.close()
+
+
+def tried_by(client: Client, boxes: Boxes) -> list[str]:
+    """Return the addresses that a call tries. No master answers, and the cluster moves during the first attempt."""
+    tried = []
+
+    def refuse(address: str) -> Any:
+        tried.append(address)
+        boxes.set_masters(NEW)
+        raise CallError(StatusCode.UNAVAILABLE, "connection refused")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(client._masters, "channel", refuse)
+        with pytest.raises(Unavailable):
+            client._masters.call(api.ListExecutors())
+    return tried
+
+
+def test_a_call_in_progress_and_all_later_clients_follow_a_move(boxes: Boxes):
+    with Client(refused_s=0) as client:
+        assert tried_by(client, boxes) == [OLD[0], *NEW]
+    with Client(refused_s=0) as client:
+        assert tried_by(client, boxes) == list(NEW)
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1:9", OLD[0]])
+def test_a_client_of_another_cluster_or_of_one_master_keeps_its_address(boxes: Boxes, address: str):
+    with Client(address, refused_s=0) as client:
+        assert tried_by(client, boxes) == [address]
