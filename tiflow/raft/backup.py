@@ -194,7 +194,7 @@ def newest(backups: Sequence[Backup], *, allow_loss: bool = False) -> Backup:
         others = ", ".join(member for member in first.members if member not in voters)
         raise FailedPrecondition(
             f"backups of {len(voters)} of {len(first.members)} masters: entries that only the others ({others}) "
-            "acknowledged would be lost; back up a majority and specify all the files, or use --allow-loss if the "
+            "acknowledged would be lost; back up every master and specify all the files, or use --allow-loss if the "
             "others are lost permanently"
         )
     return max(backups, key=lambda backup: backup.last_entry)

@@ -110,7 +110,8 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     new = Cluster(masters=3, executors=0, slots=3)
     needs_key = {"job a", "job payment-a", "app shop", "secret default/card"}
     code, report = run(new, "cluster", "backup", "--verify", backup)
-    assert (code, named(report), named(report, "at_risk")) == (0, set(), needs_key)
+    omits_results = f"cluster {report['cluster_id']}"
+    assert (code, named(report), named(report, "at_risk")) == (0, set(), needs_key | {omits_results})
     code, report = restore(new, "m1", backup)
     assert (code, named(report), new.data_dir("m1").exists()) == (5, needs_key, False)
     for name in new.masters:
@@ -170,6 +171,25 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
     new.add_executor("e9", labels={"new": "yes"})
     for job, size in (("on-master", 700_000), ("on-executor", 1_300_000)):
         assert list(client.job(job).results()) == [size]
+
+
+def test_a_move_keeps_the_results_of_ended_jobs_or_is_refused(new_cluster: Callable[..., Cluster], tmp_path: Path):
+    old = new_cluster(masters=1, executors=1)
+    start_map(old.client(), "builtins:bytes", [100_000], id="ended").wait(timeout=60)
+    old.kill("m1", signal.SIGTERM)
+    for path in blob_files(old, "m1"):  # as if another master had the copy
+        path.unlink()
+    whole, partial = tmp_path / "whole", tmp_path / "partial"
+    assert run(old, "cluster", "backup", "--offline", old.data_dir("m1"), whole)[1]["result"] == "ok"
+    old.kill_host("e1")
+    _, report = run(old, "cluster", "backup", "--offline", old.data_dir("m1"), partial)
+    assert (report["result"], named(report)) == ("incomplete", {"job ended"})
+
+    new = Cluster(masters=1, executors=0)
+    for code, expected in ((1, run(new, "cluster", "backup", "--verify", partial)), (5, restore(new, "m1", partial))):
+        assert (expected[0], named(expected[1])) == (code, {"job ended"})
+    assert restore(new, "m1", partial, whole)[1]["result"] == "ok"
+    assert list(new_cluster(new).client().job("ended").results()) == [bytes(100_000)]
 
 
 def test_a_restore_is_refused_without_the_ca_that_the_masters_had(

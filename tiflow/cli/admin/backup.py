@@ -56,9 +56,9 @@ def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], ver
     A backup contains jobs, schedules, projects, executors, archived jobs and checkpoints, and the code and data of
     unfinished jobs and schedules. It contains no keys. For regular backups, see [backup] in the masters' settings.
 
-    To move a cluster without losing any change, stop all masters and back up a majority of them with --offline. Leave
-    the executors running, because code and data are read from them. If the master was configured with certificate
-    files, pass the same --ca-path, --cert-path and --key-path.
+    To move a cluster without losing any change, stop all masters and back up each of them with --offline, which also
+    saves the large results of ended jobs. Leave the executors running, because code and data are read from them. If
+    the master's settings contain ca-path, cert-path or key-path, pass the same --ca-path, --cert-path and --key-path.
 
     --verify restores FILE under $TMPDIR, and lists the jobs and schedules that could not continue. FILE may also be a
     URL, or a directory of regular backups. The exit code is 1 if a restore would lose something. Missing keys count
@@ -130,7 +130,7 @@ def save(parts: Iterable[bytes], file: Path) -> None:
             f"warning: {file} lacks {findings.lacks}; only other masters or older backups may contain them", err=True
         )
     elif not findings.is_complete:
-        echo(f"warning: {file} lacks code or data of jobs or schedules", err=True)
+        echo(f"warning: {file} lacks code or data of jobs or schedules; other backups may contain them", err=True)
     show_facts(found, findings)
 
 

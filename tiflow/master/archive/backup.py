@@ -122,20 +122,29 @@ def parts_of_member(data_dir: Path, executors: backup_blobs.Executors) -> Iterat
     # do not write to the master's archive: the last entries may never be committed
     machine.on_archived = changes.__setitem__
     made = backup.read_member(directory, machine)
+    state = machine.state
     yield backup.head(replace(made, state=b""))
     yield made.state
     yield from authority_parts(data_dir)
     with DirectoryLock(directory), closing(ArchiveFile(directory)) as file:
-        for name in machine.state.checkpoints.files:  # any missing file is on another master of the majority
+        for name in state.checkpoints.files:  # any missing file is on another master of the majority
             yield from value_parts(name, ValueFiles(directory).read(name) or b"")
-        for key, data in backup_blobs.from_stopped_master(data_dir, machine.state, made.cluster_id, executors):
+        ended = backup_check.ended_results(state, _pages_of_member(file, state, changes))
+        results = {key for _, keys in ended for key in keys}
+        for key, data in backup_blobs.from_stopped_master(data_dir, state, results, made.cluster_id, executors):
             yield blob_part(key, data)
-        page = Page(0, 0)
-        with suppress(SQLAlchemyError):
-            for page in _pages(file, min(file.extent().position, machine.state.archived)):
-                yield from page_parts(page)
+        for page in _pages_of_member(file, state, changes):
+            yield from page_parts(page)
+
+
+def _pages_of_member(file: ArchiveFile, state: State, changes: dict[int, ArchiveChange]) -> Iterator[Page]:
+    """Yield the readable pages of a stopped master's archive, and then the `changes` that are only in its log."""
+    page = Page(0, 0)
+    with suppress(SQLAlchemyError):
+        for page in _pages(file, min(file.extent().position, state.archived)):
+            yield page
     for number in takewhile(changes.__contains__, count(page.to + 1)):
-        yield from page_parts(Page(number - 1, number, ((number, record_of(changes[number])),)))
+        yield Page(number - 1, number, ((number, record_of(changes[number])),))
 
 
 def _pages(file: ArchiveFile, until: int) -> Iterator[Page]:
@@ -268,6 +277,7 @@ def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] 
     available = Available(blobs, checkpoints, key_ids)
     problems = [
         *backup_check.problems(state, available),
+        *backup_check.of_results(newest.backup, backup_check.ended_results(state, newest.pages()), blobs),
         *backup_check.of_authority(newest.backup.cluster_id, newest.authority, authority),
     ]
     return Findings(" and ".join(lacks), problems)
@@ -301,7 +311,7 @@ def restore(
         backups = [reader.backup for reader in readers[: len(paths)]]
         chosen = backup.newest(backups, allow_loss=True)
         same = (one for one in readers[: len(paths)] if one.backup.state == chosen.state)
-        newest = max(same, key=lambda one: one.position)
+        newest = max(same, key=lambda one: (one.position, not one.backup.online))
         findings = inspect(newest, readers, [keys or data_dir, data_dir])
         if not allow_loss:
             _check_no_loss(newest.path, backups, findings)

@@ -58,11 +58,12 @@ class Executors(Struct, frozen=True):
 
 
 def from_stopped_master(
-    data_dir: Path, state: State, cluster_id: str, executors: Executors
+    data_dir: Path, state: State, results: set[Key], cluster_id: str, executors: Executors
 ) -> Iterator[tuple[Key, bytes]]:
-    """Yield the parts of all intact blobs of a master, and of the needed blobs that only executors have. Raises
-    OSError."""
+    """Yield the parts of all intact blobs of a master, and of the needed blobs that only executors have. `results`
+    are the durable results of ended jobs, which are needed too. Raises OSError."""
     needed = {key for _, uses in needed_blobs(state) for key, use in uses.items() if use == Use.ACTIVE}
+    needed |= results
     lineage, own, found = [history.id for history in state.lineage(cluster_id)], data_dir / "blobs", set[Key]()
     for store in (own, *executors.stores):
         for key, path in BlobFiles(str(store), 0).intact_files(lineage):

@@ -1,4 +1,4 @@
-"""Finds the jobs and schedules of a backup that could not continue after a restore. No I/O."""
+"""Finds the jobs and schedules of a backup that could not continue after a restore, and lost results. No I/O."""
 
 from collections.abc import Collection, Container, Iterable, Iterator
 from itertools import chain
@@ -6,6 +6,8 @@ from itertools import chain
 from msgspec import Struct
 
 from tiflow.base import terminal
+from tiflow.meta.archive_file import Page
+from tiflow.raft.backup import Backup
 from tiflow.sched.query.blobs import Use, deployed, deployed_blobs, job_blobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import App, Job, Schedule, group_spec
@@ -60,6 +62,47 @@ def problems(state: State, available: Available) -> Iterator[Problem]:
             reason += ", and not among the given keys"
         remedy = f"{_KEYS_REMEDY}, or run `tiflow secret put {name}` after the restore"
         yield Problem("secret", "", name, reason, remedy, is_loss=key_ids is not None)
+
+
+def ended_results(state: State, archive: Iterable[Page]) -> list[tuple[str, list[Key]]]:
+    """Return the id of each ended job that has durable results in blobs, with these blobs."""
+    by_uid: dict[int, tuple[str, list[Key]]] = {}
+
+    def replace_job(uid: int, job_id: str, blobs: Iterable[tuple[Key, Use]]) -> None:
+        by_uid.pop(uid, None)
+        keys = [key for key, use in blobs if use == Use.RESULT]
+        if keys:
+            by_uid[uid] = job_id, keys
+
+    for page in archive:
+        for _, record in page.changes:
+            if record.deleted:
+                by_uid.pop(record.uid, None)
+            elif record.job is not None:
+                replace_job(record.uid, record.job.id, record.blobs)
+    for job in state.jobs.values():
+        replace_job(job.uid, job.id, job_blobs(state, job).items())
+    return list(by_uid.values())
+
+
+def of_results(made: Backup, results: Iterable[tuple[str, list[Key]]], blobs: Container[Key]) -> Iterator[Problem]:
+    """Yield the problems with the `ended_results` that are not among `blobs`.
+
+    An offline backup promises to lose nothing. An online backup omits these results by design, so its restore must
+    not need --allow-loss, which would also accept every other loss.
+    """
+    missing = [(job_id, keys[0].project) for job_id, keys in results if not all(key in blobs for key in keys)]
+    if not made.online:
+        remedy = (
+            "restore it together with the backups of all other masters, or back up again while the executors are "
+            "running (--executor-dir reads stopped ones); if the old cluster had already dropped it, use --allow-loss"
+        )
+        for job_id, project in missing:
+            yield Problem("job", project, job_id, "has ended, and its large result is not in the backup", remedy)
+    elif missing:
+        reason = f"online backups omit the large results of ended jobs ({len(missing):,}, such as {missing[0][0]})"
+        remedy = "only the copies on executors survive a restore; to keep all results, back up with --offline"
+        yield Problem("cluster", "", made.cluster_id, reason, remedy, is_loss=False)
 
 
 def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Iterator[Problem]:
