@@ -110,6 +110,11 @@ def _credentials(data_dir: Path, ca_path: str, cert_path: str, key_path: str) ->
     if cert_path:
         return Tls.given(ca_path, cert_path, key_path)
     if (own / "master.pem").exists():
+        if not (ca_path or (own / "ca.pem").exists()):
+            raise InvalidArgument(
+                f"--ca-path: is required, because the CA of this master is not in {data_dir}; pass the file that "
+                "ca-path names in the master's settings"
+            )
         return Tls(ca_path or str(own / "ca.pem"), str(own / "master.pem"), str(own / "master-key.pem"))
     with suppress(FailedPrecondition):  # a service account may have no home directory
         return LocalKey.load(MASTER, "backup")

@@ -17,8 +17,11 @@ def check_same_peers(config: MasterConfig) -> None:
     directory = quote(config.data_dir.rstrip("/"))
     peers = ",".join(config.raft.peers)
     keys = " ".join(name for name in (OWN_TLS, "secret-keys") if Path(config.data_dir, name).exists())
+    security = config.security
+    paths = {"--ca-path": security.ca_path, "--cert-path": security.cert_path, "--key-path": security.key_path}
+    options = "".join(f" {option} {quote(path)}" for option, path in paths.items() if path)
     save = (
-        f"tiflow cluster backup --offline {directory} single.backup && "
+        f"tiflow cluster backup --offline {directory} single.backup{options} && "
         f"(umask 077 && tar -C {directory} -cf keys.tar {keys or '-T /dev/null'}) && "
         f"mv {directory} {directory}.old"
     )
