@@ -159,9 +159,15 @@ def _local_file(source: str) -> Iterator[Path]:
             place = Destination(source)
             path = place.path
             if place.files.isdir(path):
-                if len({name.rpartition("-")[0] for _, name in place.backups()}) != 1:
-                    raise ValueError("expected the scheduled backups of one cluster; specify a file instead")
-                path = place.backups()[-1][1]
+                names = [name for _, name in place.backups()]
+                if not names:
+                    raise ValueError("contains no scheduled backups; specify a file instead")
+                path = names[-1]
+                if len({name.rpartition("-")[0] for name in names}) > 1:
+                    raise ValueError(
+                        "contains the backups of several clusters (a restored cluster has a new id); specify a file "
+                        f"instead, such as the newest one, {Path(path).name}"
+                    )
             file = Path(path) if place.is_local else Path(scratch, Path(path).name)
             if not place.is_local:
                 place.files.get_file(path, str(file))
