@@ -6,6 +6,7 @@ handling of a node, consensus/core.py the Raft algorithm.
 
 import asyncio
 import contextlib
+import math
 import random
 import time
 from collections import deque
@@ -40,6 +41,7 @@ log = structlog.get_logger()
 PROPOSALS_MAX: Final = 10_000
 PROPOSALS_BYTES_MAX: Final = 64 << 20
 SILENT_TIMEOUTS_MAX: Final = 2  # a follower forgets its leader after this many election timeouts without a message
+SILENT_S_MIN: Final = 5.0  # a leader waits as long for a follower, and at least this long, before it calls it silent
 TRANSFER_TIMEOUT_S: Final = 3.0
 HANDOVER_PAUSE_S: Final = 1.0  # how long new entries are refused, so that a follower with enough space can take over
 HANDOVER_RETRY_S: Final = 5.0  # retry interval of a leader whose disk is nearly full
@@ -309,16 +311,20 @@ class RaftNode(Driver):
 
     def _peer_status(self, peer: Peer) -> PeerStatus:
         match = self._core.match_index(peer)
-        contact = self._core.last_contact(peer)
+        connected = bool(self._core.isNodeConnected(peer))
+        contact = self._core.last_contact(peer)  # the time of the election, until the follower replies
+        silent_s = math.inf if contact is None else now_s() - contact
         last_contact_ms = None
         if contact is not None and match:
-            last_contact_ms = round((now_s() - contact) * 1000)
+            last_contact_ms = round(silent_s * 1000)
+        is_late = silent_s > max(SILENT_S_MIN, SILENT_TIMEOUTS_MAX * self.election_timeout_s)
         return PeerStatus(
             name=str(peer.id),
             match_index=match,
             lag=self._journal.last_index - match,
-            connected=bool(self._core.isNodeConnected(peer)),
+            connected=connected,
             last_contact_ms=last_contact_ms,
+            silent=is_late or not (match or connected),
         )
 
     # ---- hooks of the driver

@@ -2,9 +2,13 @@
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from tiflow.base.terminal import size
 from tiflow.base.values import OFFSET_MS_MAX, is_local_address, show_offset
 from tiflow.views.records import MasterInfo
+
+SILENT_REMEDY = "check whether its disk hangs, then its log and the Raft port ([raft] port)"
 
 
 def majority_of(masters: Sequence[MasterInfo]) -> int:
@@ -22,16 +26,27 @@ def leader_of(masters: Sequence[MasterInfo]) -> MasterInfo | None:
     return next((master for master in masters if master.role == "leader" and master.term == newest), None)
 
 
+def mark_silent(masters: Sequence[MasterInfo]) -> list[MasterInfo]:
+    """Set `silent` on the members that run but do not answer the leader. Such a master cannot tell by itself."""
+    leader = leader_of(masters)
+    if leader is None:
+        return list(masters)
+    names = {peer.name for peer in leader.peers if peer.silent}
+    return [replace(one, silent=can_vote(one) and bool(names & {one.name, one.address})) for one in masters]
+
+
 def role_of(master: MasterInfo, masters: Sequence[MasterInfo]) -> str:
     if master.role == "leader" and master is not leader_of(masters):
         return "ex-leader"
     if master.learner:
         return "learner"
+    if master.silent:
+        return "silent"
     return master.role
 
 
 def can_vote(master: MasterInfo) -> bool:
-    return master.reachable and not master.learner and master.role != "forming"
+    return master.reachable and not master.learner and not master.silent and master.role != "forming"
 
 
 def diagnose(masters: Sequence[MasterInfo]) -> str:
@@ -101,6 +116,7 @@ def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[str]:
     if len(voters) < len(masters):
         lacking = [f"master {one.name} is down" for one in masters if not one.reachable]
         lacking += [f"master {one.name} is catching up and cannot vote" for one in masters if one.learner]
+        lacking += [f"master {one.name} does not answer the leader" for one in masters if one.silent]
         forming = [one.name for one in masters if one.role == "forming"]
         lacking += [f"master {name} waits for masters that have other peers, which its log names" for name in forming]
         majority = majority_of(masters)
@@ -111,6 +127,8 @@ def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[str]:
             advice = ", so begin a `tiflow cluster hold` before you restart them with the new peers"
         yield f"{', '.join(lacking)}; a majority needs {needed}{advice}"
     for one in masters:
+        if one.silent:
+            yield f"master {one.name} runs, but does not store the log; {SILENT_REMEDY}"
         if one.disk != "ok" and one is not leader:
             yield f"the disk of master {one.name} is {disk_shortage(one)}; free space"
     offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}

@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,9 +16,12 @@ from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.daemon.histogram import Histogram
 from tiflow.master.api.hosts import HostService
+from tiflow.master.api.masters import MasterService
 from tiflow.views.diagnosis import HostInfo
+from tiflow.views.health import master_warnings, role_of
 from tiflow.views.overview import Overview, Throughput
 from tiflow.views.records import ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
+from tiflow.web.engine import master_view
 
 NOW_MS, GIB = 1_800_000_000_000, 1 << 30
 OVERVIEW = Overview(
@@ -75,6 +79,26 @@ def test_each_problem_is_one_finding_with_a_remedy(changes: dict[str, object], e
 
     assert ", ".join(f"{one.status} {one.check} {' '.join(one.names) or one.kind}" for one in trouble) == expected
     assert all(one.remedy for one in trouble)
+
+
+async def test_a_follower_that_runs_but_does_not_answer_the_leader_is_not_healthy():
+    leader = replace(M1, peers=(PeerInfo("b:1", 5, 1, True, 72_000, silent=True), PeerInfo("d:1", 6, 0, True, 9)))
+    context = Mock()
+    context.other_masters.statuses = AsyncMock(return_value=[leader, M2])
+    service = MasterService(context, Mock(), Mock(), Mock())
+    service._own_status = lambda: replace(M2, name="m3", address="d:1")
+
+    masters = tuple(await service.ask_masters())
+
+    assert [role_of(one, masters) for one in masters] == ["leader", "silent", "follower"]
+    assert [master_view(one).silent for one in masters] == [False, True, False]
+    assert "master m2 does not answer the leader; a majority needs m1 and m3" in next(master_warnings(masters))
+    findings = judge(replace(HEALTHY, masters=masters, master_hosts=(HostInfo("m2", fsync_ms=5),)))
+    assert {(one.status, one.check) for one in findings if one.status != "ok" and "m2" in one.names} == {
+        ("fail", "peers"),
+        ("unknown", "fsync"),
+    }
+    assert "2 of 3 masters are up" in str(findings)
 
 
 def test_a_thousand_executors_fit_on_a_screen(capsys):

@@ -14,7 +14,7 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.raft.api import Member
-from tiflow.raft.consensus.library import Fatal
+from tiflow.raft.consensus.library import Fatal, now_s
 from tiflow.raft.network.transport import PeerTransport
 from tiflow.raft.storage.identity import Identity, save_identity
 from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, JournalDamaged
@@ -69,6 +69,19 @@ async def test_the_leader_knows_its_followers(cluster):
 
     assert [peer.connected for peer in status.peers] == [True, True]
     assert status.applied_index == status.commit_index == status.durable_index == status.last_index
+
+
+async def test_a_connected_follower_is_silent_after_a_long_time_without_a_reply(cluster, monkeypatch):
+    leader = await cluster.leader()
+    await propose(leader, "a")
+    await until(lambda: all(peer.lag == 0 for peer in leader.status().peers), "the followers have all entries")
+    hung = leader.status().peers[0].name
+
+    with monkeypatch.context() as patch:
+        patch.setattr(leader._core, "last_contact", lambda peer: now_s() - (1e6 if peer.id == hung else 0))
+        peers = leader.status().peers
+
+    assert [(peer.connected, peer.silent) for peer in peers] == [(True, True), (True, False)]
 
 
 async def test_the_largest_entry_passes_and_a_larger_one_is_refused(cluster):

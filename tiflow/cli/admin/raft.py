@@ -26,6 +26,7 @@ def status() -> int:
 
     \b
     ROLE     a learner has lost its data and votes again when it has caught up;
+             a silent master runs, but has not answered the leader for 5 s;
              an ex-leader has lost its majority and is about to step down
     LEADER   the leader that a master follows, or none if that leader is gone
     LAG      how many entries a follower is behind the leader

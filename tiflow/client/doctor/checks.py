@@ -10,7 +10,7 @@ from tiflow.client.doctor.results import CLIENT, EXECUTOR, MASTER, Result, group
 from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.views.diagnosis import FAIL, OK, UNKNOWN, WARN, Finding
 from tiflow.views.executors import by_name
-from tiflow.views.health import diagnose
+from tiflow.views.health import SILENT_REMEDY, diagnose
 from tiflow.views.upgrade import obstacles, pending_upgrade
 
 BEHIND_MAX = 10_000  #: entries, as in the alerts
@@ -87,7 +87,7 @@ def quorum(facts: Facts) -> Iterator[Result]:
     elif facts.leader_error:
         yield Result("quorum", FAIL, facts.leader_error, "retry; then see `tiflow raft status` and its log")
     else:
-        up = [master for master in facts.masters if master.reachable]
+        up = [master for master in facts.masters if master.reachable and not master.silent]
         leader = max(up, key=lambda master: (master.role == "leader", master.term))
         yield Result("quorum", OK, f"{len(up)} of {len(facts.masters)} masters are up; the leader is {leader.name}")
 
@@ -117,6 +117,8 @@ def peers(facts: Facts) -> Iterator[Result]:
             remedy = (
                 "if it has just started, check again; otherwise open the Raft port ([raft] port), and see its log"
             )
+        elif master.silent:
+            status, text, remedy = FAIL, "runs, but does not answer the leader", SILENT_REMEDY
         elif master.learner or (peer and peer.lag > BEHIND_MAX):
             status, text = WARN, "is far behind the leader"
             if master.learner:

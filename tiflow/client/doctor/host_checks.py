@@ -7,6 +7,7 @@ from tiflow.base.values import OFFSET_MS_MAX, show_offset
 from tiflow.client.doctor.facts import Facts
 from tiflow.client.doctor.results import CLIENT, EXECUTOR, MACHINE, MASTER, Result
 from tiflow.views.diagnosis import FAIL, OK, UNKNOWN, WARN, HostInfo
+from tiflow.views.health import SILENT_REMEDY
 
 CLOCK_FAIL_MS = 60_000  #: new certificates are refused, and schedules are off by a whole minute
 DISK_WARN_BYTES = 1 << 30
@@ -101,9 +102,12 @@ def disk(facts: Facts) -> Iterator[Result]:
 
 def fsync(facts: Facts) -> Iterator[Result]:
     remedy = "look for other writers with `iostat -x 1`; give the data directory of a master its own SSD"
+    silent = {master.name for master in facts.masters if master.silent}
     for kind, host in _hosts(facts):
         ms = host.fsync_ms
-        if ms is not None:
+        if kind == MASTER and host.name in silent:  # only the writes that have ended are measured
+            yield Result("fsync", UNKNOWN, "a write may be hanging", SILENT_REMEDY, kind, host.name)
+        elif ms is not None:
             status = _status(fails=ms > FSYNC_FAIL_MS, warns=ms > FSYNC_WARN_MS)
             text = f"99 % within {ms:g} ms since the start" if ms < float("inf") else "1 % take more than 5 s"
             if facts.machine and kind == MACHINE:

@@ -18,6 +18,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.security.principal import Caller
 from tiflow.store.holder import Holder
+from tiflow.views.health import mark_silent
 from tiflow.views.records import (
     MasterInfo,
     PeerInfo,
@@ -46,7 +47,7 @@ class MasterService:
         """Return the status of all masters, ordered by name."""
         masters = await self._context.other_masters.statuses()
         masters.append(self._own_status())  # last, so that it is the newest
-        return sorted(masters, key=lambda master: master.name)
+        return sorted(mark_silent(masters), key=lambda master: master.name)
 
     def _own_status(self) -> MasterInfo:
         difference = self._context.comparison.difference
@@ -105,7 +106,7 @@ def _master_info(node: NodeStatus, **more: object) -> MasterInfo:
     fields |= {
         "leader": node.leader or "",
         "peers": tuple(
-            PeerInfo(peer.name, peer.match_index, peer.lag, peer.connected, peer.last_contact_ms)
+            PeerInfo(peer.name, peer.match_index, peer.lag, peer.connected, peer.last_contact_ms, peer.silent)
             for peer in node.peers
         ),
         "disk": node.disk.state,

@@ -85,6 +85,9 @@ function* masterTroubles(masters) {
     if (master.error) {
       const text = `${describeSilence(master, masters)}Work continues. Restart this master before another one fails.`;
       yield degraded(`Master ${master.name} is not responding`, text);
+    } else if (master.silent) {
+      const text = `${describeSilence(master, masters)}Work continues. Check its disk, its log and the Raft port.`;
+      yield degraded(`Master ${master.name} does not answer the leader`, text);
     } else if (master.disk !== "ok") {
       const advice = `At least ${bytes(master.disk_reserve_bytes)} must be free.`;
       const text = `${bytes(master.disk_free_bytes)} are free. ${advice}`;

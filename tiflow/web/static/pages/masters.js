@@ -28,8 +28,9 @@ const snapshot = () =>
     },
   });
 
-function troubleOf({ error, differs, learner }) {
+function troubleOf({ error, differs, learner, silent }) {
   if (error) return error.match(/connection refused|deadline exceeded|no route to host/i)?.[0] ?? error;
+  if (silent) return "it runs, but does not answer the leader; check its disk, its log and the Raft port";
   if (differs) return differs;
   return learner ? "it lost its data and will vote again once it has caught up" : "";
 }
@@ -59,11 +60,13 @@ function factsOf(one, leader) {
 
 function Master({ one, leader }) {
   const trouble = troubleOf(one);
+  const role = one.silent ? "silent" : one.role;
+  const state = one.error || (one.leader && !one.silent) ? role : "degraded";
   const canLead = leader && one !== leader && !trouble;
   return html`<li class="card padded" aria-current=${one === leader}>
     <div class="title">
       <span class="name"><h2>${one.name}</h2><${Copy} text=${one.name} /></span>
-      <${State} of=${one.error || one.leader ? one.role : "degraded"}>${capital(one.role)}<//>
+      <${State} of=${state}>${capital(role)}<//>
     </div>
     <${Facts} rows=${factsOf(one, leader)} />
     ${trouble && html`<p class="error">${capital(trouble)}</p>`}

@@ -152,7 +152,7 @@ function Capacity({ slots, executors, raft: { masters } }) {
   const leader = masters.find((one) => one.is_leader);
   const others = Object.entries(executors).filter(([state, count]) => count && state !== "alive");
   const lag = Math.max(0, ...(leader?.peers ?? []).filter((peer) => peer.connected).map((peer) => peer.lag));
-  const reachable = masters.filter((one) => !one.error);
+  const up = masters.filter((one) => !one.error && !one.silent);
   return html`<dl class="card stats capacity">
     <${Stat} label="Slots in use" value="${number(slots.used)} of ${number(total)}">
       <${Bar} parts=${{ run: slots.used, off: slots.drained }} total=${total} />
@@ -160,7 +160,7 @@ function Capacity({ slots, executors, raft: { masters } }) {
     <${Stat} label="Executors" value=${html`<a href="#/executors">${number(executors.alive)} alive</a>`}>
       ${others.map(([state, count]) => `${number(count)} ${state}`).join(" · ") || "none draining or gone"}
     <//>
-    <${Stat} label="Masters" value=${html`<a href="#/masters">${reachable.length} of ${masters.length}</a>`}>
+    <${Stat} label="Masters" value=${html`<a href="#/masters">${up.length} of ${masters.length}</a>`}>
       ${leader ? `leader ${leader.name} · term ${leader.term} · lag ${number(lag)}` : "no leader"}
     <//>
   </dl>`;
