@@ -1191,6 +1191,15 @@ class FindBlobs(Request[Sources], frozen=True):
     holder: Text = ""  #: the holder that sends the request; "": a client
 
 
+class IsHolderDown(Request[bool], frozen=True):
+    """Ask whether to give up a call to a holder that makes no progress."""
+
+    right = Right(SUBMITTER, also=(EXECUTOR,), project="project")
+    reads = True
+    project: Name
+    holder: Text
+
+
 GPU_HOLDERS_MAX = 1_000
 
 

@@ -15,9 +15,11 @@ from tiflow.rpc.executor_calls import call_executor, decode_reply, holder_call, 
 from tiflow.rpc.routes import Router
 from tiflow.rpc.status import CallError
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.data.blobs import Route
+from tiflow.spec.data.blobs import STALLED_S, Route
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from tiflow.rpc import tiflow_pb2 as pb
 else:  # most commands do not need this import
     pb = Deferred("tiflow.rpc.tiflow_pb2")
@@ -143,8 +145,9 @@ class ExecutorChannels:
             path, metadata = holder_call(route, type(request))
             proof = self._masters.metadata(route.address) if route.is_master else metadata
             call = self._router.channel(route).unary_unary(path)
+            future = call.future(api.encode(request), timeout=PART_S_MAX, metadata=proof)
             try:
-                reply = call(api.encode(request), timeout=PART_S_MAX, metadata=proof)
+                reply = self._wait_for_holder(future, holder, request.project)
             except CallError as failure:
                 error = _route_error(route, failure)
             else:
@@ -154,6 +157,19 @@ class ExecutorChannels:
                 break  # the holder itself has answered
             self._router.failed(route)
         raise error
+
+    def _wait_for_holder(self, future: Future[bytes], holder: Route, project: str) -> bytes:
+        """Return the reply to a call. Raises CallError, or Unavailable once the holder counts as down."""
+        is_down = False
+        try:
+            while not is_down:
+                with suppress(TimeoutError):
+                    return future.result(STALLED_S)
+                with suppress(TiflowError):  # the call does not need a leader
+                    is_down = self._masters.call(api.IsHolderDown(project, holder.holder), timeout_s=STALLED_S)
+        finally:
+            future.cancel()
+        raise Unavailable(f"{holder.address} does not answer, and the leader reports that it is down")
 
     def _read(
         self,

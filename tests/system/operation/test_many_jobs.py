@@ -225,6 +225,7 @@ def use_blobs(ask: Ask) -> None:
     ask(api.WriteBlobs(holder, "default", (Part(blob, 0, data),)))
     eventually(lambda: ask(keep).is_safe)
     ask(api.FindBlobs("default", (blob,)))
+    ask(api.IsHolderDown("default", "nobody"))
     ask(api.ReadBlobs(holder, "default", (blob,)))
     ask(api.RenewLeases(end=(keep.lease,)))
 

@@ -49,6 +49,7 @@ def test_only_submitters_of_its_project_reach_a_blob(callers: Callers):
         read,
         api.KeepBlobs("lease", "red", (blob,)),
         api.FindBlobs("red", (blob,)),
+        api.IsHolderDown("red", route.holder),
         api.WriteBlobs(route.holder, "red", ()),
     )
     bodies = {type(one).__name__: api.encode(one) for one in requests}

@@ -4,14 +4,16 @@ import asyncio
 import os
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NoReturn
 
 import grpc
 from msgspec import Raw
 from msgspec.structs import replace
 
 from tiflow.base import terminal
+from tiflow.daemon.tasks import first
 from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
@@ -19,7 +21,7 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.prepare.step import doing
 from tiflow.exec.worker.pages import Pages
 from tiflow.rpc import api
-from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key, ResultFile
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, STALLED_S, Key, ResultFile, Route
 from tiflow.spec.data.items import check_values
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command
@@ -162,13 +164,25 @@ class Blobs:
             for source, wanted in by_source.items():
                 missing = await self.holder.expect(project, [key.blob for key in wanted])
                 if missing:
+                    route = sources.routes[source]
                     try:
-                        await self.holder.fetch(missing, sources.routes[source])
+                        await first(self.holder.fetch(missing, route), self._fail_when_down(route, missing))
                     except TiflowError as error:
                         failure = error
         if failure is not None:
             raise failure
         return sources.is_busy
+
+    async def _fail_when_down(self, source: Route, keys: list[Key]) -> NoReturn:
+        """Raise Unavailable once a fetch makes no progress and the leader says that its source is down."""
+        is_down = False
+        while not is_down:
+            received_bytes = sum(map(self.store.offset, keys))
+            await asyncio.sleep(STALLED_S)
+            if received_bytes == sum(map(self.store.offset, keys)):
+                with suppress(TiflowError):  # the fetch does not need a leader
+                    is_down = await self._masters.call(api.IsHolderDown(keys[0].project, source.holder))
+        raise Unavailable(f"{source.address} does not answer, and the leader reports that it is down")
 
 
 def _items_of_commands(assignment: Assignment) -> tuple[Raw, ...]:

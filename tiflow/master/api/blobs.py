@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from tiflow.daemon.tasks import first
 from tiflow.errors import (
     FailedPrecondition,
     NoSpace,
@@ -198,6 +199,9 @@ class BlobService:
         ticket = partial(self._tickets.for_blobs, project=request.project, caller=caller)
         return Sources(tuple(replicator.route(holder, ticket) for holder in routes), tuple(found), is_busy)
 
+    async def is_holder_down(self, request: api.IsHolderDown, caller: Caller) -> bool:
+        return self._replicator.is_down(request.holder)
+
     def _admit(self, key: Key, reader: str, holders: Sequence[str]) -> bool:
         since_s = monotonic() - READER_S
         self._readers = {key: one for key, one in self._readers.items() if max(one.values(), default=0) > since_s}
@@ -239,13 +243,15 @@ class BlobService:
 
     async def read_part(self, key: Key, offset: int = 0) -> bytes:
         """Return a part of a blob from any holder. Raises NotFound if no running holder has it, or Unavailable."""
-        entry, live = self._replicator.catalog.entries.get(key), self._replicator.places().live
+        replicator = self._replicator
+        entry, live = replicator.catalog.entries.get(key), replicator.places().live
         failure: TiflowError = NotFound("no executor or master has the data")
         if entry is None:
             raise failure
         for holder in filter(live.__contains__, list(entry.holders)):
             try:
-                for part in await self._relay(api.ReadBlobs(holder, key.project, (key.blob,), offset)):
+                request = api.ReadBlobs(holder, key.project, (key.blob,), offset)
+                for part in await first(self._relay(request), replicator.fail_when_down(holder)):
                     return part.data
             except (NotFound, Unavailable) as error:
                 failure = error

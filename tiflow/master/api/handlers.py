@@ -174,6 +174,7 @@ class Services:
             api.ReadResult: self.blobs.read_result,
             api.RenewLeases: self.blobs.renew_leases,
             api.FindBlobs: self.blobs.find_blobs,
+            api.IsHolderDown: self.blobs.is_holder_down,
             api.RefusePlacement: self.blobs.refuse_placement,
             api.JoinGang: self.executors.join_gang,
             api.ReportBlobs: self.blobs.report_blobs,

@@ -16,7 +16,7 @@ from tiflow.base import terminal
 from tiflow.base.values import address_host, is_loopback
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.daemon.pacing import in_slices
-from tiflow.daemon.tasks import Scope
+from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs.catalog import Catalog, Entry
@@ -40,6 +40,7 @@ SWEEP_SHARE = 0.05  #: the share of the leader's time that sweeps may use
 LINGER_S = 1.0  #: how long a blob is kept after its last use, because a submission may still be on its way to the log
 REPORTS_PER_S = 100  #: total report rate of all holders while nothing changes
 SILENT_S = 5.0  #: the copies of a holder do not count when its report is this late
+WATCH_S = 0.5  #: how often a call in flight checks whether its holders are down
 FORGET_S = 60.0
 INVENTORY_MAX = 1_000_000  #: blobs of one holder
 START_S = 2.0  #: how long executors take to find a new leader
@@ -117,10 +118,11 @@ class BlobReplicator:
     def places(self) -> Places:
         state, inventories, sessions = self._replica.state, self.catalog.inventories, self._sessions
         since_s = monotonic() - self._interval_s - SILENT_S
+        masters = [address for address in self.masters if not self.is_down(address)]
         live = {
             id
             for id, inventory in inventories.items()
-            if inventory.seen_s > since_s and (id in sessions or id in self.masters)
+            if inventory.seen_s > since_s and (id in sessions or id in masters)
         }
         places = {}
         for uid, session in sessions.items():
@@ -129,9 +131,7 @@ class BlobReplicator:
                 session.draining or session.name in state.drains or (inventory and inventory.is_leaving)
             ):
                 places[uid] = Place(uid, session.machine, False, inventory.size_bytes if inventory else 0)
-        for address in self.masters:
-            if address not in live and self._is_down(address):
-                continue
+        for address in masters:
             inventory, host = inventories.get(address), address_host(address)
             if inventory:
                 places[address] = Place(address, inventory.machine, True, inventory.size_bytes)
@@ -141,12 +141,24 @@ class BlobReplicator:
                 places[address] = Place(address, host, True, 0)  # a guess, until the master reports its machine
         return Places(places, live)
 
-    def _is_down(self, address: str) -> bool:
-        """Whether a follower is unresponsive. Like the log, blob replication does not wait for such a follower."""
-        names = [member.name for member in self._replica.other_members if member.address == address]
+    def is_down(self, holder: str) -> bool:
+        """Whether a holder is a gone executor or a silent follower. Like the log, blobs do not wait for it.
+
+        Its process may still run and report, and may accept calls that it never answers because its disk hangs.
+        """
+        if holder not in self.masters:
+            executor = self._replica.state.executors.get(holder)
+            return executor is None or not executor.alive
+        names = [member.name for member in self._replica.other_members if member.address == holder]
         peers = self._replica.raft.status().peers if names else ()
-        silences_ms = (peer.last_contact_ms for peer in peers if peer.name in names)
-        return any(one is None or one > SILENT_S * 1_000 for one in silences_ms)
+        return any(peer.silent for peer in peers if peer.name in names)
+
+    async def fail_when_down(self, holder: str) -> NoReturn:
+        """Raise Unavailable once a holder is down. Run this beside a call that may be slow for good reasons."""
+        while True:
+            await asyncio.sleep(WATCH_S)
+            if self.is_down(holder):
+                raise Unavailable(f"the call was abandoned because {self.name(holder)} is down")
 
     def route(self, holder: str, ticket: Callable[[str], bytes] = lambda uid: b"") -> Route:
         if holder in self.masters:
@@ -278,10 +290,15 @@ class BlobReplicator:
 
     async def _copy(self, route: Route, request: api.CopyBlobs) -> None:
         size_bytes = sum(blob.size_bytes for blob in request.blobs)
+        holders = [request.holder]
+        if request.source is not None:
+            holders.append(request.source.holder)
         try:
-            await self._channels.ask_holder(route, request, 60 + size_bytes / PART_BYTES)
+            call = self._channels.ask_holder(route, request, 60 + size_bytes / PART_BYTES)
+            await first(call, *map(self.fail_when_down, holders))
         except TiflowError as error:
-            if request.result is None:
+            # the failure of a source must not keep the target from copying from another source
+            if request.source is not None and not self.is_down(request.source.holder):
                 self.note_failure(request.holder, size_bytes, error)
         finally:
             self._copying.difference_update(Key(request.project, blob) for blob in request.blobs)

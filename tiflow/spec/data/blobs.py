@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 from tiflow.spec.model import BLOB_BYTES_MAX, Blob
 from tiflow.spec.rules import ID_CHARS
 
+STALLED_S = 2.0  #: after this time without progress, a caller asks the leader whether the holder is down
 PART_BYTES = 512 << 10  #: data per request or reply; this bounds the memory of every process that relays it
 BLOBS_PER_REQUEST = 1_000
 
