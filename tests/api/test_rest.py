@@ -187,6 +187,7 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
 @pytest.mark.parametrize(
     ("method", "path", "body", "status", "text"),
     [
+        pytest.param("GET", f"jobs?q={'x' * 30_000}", None, 400, "8192 bytes of URL and headers", id="long URL"),
         ("POST", "jobs", {"argv": ["true"], "retires": 2}, 400, "did you mean retries?"),
         ("POST", "jobs", {"argv": ["true"], "priority": 10**30}, 400, "priority"),
         ("POST", "jobs", {"argv": ["true"], "items-file": "-"}, 400, "must be an absolute path"),

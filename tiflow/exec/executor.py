@@ -189,8 +189,7 @@ class Executor:
         context.tasks.spawn(self._runner.preparer.task_files.run())
         if context.gpus.devices:
             context.tasks.spawn(self._runner.shortages.run())
-        if self._startup.tls is not None:
-            context.tasks.spawn(context.boxes.keep_published())
+        context.tasks.spawn(context.boxes.keep_published())
         if enrollment is not None:
             context.tasks.spawn(enrollment.renew(context, lambda: self._session.is_open))
 

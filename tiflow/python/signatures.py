@@ -7,7 +7,7 @@ import sys
 import types
 import typing
 from collections import abc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import Enum
 from functools import lru_cache, partial
 from pathlib import PurePath
@@ -203,23 +203,24 @@ def _pydantic_model(kind: Any, value: Any) -> Any:
         raise TypeError("JSON arguments need pydantic 2.12 or newer, which can report unknown fields")
     text = json_text(value)
     model = kind.model_validate_json(text)
-    try:
-        kind.model_validate_json(text, extra="forbid")  # this overrides the setting of every nested model, too
-    except ValueError as error:
-        problems = error.errors()  # type: ignore[attr-defined]
-        if not all(_sets_extra(model, problem["loc"][:-1]) for problem in problems):
-            raise
+    # `extra` overrides the setting of every nested model, too
+    if _lacks_fields(model, kind.model_validate_json(text, extra="allow")):
+        kind.model_validate_json(text, extra="forbid")  # raises the error that names them
     return model
 
 
-def _sets_extra(model: Any, location: Sequence[str | int]) -> bool:
-    """Whether the value at a location of a pydantic error is a model that decides about unknown fields itself."""
-    for step in location:
-        if isinstance(model, dict | list | tuple):
-            try:
-                model = model[step]  # type: ignore[index]
-            except (LookupError, TypeError):
-                return False
-        elif step != type(model).__name__:  # the name selects a member of a union
-            model = getattr(model, str(step), None)
-    return getattr(model, "model_config", {}).get("extra") in ("allow", "ignore")
+def _lacks_fields(value: Any, complete: Any) -> bool:
+    """Whether a part of a value has dropped unknown fields that `complete` has kept, without asking for that."""
+    if type(value) is not type(complete):  # different members of a union
+        return False
+    if hasattr(type(value), "model_validate_json"):
+        if complete.model_extra and value.model_config.get("extra") is None:
+            return True
+        value, complete = vars(value), vars(complete)
+    elif dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
+        value, complete = vars(value), vars(complete)
+    if isinstance(value, dict):
+        return len(value) < len(complete) or any(map(_lacks_fields, value.values(), map(complete.get, value)))
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(_lacks_fields, value, complete))
+    return False

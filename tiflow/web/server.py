@@ -21,8 +21,9 @@ from uvicorn.server import ServerState
 from tiflow.base.values import parse_address
 from tiflow.daemon import tasks
 from tiflow.daemon.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.tls import Tls
+from tiflow.web.errors import error_response
 
 REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
 ABORT_AFTER: Final = "abort_after"  #: connection state key for the function that moves the deadline
@@ -156,13 +157,27 @@ class _Tls:
         return context
 
 
+class _Http(H11Protocol):
+    def send_400_response(self, msg: str) -> None:
+        """Answer a request that cannot be parsed with the same kind of body as any other error."""
+        problem = f"the request must be valid HTTP/1.1, with at most {HEADERS_BYTES_MAX} bytes of URL and headers"
+        body = bytes(error_response(InvalidArgument(problem)).body)
+        head = (
+            "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-security-policy: sandbox\r\n"
+            f"content-type: application/json\r\ncontent-length: {len(body)}\r\n\r\n"
+        )
+        if self.cycle is None or self.cycle.response_complete or not self.cycle.response_started:
+            self.transport.write(head.encode() + body)
+        self.transport.close()
+
+
 class _Connection(asyncio.Protocol):
     """An adapter between a socket and uvicorn. It always has a deadline, and buffers its input until `parse` runs."""
 
     def __init__(self, config: uvicorn.Config, server_state: ServerState, accepted: socket.socket) -> None:
         self._socket = accepted
         self._state: dict[str, Any] = {_CONNECTION: self, ABORT_AFTER: self._abort_after}  #: copied to each request
-        self._http: asyncio.Protocol = H11Protocol(config, server_state, self._state)
+        self._http: asyncio.Protocol = _Http(config, server_state, self._state)
         self._transport: asyncio.Transport | None = None  #: None: during the handshake, and after the end
         self._unparsed = bytearray()
         self._changed = asyncio.Event()

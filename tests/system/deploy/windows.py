@@ -27,13 +27,7 @@ def test_a_program_sends_code_files_and_paths(run: Run):
 def test_commands_work_or_refuse(cluster: Cluster, run: Run):
     commands = (
         *OF_CLIENTS,
-        *(
-            "job run --id one job.toml",
-            "job logs one",
-            "job results one",
-            "job get one",
-            "token create ada --role viewer",
-        ),
+        *("job logs one", "job results one", "job get one", "token create ada --role viewer"),
         f"config set-context own --master-addrs {cluster.master_addrs} --use",
     )
 

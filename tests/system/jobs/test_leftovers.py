@@ -83,6 +83,17 @@ def test_a_retry_does_not_overlap_with_the_leftovers_of_a_failed_attempt(kind: s
     assert (call.result(timeout=120), step.result(timeout=120)) == (True, True)
 
 
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("kind", ["process", "pool"])
+def test_the_leftovers_of_a_last_attempt_are_gone_when_its_failure_is_known(kind: str, tmp_path: Path):
+    path = str(tmp_path / "lock")
+
+    with pytest.raises(OSError, match="the first attempt fails"):
+        tiflow.task(leave).submit(kind, path).result(timeout=120)
+
+    assert is_free(path)
+
+
 @tiflow.task(**RETRY)
 def fail_beside_an_idle_pool(path: str) -> int:
     if tiflow.current().attempt > 1:
@@ -90,7 +101,7 @@ def fail_beside_an_idle_pool(path: str) -> int:
     POOL.submit(int).result()
     subprocess.run(["sh", "-c", "true"], check=True)
     Path(path).write_text(str(os.getpid()))
-    eventually(lambda: not has_busy_threads((threading.main_thread(),), set()))
+    eventually(lambda: not has_busy_threads((threading.main_thread(),), set(), daemons=True))
     raise OSError("the first attempt fails")
 
 
@@ -116,7 +127,9 @@ async def leave_shared(kind: str, path: str) -> bool:
             fcntl.flock(file, fcntl.LOCK_EX)
             await asyncio.Event().wait()
 
-    if kind == "fork":
+    if kind == "pool":
+        asyncio.get_running_loop().run_in_executor(POOL, hold, path, threading.Event())
+    elif kind == "fork":
         multiprocessing.get_context("fork").Process(target=hold, args=(path, threading.Event())).start()
     elif kind == "task":
         left = asyncio.create_task(sibling())  # noqa: F841, RUF006
@@ -131,7 +144,7 @@ async def leave_shared(kind: str, path: str) -> bool:
 
 
 @pytest.mark.usefixtures("client")
-@pytest.mark.parametrize("kind", ["task", "process", "fork"])
+@pytest.mark.parametrize("kind", ["task", "process", "fork", "pool"])
 def test_a_call_in_a_shared_process_is_retried_after_its_leftovers_have_ended(kind: str, tmp_path: Path):
     path = str(tmp_path / "lock")
     bystander = leave_shared.submit("bystander", path)
@@ -147,19 +160,26 @@ def test_a_call_in_a_shared_process_is_retried_after_its_leftovers_have_ended(ki
     assert (call.result(timeout=120), bystander.result(timeout=120)) == (True, True)
 
 
+@tiflow.task
+def outlast_grace() -> None:
+    threading.Event().wait(2)
+
+
 @pytest.mark.usefixtures("client")
-def test_a_call_in_a_shared_process_is_canceled_only_when_its_subprocesses_are_gone(tmp_path: Path):
+def test_a_call_in_a_shared_process_is_canceled_when_its_subprocesses_are_gone_and_repeats_no_other(tmp_path: Path):
     paths = [str(tmp_path / name) for name in "ab"]
     canceled = leave_shared.options(grace=1).start("stopped", paths[0])
     bystander = leave_shared.options(grace=1).start("bystander", paths[1])
     eventually(lambda: not is_free(paths[0]) and os.path.exists(f"{paths[1]}.up"), within_s=60)
 
     canceled.cancel()
+    outlast_grace.submit().result(timeout=120)
 
+    assert (canceled.info().state, is_free(paths[0])) == ("canceling", False)
+    Path(f"{paths[1]}.done").touch()
     eventually(lambda: canceled.info().state == "canceled")
     assert is_free(paths[0])
-    Path(f"{paths[1]}.done").touch()
-    assert bystander.result(timeout=120)
+    assert (bystander.result(timeout=120), bystander.tasks()[0].attempt) == (True, 1)
 
 
 SHARED: dict[str, asyncio.Task[str]] = {}

@@ -22,7 +22,7 @@ each_table = pytest.mark.parametrize("table", PLAIN_TABLES)
 def a_row(table: str, number: int) -> Any:
     """Return a row whose required fields are made from the number."""
     record = PLAIN_TABLES[table].record
-    samples = {int: number, str: f"name-{number}", JobSpec: JobSpec("", ())}
+    samples = {int: number, bool: True, str: f"name-{number}", JobSpec: JobSpec("", ())}
     samples |= {LimitSpec: LimitSpec("a"), Bucket: ("p:a", str(number)), tuple[int, str]: (number, "g")}
     samples[tuple[str, str, str]] = ("job", str(number), "failed")
     required = [one for one in structs.fields(record) if one.default is NODEFAULT is one.default_factory]

@@ -145,3 +145,18 @@ def test_a_model_that_allows_unknown_fields_hides_no_typo_beside_it_and_stays_us
     (value,), _ = from_json(taking(Open), b"[[{}], {}]")
     value.note = "added"
     assert value.model_extra == {"note": "added"}
+
+
+class Webhook(pydantic.BaseModel):
+    aliased: Open = pydantic.Field(alias="metaData")
+    by_number: dict[int, Open]
+    listed: pydantic.RootModel[list[Lenient]]
+    either: int | Lenient
+
+
+def test_a_model_that_accepts_unknown_fields_may_be_nested_anywhere():
+    body = b'{"metaData": {"x": 1}, "by_number": {"7": {"x": 2}}, "listed": [{"x": 3}], "either": {"x": 4}}'
+
+    (value,), _ = from_json(taking(Webhook), b"[[%b], {}]" % body)
+
+    assert (value.aliased.x, value.by_number[7].x) == (1, 2)

@@ -568,6 +568,13 @@ class Agent:
             del self._shared[slot]
         return actions + self._fill(now)
 
+    def calls_linger(self, slot: int, call_ids: Iterable[int]) -> None:
+        """Record that the functions of these calls have ended, so that their time limits no longer apply."""
+        process = self._shared.get(slot)
+        for id in call_ids:
+            if process is not None and id in process.calls:
+                process.calls[id].lingers = True
+
     def shared_worker_died(self, slot: int, death: Death, now: float) -> list[Action]:
         """Free the slot of a shared process that has died, and report its calls."""
         actions = self._check_lease(now)

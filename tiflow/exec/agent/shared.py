@@ -33,9 +33,13 @@ class Call(Struct):
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
     stopped_at: float = math.inf
     kill_at: float = math.inf
+    #: whether it only waits for its leftovers. Killing the process for their sake would repeat the other calls
+    lingers: bool = False
 
     @property
     def due_at(self) -> float:
+        if self.lingers:
+            return math.inf
         if self.reason:
             return self.kill_at
         if self.is_reported:

@@ -112,6 +112,8 @@ class SharedDriver(Driver[WorkerProcess]):
         except ValueError as error:  # a call has written to the socket
             log.warning("worker_message_damaged", job=channel.process.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)
+        self._agent.calls_linger(slot, channel.lingering)
+        channel.lingering.clear()
         ends, refused = channel.take_outcomes()
         if not channel.calls and not has_died:
             self._channels.pop(slot).close()
@@ -162,6 +164,7 @@ class _Channel:
     ) -> None:
         self.process = process
         self.calls: dict[int, _Call] = {}  #: by id, oldest first
+        self.lingering: list[int] = []  #: see `protocol.Lingers`; the caller empties it
         self._context = context
         self._step_calls = step_calls
         self._on_message = on_message
@@ -250,6 +253,8 @@ class _Channel:
                 self._log(call, NAMES[message.is_error], message.data)
             case protocol.Ask():
                 self._ask(call, message)
+            case protocol.Lingers():
+                self.lingering.append(message.call)
             case protocol.Refused():
                 self._refused.append(message.call)
                 del self.calls[message.call]

@@ -152,9 +152,8 @@ def ends(memory: mmap.mmap, before: int, filled: int, most: int, *, is_durable: 
         raise Damaged(str(error)) from None
 
 
-def must_end_leftovers(batch: Batch, end: End) -> bool:
-    """Whether the work that a task has left running must end before the task is reported, because the task was
-    stopped or will be retried. After any other end, the warm process is worth more."""
+def is_stopped_or_retried(batch: Batch, end: End) -> bool:
+    """Whether a task was stopped, or has failed and will be retried automatically."""
     if end.result is not None or end.leaves:
         return False
     return end.stopped or end.is_fault or (not end.final and batch.spec.retry.allows_retry(batch.failures + 1))
@@ -304,15 +303,15 @@ class Worker:
 
     def end_leftovers(self) -> None:
         """See `running.Process`."""
-        if self._has_leftovers():
+        if self._has_leftovers(daemons=True):
             self._streams.flush()
             self._exit_within(0, SystemExit(1), join_threads=False)
 
-    def _has_leftovers(self) -> bool:
-        """Whether threads or processes may still be working for the current task."""
+    def _has_leftovers(self, *, daemons: bool) -> bool:
+        """Whether threads or processes may still be working for the current task. `daemons`: whether those count."""
         if unfinished.running_children() - (self._children or set()):
             return True
-        return unfinished.has_busy_threads(self._older_threads.values(), self._left_threads)
+        return unfinished.has_busy_threads(self._older_threads.values(), self._left_threads, daemons=daemons)
 
     def _exit_within(self, limit_s: float, error: SystemExit | None = None, *, join_threads: bool) -> Never:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
@@ -407,7 +406,9 @@ class Worker:
             start, at = at, at + len(end)
             memory[start:at] = end
             filled = count << 32 | at - ENDS_AT
-            if must_end_leftovers(batch, result) and self._has_leftovers():
+            has_failed = result.result is None and not result.leaves
+            # after a last attempt, an idle daemon such as the monitor of tqdm does not cost the warm process
+            if has_failed and self._has_leftovers(daemons=is_stopped_or_retried(batch, result)):
                 words[FILLED_AT_EXIT] = filled
                 self._exit_within(batch.spec.grace_ms / 1_000 if self.stopped else 0, join_threads=False)
             words[FILLED] = filled  # last, so that the agent reads complete data only

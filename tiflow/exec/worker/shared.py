@@ -45,6 +45,7 @@ BEAT_NS = 50_000_000  #: interval at which the event loop shows that it is free
 LATE_NS = 20_000_000  #: a beat that is this late shows that the event loop was blocked
 HELD_UP_SHARE = 0.25  #: a call is not to blame for its timeout if it has lost this share of its time to other calls
 RECEIVE_BYTES = 1 << 18
+LINGERS = "this call waits for the asyncio tasks, threads or subprocesses that it has left; end them in `finally`"
 
 _decode = msgpack.Decoder(protocol.ToWorker).decode
 _NONE = msgpack.encode(None)
@@ -65,7 +66,6 @@ class SharedWorker:
         self._kept_tasks: set[asyncio.Task[Any]] = set()  #: the asyncio tasks that `setup` and imports have started
         self._is_loading = False
         self.owners: dict[int, int] = {}  #: the id of the call that has started each subprocess, or 0, by pid
-        self.exits_at_once = False  #: whether only the end of the process can stop the work of a failed call
         self._beat: asyncio.TimerHandle | None = None
         self._measure_ns = 0  #: when the usage is measured next
         self._beat_ns = 0  #: when the next beat is due
@@ -183,8 +183,15 @@ class SharedWorker:
             self._measure_ns = boot_ns() + BEAT_NS
             end = self.worker.with_usage(end)
         self.send(protocol.Ended(call.id, end, call.was_held_up()))  # type: ignore[arg-type]
-        if self.exits_at_once and not self.calls:
-            os._exit(0)
+
+    def exit_with_calls(self) -> Never:
+        """Report all calls, and exit at once, because nothing else can end their leftovers."""
+        self.worker.words[main.RECYCLE] = True
+        for call in self.calls.values():
+            call.flush()
+        for call in self.calls.values():
+            self.send(protocol.Ended(call.id, call.outcome, call.was_held_up()))  # type: ignore[arg-type]
+        os._exit(0)
 
     def _become_idle(self, last: "_Call") -> None:
         """Clean up before the process gives up its slot.
@@ -225,7 +232,9 @@ class _Call:
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
         self.leftovers: set[Any] = set()  #: its unfinished asyncio tasks, and work that it has given to other pools
-        self.has_failed = False  #: whether it only waits for the end of what it has started
+        self.outcome = End(None, 0)  #: set when its function has ended
+        self.lingers = False  #: see `protocol.Lingers`
+        self.is_stuck = False  #: whether its leftovers ignore their cancellation
         self.group = batch.spec
         self.current: running.CurrentAttempt | None = None
         self.at_end: ExitStack | None = None
@@ -263,8 +272,8 @@ class _Call:
             return copy_context()
 
     async def run(self) -> None:
-        end = await self._outcome()
-        if main.must_end_leftovers(self._batch, end):
+        end = self.outcome = await self._outcome()
+        if main.is_stopped_or_retried(self._batch, end):
             await self._end_leftovers()
         while threads := self.threads.copy():  # the call must not be reported as ended while its work goes on
             with suppress(asyncio.CancelledError):  # the user's code may still cancel this task
@@ -279,20 +288,23 @@ class _Call:
         """Wait until the work that this call has left running is gone.
 
         That work may also serve other calls, for example as a connection pool or a cache. So it is ended by force
-        only when no other call is working, and the process accepts no further calls after the grace period. If the
-        call was stopped, the agent kills the process at that time instead."""
-        self.has_failed = True
+        only when no other call is working, and the process accepts no further calls after the grace period."""
+        calls = self._shared.calls.values()
         retire_ns = boot_ns() + self.group.grace_ms * 10**6
         canceled: set[Any] = set()
         while (children := self._children()) or self.leftovers:
-            is_alone = all(call.has_failed for call in self._shared.calls.values())
+            if not self.lingers:
+                self.lingers = True
+                self._shared.send(protocol.Lingers(self.id))
+                print(f"tiflow: {LINGERS}", file=sys.stderr)
+            is_alone = all(call.lingers for call in calls)
             is_late = boot_ns() >= retire_ns
             if is_late or (is_alone and children):
                 self.retire()
             if is_alone:
-                if is_late and not children and self.leftovers <= canceled:  # they ignore their cancellation
-                    self._shared.exits_at_once = True
-                    return
+                self.is_stuck = is_late and not children and self.leftovers <= canceled
+                if all(call.is_stuck for call in calls):
+                    self._shared.exit_with_calls()
                 for future in self.leftovers - canceled:
                     future.cancel()
                 canceled |= self.leftovers

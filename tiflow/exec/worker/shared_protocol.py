@@ -47,6 +47,12 @@ class Ended(Message):
     was_held_up: bool  #: see `CallEnd`
 
 
+class Lingers(Message):
+    """The call's function has failed or was stopped. The call ends when the work that it has left running is gone."""
+
+    call: int
+
+
 class Refused(Message):
     """The call has not begun, and needs a new process."""
 
@@ -67,7 +73,7 @@ class Ask(Message):
 
 
 ToWorker: TypeAlias = Begin | Stop | Reply
-ToAgent: TypeAlias = Ended | Refused | Output | Ask
+ToAgent: TypeAlias = Ended | Lingers | Refused | Output | Ask
 
 
 def frame(message: Message) -> bytes:

@@ -56,11 +56,12 @@ def _pooled_threads() -> Mapping[threading.Thread, SimpleQueue[Any]]:
     return getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {})
 
 
-def has_busy_threads(older: Collection[threading.Thread], left: Set[threading.Thread]) -> bool:
+def has_busy_threads(older: Collection[threading.Thread], left: Set[threading.Thread], *, daemons: bool) -> bool:
     """Whether threads may still be working for the current task: its own threads, which are not `older`, or the
     threads of a pool that an earlier task has `left`."""
     pooled = _pooled_threads()
-    suspects = new_threads(older) | {thread for thread in left if thread in pooled and thread.is_alive()}
+    suspects = {thread for thread in new_threads(older) if daemons or not thread.daemon}
+    suspects |= {thread for thread in left if thread in pooled and thread.is_alive()}
     return any(thread not in pooled or not _is_idle(thread, pooled[thread]) for thread in suspects)
 
 
