@@ -6,7 +6,7 @@ import json
 import sys
 import types
 import typing
-from collections import abc
+from collections import abc, deque
 from collections.abc import Callable
 from enum import Enum
 from functools import lru_cache, partial
@@ -204,15 +204,19 @@ def _pydantic_model(kind: Any, value: Any) -> Any:
     text = json_text(value)
     model = kind.model_validate_json(text)
     # `extra` overrides the setting of every nested model, too
-    if _lacks_fields(model, kind.model_validate_json(text, extra="allow")):
+    try:
+        is_incomplete = _lacks_fields(model, kind.model_validate_json(text, extra="allow"))
+    except AttributeError:  # a dataclass with slots has no room for unknown fields
+        is_incomplete = True
+    if is_incomplete:
         kind.model_validate_json(text, extra="forbid")  # raises the error that names them
     return model
 
 
 def _lacks_fields(value: Any, complete: Any) -> bool:
     """Whether a part of a value has dropped unknown fields that `complete` has kept, without asking for that."""
-    if type(value) is not type(complete):  # different members of a union
-        return False
+    if type(value) is not type(complete):  # unknown fields have selected another member of a union
+        return True
     if hasattr(type(value), "model_validate_json"):
         if complete.model_extra and value.model_config.get("extra") is None:
             return True
@@ -221,6 +225,6 @@ def _lacks_fields(value: Any, complete: Any) -> bool:
         value, complete = vars(value), vars(complete)
     if isinstance(value, dict):
         return len(value) < len(complete) or any(map(_lacks_fields, value.values(), map(complete.get, value)))
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, list | tuple | set | frozenset | deque):
         return any(map(_lacks_fields, value, complete))
     return False

@@ -20,7 +20,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, descendants, eventually
-from tiflow.exec.worker.unfinished import has_busy_threads
+from tiflow.exec.worker.unfinished import in_pools, is_busy
 
 RETRY = {"retries": 1, "backoff": 0}
 POOL = ThreadPoolExecutor(1)
@@ -94,6 +94,45 @@ def test_the_leftovers_of_a_last_attempt_are_gone_when_its_failure_is_known(kind
     assert is_free(path)
 
 
+@tiflow.task
+def hand_over_or_fail(path: str, fails: bool) -> int:
+    if fails:
+        raise OSError(os.getpid())
+    POOL.submit(hold, path, threading.Event())
+    eventually(lambda: not is_free(path))
+    return os.getpid()
+
+
+def test_a_last_attempt_does_not_end_the_background_work_of_an_earlier_task(new_cluster, tmp_path: Path):
+    path = str(tmp_path / "lock")
+    with tiflow.connect(new_cluster(masters=1, executors=1, slots=1).master_addrs):
+        pid = hand_over_or_fail.options(grace=0).submit(path, fails=False).result(timeout=120)
+
+        with pytest.raises(OSError, match=str(pid)):
+            hand_over_or_fail.options(grace=0).submit(path, fails=True).result(timeout=120)
+
+        assert not is_free(path)
+
+
+@tiflow.task(calls_per_worker=10, grace=1, **RETRY)
+async def block_when_canceled() -> bool:
+    async def fetch() -> None:
+        with ThreadPoolExecutor() as pool:
+            await asyncio.get_running_loop().run_in_executor(pool, threading.Event().wait)
+
+    async def fail() -> None:
+        raise OSError("the first attempt fails")
+
+    if tiflow.current().attempt == 1:
+        await asyncio.gather(fetch(), fail())
+    return True
+
+
+@pytest.mark.usefixtures("client")
+def test_a_leftover_that_blocks_the_event_loop_does_not_hang_its_call():
+    assert block_when_canceled.submit().result(timeout=120)
+
+
 @tiflow.task(**RETRY)
 def fail_beside_an_idle_pool(path: str) -> int:
     if tiflow.current().attempt > 1:
@@ -101,7 +140,7 @@ def fail_beside_an_idle_pool(path: str) -> int:
     POOL.submit(int).result()
     subprocess.run(["sh", "-c", "true"], check=True)
     Path(path).write_text(str(os.getpid()))
-    eventually(lambda: not has_busy_threads((threading.main_thread(),), set(), daemons=True))
+    eventually(lambda: not any(map(is_busy, in_pools(threading.enumerate()))))
     raise OSError("the first attempt fails")
 
 

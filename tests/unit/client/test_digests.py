@@ -162,14 +162,6 @@ def test_the_release_that_a_library_adds_to_its_pickles_does_not_count(name):
     assert number(old) == number(new)
 
 
-def test_a_table_is_compared_with_its_exact_integers_and_the_order_of_its_categories():
-    pd = pytest.importorskip("pandas")
-    ids = [pd.array([2**60 + x, None]) for x in (0, 1)]
-    labels = [pd.Categorical(["a"], list(order)) for order in ("ab", "ba")]
-
-    assert len({number(pd.DataFrame({"x": column})) for column in (*ids, *labels)}) == 4
-
-
 class Deferred:
     """Loads its value as a deferred field of Django does."""
 

@@ -113,3 +113,26 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
     reported = Counter((one.placement, index) for one in reports for index in range(one.start, one.stop))
     assert reported == {(placement, index): 1 for placement, size in sizes.items() for index in range(size)}
     assert not agent.assignments()
+
+
+def test_the_leftovers_of_a_stopped_call_get_a_minute_beside_other_calls():
+    agent = leased(1)
+    run, _ = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
+    agent.revoke([1], now=1.0)
+
+    agent.calls_ended(run.slot, [], now=1.1, lingering=[call_id(run.number, 0)])
+
+    assert agent.tick({}, now=60.0) == []
+    assert agent.tick({}, now=61.1) == [Kill(run.slot)]
+
+
+def test_a_process_whose_calls_all_linger_is_killed_after_the_grace_period():
+    agent = leased(1)
+    failed, other = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1)], now=0.0)
+    agent.calls_ended(failed.slot, [], now=0.5, lingering=[call_id(failed.number, 0)])
+    assert agent.tick({}, now=100.0) == []
+
+    agent.calls_ended(other.slot, [CallEnd(call_id(other.number, 0), b"", 1)], now=100.0)
+
+    assert agent.tick({}, now=101.0) == []
+    assert agent.tick({}, now=102.1) == [Kill(failed.slot)]

@@ -1,6 +1,7 @@
 """What the leader counts, and what a scrape costs."""
 
 import cProfile
+import os
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
 
+import tiflow
 from tests.support.metrics import samples
 from tests.support.replica import context_of, lone_replica
 from tests.unit.sched.support import POLICY, Cluster
@@ -175,7 +177,10 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     found = samples(text)
     assert (found['slots{state="free"}'], found["session_lease_age_seconds_max"]) == (2_000, 3)
     assert len(found) < 1_300
-    assert sum(entry.callcount for entry in profile.getstats()) < 30_000
+    # Only tiflow's own calls count: from Python 3.12 on, the profile includes the thread that formats the text.
+    package = os.path.dirname(tiflow.__file__)
+    own = [entry for entry in profile.getstats() if getattr(entry.code, "co_filename", "").startswith(package)]
+    assert 1_000 < sum(entry.callcount for entry in own) < 11_000
 
 
 async def test_metrics_of_members_are_grouped_and_escaped():

@@ -539,12 +539,19 @@ class Agent:
     # ---- events of shared processes
 
     def calls_ended(
-        self, slot: int, ends: Iterable[CallEnd], now: float, *, refused: Sequence[int] = (), is_closed: bool = False
+        self,
+        slot: int,
+        ends: Iterable[CallEnd],
+        now: float,
+        *,
+        refused: Sequence[int] = (),
+        lingering: Sequence[int] = (),
+        is_closed: bool = False,
     ) -> list[Action]:
         """Record the outcomes of calls. The slot of the process becomes free once it runs no calls.
 
-        `refused` lists the calls that did not start because they need a new process. `is_closed` means that the
-        process cannot accept more calls."""
+        `refused` lists the calls that did not start because they need a new process, and `lingering` the calls that
+        now only wait for their leftovers. `is_closed` means that the process cannot accept more calls."""
         actions = self._check_lease(now)
         process = self._shared.get(slot)
         if process is None:
@@ -562,18 +569,13 @@ class Agent:
             if batch is not None:
                 self._put_back(batch, call.index)
                 self._drop_if_done(call.assignment.placement)
+        process.linger(lingering, self.outbox)
+        process.close_if_all_linger(now)
         if process.calls and not refused:
             return actions
         if not process.calls:
             del self._shared[slot]
         return actions + self._fill(now)
-
-    def calls_linger(self, slot: int, call_ids: Iterable[int]) -> None:
-        """Record that the functions of these calls have ended, so that their time limits no longer apply."""
-        process = self._shared.get(slot)
-        for id in call_ids:
-            if process is not None and id in process.calls:
-                process.calls[id].lingers = True
 
     def shared_worker_died(self, slot: int, death: Death, now: float) -> list[Action]:
         """Free the slot of a shared process that has died, and report its calls."""

@@ -19,6 +19,10 @@ from tiflow.spec.model import RUN_ALONE
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 TICK_S = 0.02  #: minimum interval between two checks of the times, because each check visits all calls
 GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which saves the other calls
+#: How long a stopped call's leftovers may run beside other calls, which a kill would repeat. The limit is needed
+#: because those calls may be waiting for the leftovers.
+LINGER_S = 60.0
+EXIT_S = 1.0  #: after the grace period of its last calls, a process has this long to end them by itself
 
 
 class Call(Struct):
@@ -33,18 +37,21 @@ class Call(Struct):
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
     stopped_at: float = math.inf
     kill_at: float = math.inf
-    #: whether it only waits for its leftovers. Killing the process for their sake would repeat the other calls
-    lingers: bool = False
+    lingers: bool = False  #: whether its function has ended, and it only waits for its leftovers
 
     @property
     def due_at(self) -> float:
-        if self.lingers:
-            return math.inf
-        if self.reason:
+        if self.reason or self.lingers:
             return self.kill_at
         if self.is_reported:
             return self.timeout_at
         return min(self.timeout_at, self.since + STARTED_AFTER_S)
+
+    @property
+    def grace_s(self) -> float:
+        """The time from a stop to the kill of the process."""
+        least_s = LINGER_S if self.lingers else GRACE_S_MIN
+        return max(self.assignment.spec.grace_ms / 1_000, least_s)
 
 
 class Verdict(NamedTuple):
@@ -93,12 +100,29 @@ class SharedProcess:
         for call in calls:
             if not call.reason:
                 call.reason, call.stopped_at = reason, now
-                call.kill_at = now + max(call.assignment.spec.grace_ms / 1_000, GRACE_S_MIN)
+                call.kill_at = min(call.kill_at, now + call.grace_s)
                 self.tick_at = min(self.tick_at, call.kill_at)
                 actions.append(Cancel(self.slot, call.id))
             if at_once:
                 actions += self._kill()
         return actions
+
+    def linger(self, call_ids: Iterable[int], outbox: Outbox) -> None:
+        """Record that these calls only wait for their leftovers."""
+        for call in filter(None, map(self.calls.get, call_ids)):
+            call.lingers = True
+            call.kill_at = call.stopped_at + call.grace_s
+            if not call.is_reported:
+                call.is_reported = True
+                outbox.started(call.assignment.placement, call.index, call.index + 1)
+
+    def close_if_all_linger(self, now: float) -> None:
+        """Without working calls, a kill repeats nothing. It is the only way out if a leftover blocks the loop."""
+        if self.calls and all(call.lingers for call in self.calls.values()):
+            self.is_closed = True
+            for call in self.calls.values():
+                call.kill_at = min(call.kill_at, now + call.assignment.spec.grace_ms / 1_000 + EXIT_S)
+                self.tick_at = min(self.tick_at, call.kill_at)
 
     def pause_time_limits(self, stalled: Container[tuple[int, int]], now: float) -> None:
         """Suspend the time limit of each call that waits for storage space, and restart it when the wait is over."""
@@ -114,7 +138,7 @@ class SharedProcess:
         if now < self.tick_at:
             return []
         due = [call for call in self.calls.values() if call.due_at <= now]
-        if self._is_killed or any(call.reason for call in due):
+        if self._is_killed or any(call.reason or call.lingers for call in due):
             self.tick_at = math.inf
             return self._kill()
         for placement, start, stop in _ranges(call for call in due if not call.is_reported):

@@ -112,15 +112,13 @@ class SharedDriver(Driver[WorkerProcess]):
         except ValueError as error:  # a call has written to the socket
             log.warning("worker_message_damaged", job=channel.process.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)
-        self._agent.calls_linger(slot, channel.lingering)
-        channel.lingering.clear()
-        ends, refused = channel.take_outcomes()
+        ends, refused, lingering = channel.take_outcomes()
         if not channel.calls and not has_died:
             self._channels.pop(slot).close()
             self._workers.put_back(self.busy.pop(slot))
-        if not (ends or refused):
+        if not (ends or refused or lingering):
             return []
-        return self._agent.calls_ended(slot, ends, now(), refused=refused, is_closed=has_died)
+        return self._agent.calls_ended(slot, ends, now(), refused=refused, lingering=lingering, is_closed=has_died)
 
     # ---- ends of processes
 
@@ -164,7 +162,6 @@ class _Channel:
     ) -> None:
         self.process = process
         self.calls: dict[int, _Call] = {}  #: by id, oldest first
-        self.lingering: list[int] = []  #: see `protocol.Lingers`; the caller empties it
         self._context = context
         self._step_calls = step_calls
         self._on_message = on_message
@@ -173,6 +170,7 @@ class _Channel:
         self._unsent = bytearray()
         self._ends: list[CallEnd] = []
         self._refused: list[int] = []
+        self._lingering: list[int] = []
         self._is_damaged = False
         self._newest = 0  #: number of the newest batch
         self._token_call = 0  #: the call whose token is in the box, for threads that have no call
@@ -238,10 +236,10 @@ class _Channel:
             raise
         self._renew_token()
 
-    def take_outcomes(self) -> tuple[list[CallEnd], list[int]]:
-        """Return the calls that have ended, and the ids of those that were refused."""
-        outcomes = self._ends, self._refused
-        self._ends, self._refused = [], []
+    def take_outcomes(self) -> tuple[list[CallEnd], list[int], list[int]]:
+        """Return the calls that have ended, and the ids of those that were refused or have begun to linger."""
+        outcomes = self._ends, self._refused, self._lingering
+        self._ends, self._refused, self._lingering = [], [], []
         return outcomes
 
     def _handle(self, message: protocol.ToAgent) -> None:
@@ -254,7 +252,7 @@ class _Channel:
             case protocol.Ask():
                 self._ask(call, message)
             case protocol.Lingers():
-                self.lingering.append(message.call)
+                self._lingering.append(message.call)
             case protocol.Refused():
                 self._refused.append(message.call)
                 del self.calls[message.call]

@@ -303,15 +303,23 @@ class Worker:
 
     def end_leftovers(self) -> None:
         """See `running.Process`."""
-        if self._has_leftovers(daemons=True):
+        if self._has_leftovers(is_strict=True):
             self._streams.flush()
             self._exit_within(0, SystemExit(1), join_threads=False)
 
-    def _has_leftovers(self, *, daemons: bool) -> bool:
-        """Whether threads or processes may still be working for the current task. `daemons`: whether those count."""
-        if unfinished.running_children() - (self._children or set()):
-            return True
-        return unfinished.has_busy_threads(self._older_threads.values(), self._left_threads, daemons=daemons)
+    def _has_leftovers(self, *, is_strict: bool) -> bool:
+        """Whether threads or processes may still be working for the current task.
+
+        `is_strict` also counts daemon threads, and the children and busy pools of earlier tasks, to which this task
+        may have given work. That often costs the warm process, so it is reserved for stops and automatic retries."""
+        older, kept_children = self._older_threads.values(), self._children or set()
+        if is_strict:
+            children = unfinished.running_children()
+            threads = unfinished.new_threads(older) | unfinished.in_pools(self._left_threads)
+        else:
+            children = unfinished.running_children(self.words[STARTED_NS])
+            threads = {thread for thread in unfinished.new_threads(older) if not thread.daemon}
+        return bool(children - kept_children) or any(map(unfinished.is_busy, threads))
 
     def _exit_within(self, limit_s: float, error: SystemExit | None = None, *, join_threads: bool) -> Never:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
@@ -407,8 +415,7 @@ class Worker:
             memory[start:at] = end
             filled = count << 32 | at - ENDS_AT
             has_failed = result.result is None and not result.leaves
-            # after a last attempt, an idle daemon such as the monitor of tqdm does not cost the warm process
-            if has_failed and self._has_leftovers(daemons=is_stopped_or_retried(batch, result)):
+            if has_failed and self._has_leftovers(is_strict=is_stopped_or_retried(batch, result)):
                 words[FILLED_AT_EXIT] = filled
                 self._exit_within(batch.spec.grace_ms / 1_000 if self.stopped else 0, join_threads=False)
             words[FILLED] = filled  # last, so that the agent reads complete data only

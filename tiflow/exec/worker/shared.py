@@ -158,7 +158,7 @@ class SharedWorker:
 
     def _run_in_executor(self, executor: Executor | None, function: Callable[..., Any], *args: Any) -> Awaitable[Any]:
         future, call = (executor or self.threads).submit(function, *args), _current_call()
-        if call is not None and not self._is_loading:
+        if call is not None and executor is not None and not self._is_loading:
             _track(future, call.leftovers)
         return asyncio.wrap_future(future, loop=self.loop)
 
@@ -186,7 +186,7 @@ class SharedWorker:
 
     def exit_with_calls(self) -> Never:
         """Report all calls, and exit at once, because nothing else can end their leftovers."""
-        self.worker.words[main.RECYCLE] = True
+        self.worker.end_shared(self.calls_total)
         for call in self.calls.values():
             call.flush()
         for call in self.calls.values():

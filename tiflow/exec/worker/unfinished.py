@@ -11,7 +11,7 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Collection, Mapping, Set
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from itertools import count, filterfalse, islice
 from queue import SimpleQueue
@@ -56,20 +56,20 @@ def _pooled_threads() -> Mapping[threading.Thread, SimpleQueue[Any]]:
     return getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {})
 
 
-def has_busy_threads(older: Collection[threading.Thread], left: Set[threading.Thread], *, daemons: bool) -> bool:
-    """Whether threads may still be working for the current task: its own threads, which are not `older`, or the
-    threads of a pool that an earlier task has `left`."""
+def in_pools(candidates: Iterable[threading.Thread]) -> set[threading.Thread]:
     pooled = _pooled_threads()
-    suspects = {thread for thread in new_threads(older) if daemons or not thread.daemon}
-    suspects |= {thread for thread in left if thread in pooled and thread.is_alive()}
-    return any(thread not in pooled or not _is_idle(thread, pooled[thread]) for thread in suspects)
+    return {thread for thread in candidates if thread in pooled}
 
 
-def _is_idle(thread: threading.Thread, queue: SimpleQueue[Any]) -> bool:
-    if not queue.empty():
+def is_busy(thread: threading.Thread) -> bool:
+    """Whether a thread is running, and is not a thread of a pool that waits for work."""
+    if not thread.is_alive():
         return False
+    queue = _pooled_threads().get(thread)
+    if queue is None or not queue.empty():
+        return True
     frame = sys._current_frames().get(thread.ident or 0)
-    return frame is None or (frame.f_code.co_name == "_worker" and not frame.f_locals.get("work_item"))
+    return frame is not None and (frame.f_code.co_name != "_worker" or bool(frame.f_locals.get("work_item")))
 
 
 def running_children(since_ns: int = 0) -> set[int]:
