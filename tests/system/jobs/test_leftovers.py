@@ -133,6 +133,22 @@ def test_a_leftover_that_blocks_the_event_loop_does_not_hang_its_call():
     assert block_when_canceled.submit().result(timeout=120)
 
 
+@tiflow.task(calls_per_worker=10, grace=1, **RETRY)
+async def fail_beside_a_thread(number: int, directory: Path) -> None:
+    (directory / f"{number}.{tiflow.current().attempt}").touch()
+    if tiflow.current().attempt == 1:
+        await asyncio.wait_for(asyncio.to_thread(threading.Event().wait), 0.1)
+    raise OSError("the last attempt fails, too")
+
+
+@pytest.mark.usefixtures("client")
+def test_calls_whose_threads_hang_run_as_often_as_their_retries_allow(tmp_path: Path):
+    futures = fail_beside_a_thread.map(range(3), directory=tmp_path)
+
+    assert all(future.exception(timeout=120) for future in futures)
+    assert sorted(os.listdir(tmp_path)) == [f"{number}.{attempt}" for number in range(3) for attempt in (1, 2)]
+
+
 @tiflow.task(**RETRY)
 def fail_beside_an_idle_pool(path: str) -> int:
     if tiflow.current().attempt > 1:

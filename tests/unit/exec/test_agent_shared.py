@@ -128,7 +128,7 @@ def test_the_leftovers_of_a_stopped_call_get_a_minute_beside_other_calls():
 
 def test_a_process_whose_calls_all_linger_is_killed_after_the_grace_period():
     agent = leased(1)
-    failed, other = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1)], now=0.0)
+    failed, other = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
     agent.calls_ended(failed.slot, [], now=0.5, lingering=[call_id(failed.number, 0)])
     assert agent.tick({}, now=100.0) == []
 
@@ -136,3 +136,15 @@ def test_a_process_whose_calls_all_linger_is_killed_after_the_grace_period():
 
     assert agent.tick({}, now=101.0) == []
     assert agent.tick({}, now=102.1) == [Kill(failed.slot)]
+    agent.shared_worker_died(failed.slot, Death("killed"), now=102.2)
+    assert ends(agent)[1] == ("failed", 0), "a released call would run more often than its retries allow"
+
+
+def test_the_timeout_of_a_call_also_limits_its_wait_for_its_leftovers():
+    agent = leased(1)
+    failed, _ = agent.assign([calls(1, 1, timeout_ms=5_000), calls(2, 1)], now=0.0)
+    agent.calls_ended(failed.slot, [], now=0.5, lingering=[call_id(failed.number, 0)])
+
+    assert agent.tick({}, now=5.0) == [Cancel(failed.slot, call_id(failed.number, 0))]
+    assert agent.tick({}, now=64.0) == []
+    assert agent.tick({}, now=65.1) == [Kill(failed.slot)]

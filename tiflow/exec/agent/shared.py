@@ -41,10 +41,10 @@ class Call(Struct):
 
     @property
     def due_at(self) -> float:
-        if self.reason or self.lingers:
+        if self.reason:
             return self.kill_at
         if self.is_reported:
-            return self.timeout_at
+            return min(self.timeout_at, self.kill_at)
         return min(self.timeout_at, self.since + STARTED_AFTER_S)
 
     @property
@@ -138,7 +138,7 @@ class SharedProcess:
         if now < self.tick_at:
             return []
         due = [call for call in self.calls.values() if call.due_at <= now]
-        if self._is_killed or any(call.reason or call.lingers for call in due):
+        if self._is_killed or any(call.kill_at <= now for call in due):
             self.tick_at = math.inf
             return self._kill()
         for placement, start, stop in _ranges(call for call in due if not call.is_reported):
@@ -158,10 +158,12 @@ class SharedProcess:
         for call in self.calls.values():
             has_blocked = self._is_killed and was_blocked and call.id == death.running
             has_resisted = death.responsive_at > call.stopped_at
-            if call.reason == "timeout" and (is_only_call or has_blocked or has_resisted):
+            if call.reason == "timeout" and (is_only_call or has_blocked or has_resisted or call.lingers):
                 yield call, _timed_out(call)
             elif call.reason not in ("", "timeout"):
                 yield call, Verdict(call.reason)
+            elif call.lingers:
+                yield call, Verdict("failed", "it raised an exception, and its leftovers ended with its process")
             elif is_only_call:
                 yield call, Verdict("failed", death.error)
             elif has_blocked:

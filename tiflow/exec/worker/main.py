@@ -221,6 +221,7 @@ class Worker:
         self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
         self._left_threads: set[threading.Thread] = set()  #: all threads that tasks have left running
         self._older_threads = unfinished.threads.copy()  #: the threads at the start of the current task
+        self._older_children: set[int] = set()  #: the same for processes, whose start times are not exact
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
         self.is_leaving = False  #: see `running.Process`
@@ -317,7 +318,7 @@ class Worker:
             children = unfinished.running_children()
             threads = unfinished.new_threads(older) | unfinished.in_pools(self._left_threads)
         else:
-            children = unfinished.running_children(self.words[STARTED_NS])
+            children = unfinished.running_children(self.words[STARTED_NS]) - self._older_children
             threads = {thread for thread in unfinished.new_threads(older) if not thread.daemon}
         return bool(children - kept_children) or any(map(unfinished.is_busy, threads))
 
@@ -594,6 +595,7 @@ class Worker:
             running.keep_context()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = self._older_threads = unfinished.threads.copy()
+            self._older_children = unfinished.children()
             try:
                 with running.at_end_of_task():
                     value = running.in_new_context(function, *arguments)

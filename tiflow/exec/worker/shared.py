@@ -158,7 +158,7 @@ class SharedWorker:
 
     def _run_in_executor(self, executor: Executor | None, function: Callable[..., Any], *args: Any) -> Awaitable[Any]:
         future, call = (executor or self.threads).submit(function, *args), _current_call()
-        if call is not None and executor is not None and not self._is_loading:
+        if call is not None and not self._is_loading:
             _track(future, call.leftovers)
         return asyncio.wrap_future(future, loop=self.loop)
 
@@ -292,11 +292,11 @@ class _Call:
         calls = self._shared.calls.values()
         retire_ns = boot_ns() + self.group.grace_ms * 10**6
         canceled: set[Any] = set()
-        while (children := self._children()) or self.leftovers:
+        while (children := self._children()) or self.leftovers or self.threads:
             if not self.lingers:
                 self.lingers = True
                 self._shared.send(protocol.Lingers(self.id))
-                print(f"tiflow: {LINGERS}", file=sys.stderr)
+                print(f"tiflow: {self.outcome.error or 'stopped'}; {LINGERS}", file=sys.stderr)
             is_alone = all(call.lingers for call in calls)
             is_late = boot_ns() >= retire_ns
             if is_late or (is_alone and children):
