@@ -1,5 +1,7 @@
 """What a replication does to real servers. test_replicate.py has the job around it, and kills."""
 
+from collections.abc import Callable
+from threading import Event
 from typing import Any
 
 import pytest
@@ -7,10 +9,13 @@ import pytest
 from packages.replicate.tests.system.in_threads import Replication, crash, fill, job, once, servers, wait_until_strict
 from tests.support.cluster import eventually
 from tests.support.mysql import MYSQL_ROOT
+from tiflow_replicate.chunks import checking
 from tiflow_replicate.chunks.ranges import Side
 from tiflow_replicate.chunks.servers import Servers as Connections
+from tiflow_replicate.chunks.worker import ChunkWorker
 from tiflow_replicate.database import Database, SqlError
 from tiflow_replicate.follow import follower
+from tiflow_replicate.follow.schema_changes import SchemaChanges
 from tiflow_replicate.prechecks import run_prechecks
 from tiflow_replicate.state import State
 
@@ -94,6 +99,55 @@ def test_a_schema_change_in_the_middle_of_a_chunk_is_followed(job, monkeypatch, 
     once(monkeypatch, Connections, "wait_for_followers", lambda _: next(calls) == 2, interfere)
     job.start()
     eventually(lambda: done)
+    job.assert_equal()
+
+
+def swap_during_chunk(job: Replication, monkeypatch, is_due: Callable[[], Any], change: str) -> Event:
+    """Make a change after a chunk has waited for the follower, and then swap the tables t and u.
+
+    The follower applies the change at once, but the swap only after the chunk has ended, which sets the event.
+    """
+    swapped, ended = Event(), Event()
+
+    def interfere() -> None:
+        job.source.run(change)
+        job.wait(copied=False)
+        swapped.set()
+        job.source.run("RENAME TABLE t TO x, u TO t, x TO u")
+
+    once(monkeypatch, Connections, "wait_for_followers", lambda _: is_due(), interfere)
+    once(monkeypatch, SchemaChanges, "parse", lambda *_: swapped.is_set(), lambda: eventually(ended.is_set))
+    once(monkeypatch, ChunkWorker, "_take_chunk", lambda _: swapped.is_set(), ended.set)
+    return ended
+
+
+@pytest.mark.parametrize(
+    ("other_rows", "change"),
+    [("(3)", "DO 0"), ("(1), (2)", "DELETE FROM t WHERE id = 1")],
+    ids=["a row would be lost", "a row would come back"],
+)
+def test_a_copy_is_not_misled_by_a_swap_that_the_follower_has_yet_to_apply(job, monkeypatch, other_rows, change):
+    job.source.run("CREATE TABLE t (id INT PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+    job.source.run(f"CREATE TABLE u LIKE t; INSERT INTO u VALUES {other_rows}")
+    ended = swap_during_chunk(job, monkeypatch, lambda: True, change)
+    job.start(chunks=False)
+    job.wait(copied=False)
+    job.start_chunks()
+    eventually(ended.is_set)
+    job.assert_equal()
+
+
+def test_a_repair_is_not_misled_by_a_swap_that_the_follower_has_yet_to_apply(job: Replication, monkeypatch):
+    job.configure(safe_mode=True)
+    job.source.run("CREATE TABLE t (id INT PRIMARY KEY); CREATE TABLE u LIKE t")
+    job.start()
+    job.wait()
+    job.target.run("INSERT INTO d.t VALUES (1)")
+    found = Event()
+    once(monkeypatch, checking._Comparison, "compare", lambda _: True, found.set)
+    ended = swap_during_chunk(job, monkeypatch, found.is_set, "INSERT INTO t VALUES (1)")
+    job.check(repair=True)
+    assert ended.is_set()
     job.assert_equal()
 
 

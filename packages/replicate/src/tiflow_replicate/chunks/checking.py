@@ -7,6 +7,7 @@ contain those transactions.
 """
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import TypeAlias
 
@@ -14,7 +15,7 @@ from msgspec import json
 
 from tiflow_replicate.binlog.events import Row
 from tiflow_replicate.chunks.copying import collision, siblings
-from tiflow_replicate.chunks.ranges import Shard, Side, TooLarge, rows_of
+from tiflow_replicate.chunks.ranges import Shard, Side, TooLarge, Watch, rows_of
 from tiflow_replicate.chunks.servers import Servers
 from tiflow_replicate.database import CONFLICT, Again, Blocked, SqlError, quote_table, rejected_row, show_table
 from tiflow_replicate.definitions import Declaration
@@ -148,6 +149,7 @@ class _Comparison:
         """
         state, keys = self._servers.state, list(differences)
         conditions: dict[Side, list[str]] = {shard: shard.among(self._key, keys) for shard in self._shards}
+        watches = [Watch(shard, number) for number, shard in enumerate(self._shards)]
         source = self._in_sources(conditions)
         self._servers.wait_for_followers(self._tables)
         for condition in self._first.in_target([key for key in keys if key not in source]):
@@ -159,8 +161,11 @@ class _Comparison:
         )
         displaced = max(0, deleted - list(differences.values()).count("different"))
         self._servers.wait_until_visible(self._tables)
-        if self._in_sources(conditions) != source:
-            raise Again
+        with ExitStack() as held:
+            for watch in watches:
+                held.enter_context(watch.holding())
+            if self._in_sources(conditions) != source:
+                raise Again
         written = Side(state, self._target.name, self._target.columns, self._first.only)
         remaining = _differences(source, self._digests(written, written.among(self._key, keys)))
         # a row may have been deleted and inserted again meanwhile, and the follower has yet to insert it

@@ -3,7 +3,7 @@
 1. Read the rows, and wait until the follower has applied all changes up to then.
 2. Insert the rows that the target lacks. The follower wrote the other rows, so they are at least as new.
 3. Read the keys again, and delete the rows that are gone: the follower may have deleted them before step 2. Later
-   changes wait for the locks of step 2.
+   changes wait for the locks of step 2. If the name now belongs to another table, start again.
 
 A source logs a transaction before its readers see it, and the follower may apply it in between. So both reads wait
 until every logged transaction is visible.
@@ -13,7 +13,7 @@ import re
 from functools import partial
 
 from tiflow_replicate.binlog.events import Row
-from tiflow_replicate.chunks.ranges import Shard, TooLarge, missing_in, rows_of
+from tiflow_replicate.chunks.ranges import Shard, TooLarge, Watch, missing_in, rows_of
 from tiflow_replicate.chunks.servers import Servers
 from tiflow_replicate.columns import quote_name
 from tiflow_replicate.database import (
@@ -34,6 +34,7 @@ CHUNK_CHARS_MAX = 8 << 20  #: a single row may exceed this
 def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     """Copy a chunk in the open transaction, and return its number of rows. Raises Again, Blocked and TooLarge."""
     condition, listed = shard.between(shard.key, chunk.bounds), shard.literals([*shard.identity, *shard.silent])
+    watch = Watch(shard)
     before = servers.position(shard.table.source)
     servers.wait_until_visible([shard.table])
     count, values, listing = shard.read(condition, listed)
@@ -57,9 +58,10 @@ def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     gone: list[Row] = []
     servers.wait_until_visible([shard.table])
     if servers.position(shard.table.source) != before:
-        gone = _keys(shard, missing_in(listing, shard.listing(listed, condition)))
-        if any(shard.listing(listed, one) for one in shard.among(shard.identity, gone)):
-            raise Again  # the row is back, or only changed (its key from 'a' to 'A', or a value by a cascade)
+        with watch.holding():
+            gone = _keys(shard, missing_in(listing, shard.listing(listed, condition)))
+            if any(shard.listing(listed, one) for one in shard.among(shard.identity, gone)):
+                raise Again  # the row is back, or only changed (its key from 'a' to 'A', or a value by a cascade)
         for one in shard.in_target(gone):
             servers.state.run(f"DELETE FROM {quote_table(shard.table.target)} WHERE {one}")
     if inserted < count:

@@ -1,6 +1,7 @@
 """Reads ranges of rows. The server joins their literals into one text, so that Python need not touch each row."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from tiflow_replicate.binlog.events import Name, Row
 from tiflow_replicate.binlog.json import finish_literals
@@ -13,10 +14,10 @@ from tiflow_replicate.columns import (
     quote_name,
     quote_text,
 )
-from tiflow_replicate.database import Blocked, Database, quote_table, show_table
+from tiflow_replicate.database import Again, Blocked, Database, quote_table, show_table
 from tiflow_replicate.rules import Destination
 from tiflow_replicate.state import Bounds, Table
-from tiflow_replicate.tables import Definition, Mapping, among, between, logs_cascades, read_definition
+from tiflow_replicate.tables import Definition, Mapping, among, between, holding, logs_cascades, read_definition
 
 #: Separators for rows and values. Literals contain neither, because QUOTE escapes them.
 _ROWS, _VALUES = "\0", "\x1a"
@@ -139,6 +140,34 @@ class Shard(Side):
     def only(self) -> str:
         """A condition that selects the target rows that may have come from this table."""
         return " AND ".join(f"{quote_name(name)} = {text}" for name, text in self.mapping.constants.items()) or "TRUE"
+
+
+class Watch:
+    """Notices when another table or another definition takes the place of a shard in the source. It locks nothing.
+
+    A chunk learns about a schema change from the table's version, but only if it waits for the follower afterwards.
+    It cannot wait once it has written rows, because the follower may be waiting for their locks. So the chunk
+    creates a watch before its last wait, and makes its later reads `holding` the watch.
+
+    The server prepares a statement again if its table has been replaced or altered, and counts that for each session.
+    Watches that are in use at the same time need different values of `number`.
+    """
+
+    def __init__(self, shard: Shard, number: int = 0) -> None:
+        self._source, self._table, self._statement = shard.database, shard.name, f"watch_{number}"
+        query = f"SELECT 1 FROM {quote_table(shard.name)} LIMIT 0"
+        self._source.run(f"PREPARE {self._statement} FROM %s", query)
+
+    @contextmanager
+    def holding(self) -> Iterator[None]:
+        """Block schema changes to the table. Raises Again if it is no longer the table that was watched."""
+        counter = "SHOW SESSION STATUS LIKE 'Com_stmt_reprepare'"
+        with holding(self._source, self._table):
+            before = self._source.rows(counter)
+            self._source.run(f"EXECUTE {self._statement}")
+            if self._source.rows(counter) != before:
+                raise Again
+            yield
 
 
 def source_key(source: Definition, mapping: Mapping) -> list[str]:

@@ -132,7 +132,8 @@ class ChunkWorker:
             rows = check_whole(servers, shard, chunk, partial(self._limit_load, servers))
         else:
             rows = copy_whole(servers, shard, partial(self._limit_load, servers))
-        # A schema change that the chunk may have seen is applied by now, and has raised the version.
+        # A schema change that the chunk may have seen before its last wait for the follower is applied by now, and
+        # has raised the version. A `Watch` has guarded the later reads.
         if not state.rows(
             "SELECT 1 FROM `tables` WHERE id = %s AND version = %s FOR UPDATE", table.id, table.version
         ):
