@@ -149,6 +149,36 @@ def test_calls_whose_threads_hang_run_as_often_as_their_retries_allow(tmp_path: 
     assert sorted(os.listdir(tmp_path)) == [f"{number}.{attempt}" for number in range(3) for attempt in (1, 2)]
 
 
+@tiflow.task(calls_per_worker=10, grace=1, **RETRY)
+async def export(path: Path) -> bool:
+    def run_and_publish() -> None:
+        subprocess.run(["sh", "-c", f"touch {path}.begun; sleep 600"], check=False)
+        path.touch()
+
+    if tiflow.current().attempt > 1:
+        return path.exists()
+    asyncio.get_running_loop().run_in_executor(None, run_and_publish)
+    while not os.path.exists(f"{path}.begun"):
+        await asyncio.sleep(0.01)
+    raise OSError("the first attempt fails")
+
+
+@pytest.mark.usefixtures("client")
+def test_a_thread_does_not_outlive_its_killed_subprocess_and_publish_partial_work(tmp_path: Path):
+    assert export.submit(tmp_path / "published").result(timeout=120) is False
+
+
+@tiflow.task(calls_per_worker=10, env={"OWN_PROCESS": "1"})
+async def use_own_default_executor() -> str:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1, thread_name_prefix="own"))
+    return (await asyncio.to_thread(threading.current_thread)).name
+
+
+@pytest.mark.usefixtures("client")
+def test_a_shared_call_can_set_the_default_executor():
+    assert use_own_default_executor.submit().result(timeout=120) == "own_0"
+
+
 @tiflow.task(**RETRY)
 def fail_beside_an_idle_pool(path: str) -> int:
     if tiflow.current().attempt > 1:

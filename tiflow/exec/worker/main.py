@@ -595,7 +595,7 @@ class Worker:
             running.keep_context()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = self._older_threads = unfinished.threads.copy()
-            self._older_children = unfinished.children()
+            self._older_children = unfinished.children_of_this_thread()
             try:
                 with running.at_end_of_task():
                     value = running.in_new_context(function, *arguments)

@@ -45,7 +45,7 @@ BEAT_NS = 50_000_000  #: interval at which the event loop shows that it is free
 LATE_NS = 20_000_000  #: a beat that is this late shows that the event loop was blocked
 HELD_UP_SHARE = 0.25  #: a call is not to blame for its timeout if it has lost this share of its time to other calls
 RECEIVE_BYTES = 1 << 18
-LINGERS = "this call waits for the asyncio tasks, threads or subprocesses that it has left; end them in `finally`"
+LINGERS = "this call waits for the asyncio tasks, threads or subprocesses that it has left"
 
 _decode = msgpack.Decoder(protocol.ToWorker).decode
 _NONE = msgpack.encode(None)
@@ -157,7 +157,8 @@ class SharedWorker:
         return task
 
     def _run_in_executor(self, executor: Executor | None, function: Callable[..., Any], *args: Any) -> Awaitable[Any]:
-        future, call = (executor or self.threads).submit(function, *args), _current_call()
+        executor = executor or self.loop._default_executor  # type: ignore[attr-defined]  # the user may have set it
+        future, call = executor.submit(function, *args), _current_call()
         if call is not None and not self._is_loading:
             _track(future, call.leftovers)
         return asyncio.wrap_future(future, loop=self.loop)
@@ -233,6 +234,7 @@ class _Call:
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
         self.leftovers: set[Any] = set()  #: its unfinished asyncio tasks, and work that it has given to other pools
         self.outcome = End(None, 0)  #: set when its function has ended
+        self.is_working = True  #: whether its function has not ended yet
         self.lingers = False  #: see `protocol.Lingers`
         self.is_stuck = False  #: whether its leftovers ignore their cancellation
         self.group = batch.spec
@@ -273,6 +275,7 @@ class _Call:
 
     async def run(self) -> None:
         end = self.outcome = await self._outcome()
+        self.is_working = False
         if main.is_stopped_or_retried(self._batch, end):
             await self._end_leftovers()
         while threads := self.threads.copy():  # the call must not be reported as ended while its work goes on
@@ -297,19 +300,21 @@ class _Call:
                 self.lingers = True
                 self._shared.send(protocol.Lingers(self.id))
                 print(f"tiflow: {self.outcome.error or 'stopped'}; {LINGERS}", file=sys.stderr)
-            is_alone = all(call.lingers for call in calls)
+            is_alone = not any(call.is_working for call in calls)
             is_late = boot_ns() >= retire_ns
             if is_late or (is_alone and children):
                 self.retire()
             if is_alone:
-                self.is_stuck = is_late and not children and self.leftovers <= canceled
+                has_code = bool(self.leftovers or self.threads)
+                self.is_stuck = is_late and has_code and self.leftovers <= canceled
                 if all(call.is_stuck for call in calls):
                     self._shared.exit_with_calls()
                 for future in self.leftovers - canceled:
                     future.cancel()
                 canceled |= self.leftovers
-                for pid in children:
-                    procs.kill_tree(pid)
+                if not has_code:  # which could take the output of a killed subprocess for complete
+                    for pid in children:
+                        procs.kill_tree(pid)
             with suppress(asyncio.CancelledError):  # the user's code may still cancel this task
                 await asyncio.sleep(BEAT_NS / 1e9)
 
