@@ -234,7 +234,6 @@ class _Call:
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
         self.leftovers: set[Any] = set()  #: its unfinished asyncio tasks, and work that it has given to other pools
         self.outcome = End(None, 0)  #: set when its function has ended
-        self.is_working = True  #: whether its function has not ended yet
         self.lingers = False  #: see `protocol.Lingers`
         self.is_stuck = False  #: whether its leftovers ignore their cancellation
         self.group = batch.spec
@@ -275,7 +274,6 @@ class _Call:
 
     async def run(self) -> None:
         end = self.outcome = await self._outcome()
-        self.is_working = False
         if main.is_stopped_or_retried(self._batch, end):
             await self._end_leftovers()
         while threads := self.threads.copy():  # the call must not be reported as ended while its work goes on
@@ -300,14 +298,14 @@ class _Call:
                 self.lingers = True
                 self._shared.send(protocol.Lingers(self.id))
                 print(f"tiflow: {self.outcome.error or 'stopped'}; {LINGERS}", file=sys.stderr)
-            is_alone = not any(call.is_working for call in calls)
+            is_alone = all(call.lingers for call in calls)
             is_late = boot_ns() >= retire_ns
             if is_late or (is_alone and children):
                 self.retire()
             if is_alone:
-                has_code = bool(self.leftovers or self.threads)
-                self.is_stuck = is_late and has_code and self.leftovers <= canceled
-                if all(call.is_stuck for call in calls):
+                has_code = any(call.leftovers or call.threads for call in calls)
+                self.is_stuck = is_late and self.leftovers <= canceled
+                if has_code and all(call.is_stuck for call in calls):
                     self._shared.exit_with_calls()
                 for future in self.leftovers - canceled:
                     future.cancel()

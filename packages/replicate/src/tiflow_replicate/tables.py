@@ -59,11 +59,15 @@ def read_definition(database: Database, name: Name) -> Definition | None:
         return None
 
 
+#: MariaDB's query cache would answer without opening the table. MySQL has no such cache, and ignores this comment.
+UNCACHED = "/*M! SQL_NO_CACHE */"
+
+
 @contextmanager
 def holding(database: Database, name: Name) -> Iterator[None]:
     """Block schema changes to a table. During a schema change, MariaDB's information_schema may omit the table."""
     with nullcontext() if database.in_transaction else database.transaction():
-        database.rows(f"SELECT * FROM {quote_table(name)} LIMIT 0")
+        database.rows(f"SELECT {UNCACHED} * FROM {quote_table(name)} LIMIT 0")
         yield
 
 

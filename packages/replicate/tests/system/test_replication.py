@@ -137,6 +137,19 @@ def test_a_copy_is_not_misled_by_a_swap_that_the_follower_has_yet_to_apply(job, 
     job.assert_equal()
 
 
+def test_a_check_is_not_misled_by_a_swap_that_the_follower_has_yet_to_apply(job: Replication, monkeypatch):
+    job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v INT); CREATE TABLE u LIKE t; INSERT INTO t VALUES (1, 1)")
+    job.start()
+    job.wait()
+    job.target.run("UPDATE d.t SET v = 99")
+    found = Event()
+    once(monkeypatch, checking._Comparison, "_in_sources", lambda _: True, found.set)
+    ended = swap_during_chunk(job, monkeypatch, found.is_set, "DO 0")
+    job.check(repair=True)
+    assert ended.is_set()
+    job.assert_equal(may_repair=True)
+
+
 def test_a_repair_is_not_misled_by_a_swap_that_the_follower_has_yet_to_apply(job: Replication, monkeypatch):
     job.configure(safe_mode=True)
     job.source.run("CREATE TABLE t (id INT PRIMARY KEY); CREATE TABLE u LIKE t")

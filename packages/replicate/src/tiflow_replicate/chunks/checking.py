@@ -129,17 +129,28 @@ class _Comparison:
             if not suspects:
                 break
             conditions = {side: side.among(self._key, list(suspects)) for side in sides}
+            watches = self._watches()
             source = self._in_sources(conditions)
             self._servers.wait_for_followers(self._tables)
             target = self._digests(self._target, conditions[self._target])
             self._servers.wait_until_visible(self._tables)
-            again = self._in_sources(conditions)
+            again = self._read_again(conditions, watches)
             suspects = {
                 key: kind
                 for key, kind in _differences(source, target).items()
                 if key in suspects and source.get(key) == again.get(key)
             }
         return rows, {key: kind for key, kind in suspects.items() if kind != "extra" or not self._keeps_rows}
+
+    def _watches(self) -> list[Watch]:
+        return [Watch(shard, number) for number, shard in enumerate(self._shards)]
+
+    def _read_again(self, conditions: dict[Side, list[str]], watches: list[Watch]) -> Digests:
+        """Read the sources after the last wait for the followers. Raises Again if a table has been replaced."""
+        with ExitStack() as held:
+            for watch in watches:
+                held.enter_context(watch.holding())
+            return self._in_sources(conditions)
 
     def repair(self, differences: dict[Row, str]) -> int:
         """Overwrite these rows with the sources' values. Raises Again if a row changed before it was locked.
@@ -149,7 +160,7 @@ class _Comparison:
         """
         state, keys = self._servers.state, list(differences)
         conditions: dict[Side, list[str]] = {shard: shard.among(self._key, keys) for shard in self._shards}
-        watches = [Watch(shard, number) for number, shard in enumerate(self._shards)]
+        watches = self._watches()
         source = self._in_sources(conditions)
         self._servers.wait_for_followers(self._tables)
         for condition in self._first.in_target([key for key in keys if key not in source]):
@@ -161,11 +172,8 @@ class _Comparison:
         )
         displaced = max(0, deleted - list(differences.values()).count("different"))
         self._servers.wait_until_visible(self._tables)
-        with ExitStack() as held:
-            for watch in watches:
-                held.enter_context(watch.holding())
-            if self._in_sources(conditions) != source:
-                raise Again
+        if self._read_again(conditions, watches) != source:
+            raise Again
         written = Side(state, self._target.name, self._target.columns, self._first.only)
         remaining = _differences(source, self._digests(written, written.among(self._key, keys)))
         # a row may have been deleted and inserted again meanwhile, and the follower has yet to insert it

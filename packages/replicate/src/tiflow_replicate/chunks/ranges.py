@@ -17,7 +17,16 @@ from tiflow_replicate.columns import (
 from tiflow_replicate.database import Again, Blocked, Database, quote_table, show_table
 from tiflow_replicate.rules import Destination
 from tiflow_replicate.state import Bounds, Table
-from tiflow_replicate.tables import Definition, Mapping, among, between, holding, logs_cascades, read_definition
+from tiflow_replicate.tables import (
+    UNCACHED,
+    Definition,
+    Mapping,
+    among,
+    between,
+    holding,
+    logs_cascades,
+    read_definition,
+)
 
 #: Separators for rows and values. Literals contain neither, because QUOTE escapes them.
 _ROWS, _VALUES = "\0", "\x1a"
@@ -155,7 +164,7 @@ class Watch:
 
     def __init__(self, shard: Shard, number: int = 0) -> None:
         self._source, self._table, self._statement = shard.database, shard.name, f"watch_{number}"
-        query = f"SELECT 1 FROM {quote_table(shard.name)} LIMIT 0"
+        query = f"SELECT {UNCACHED} 1 FROM {quote_table(shard.name)} LIMIT 0"
         self._source.run(f"PREPARE {self._statement} FROM %s", query)
 
     @contextmanager
