@@ -184,6 +184,7 @@ def fail_beside_an_idle_pool(path: str) -> int:
     if tiflow.current().attempt > 1:
         return os.getpid()
     POOL.submit(int).result()
+    multiprocessing.get_context("spawn").Lock()  # starts the resource tracker
     subprocess.run(["sh", "-c", "true"], check=True)
     Path(path).write_text(str(os.getpid()))
     eventually(lambda: not any(map(is_busy, in_pools(threading.enumerate()))))

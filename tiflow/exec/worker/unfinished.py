@@ -73,8 +73,11 @@ def is_busy(thread: threading.Thread) -> bool:
 
 
 def running_children(since_ns: int = 0) -> set[int]:
-    """Like `children`, without those that have exited, or have started before this time of CLOCK_BOOTTIME."""
-    return {pid for pid in children() if procs.is_running(pid, since_ns)}
+    """Like `children`, without those that have exited, or have started before this time of CLOCK_BOOTTIME. The
+    resource tracker of multiprocessing is left out too, because it does no work for tasks."""
+    tracker = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
+    tracker_pid = getattr(tracker, "_pid", None)
+    return {pid for pid in children() if pid != tracker_pid and procs.is_running(pid, since_ns)}
 
 
 def children() -> set[int]:
