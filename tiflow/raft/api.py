@@ -85,7 +85,7 @@ class PeerStatus(Struct, frozen=True, kw_only=True):
     lag: int  #: number of entries in the leader's log that the follower has not acknowledged
     connected: bool
     last_contact_ms: int | None  #: time since the follower's last reply; None: no reply in this term
-    #: Whether the follower is out of contact, for example because its disk hangs. Its process may still answer other
+    #: Whether the follower no longer answers, for example because its disk hangs. Its process may still answer other
     #: requests, but it does not count as healthy and gets no blobs.
     silent: bool
 

@@ -27,7 +27,7 @@ def leader_of(masters: Sequence[MasterInfo]) -> MasterInfo | None:
 
 
 def mark_silent(masters: Sequence[MasterInfo]) -> list[MasterInfo]:
-    """Set `silent` on the members that run but do not answer the leader. Such a master cannot tell by itself."""
+    """Set `silent` on the members that run but do not answer the leader. Such a master cannot detect this."""
     leader = leader_of(masters)
     if leader is None:
         return list(masters)

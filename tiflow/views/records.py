@@ -582,7 +582,7 @@ class PeerInfo(Struct, frozen=True):
     lag: int  #: entries of the leader's log that the follower has not acknowledged
     connected: bool
     last_contact_ms: Millis | None  #: time since the follower's last answer; None if there was none in this term
-    #: whether the follower is out of contact: it has not answered for 5 s (or for two election timeouts, if that is
+    #: whether the follower is silent: it has not answered for 5 s (or for two election timeouts, if that is
     #: longer), or it has not connected since the election
     silent: bool = False
 
@@ -610,7 +610,7 @@ class MasterInfo(Struct, frozen=True):
     http_address: str = ""  #: address of the HTTP port; "" if there is none
     pid: int = 0  #: process id
     learner: bool = False  #: whether the master lost its disk and does not vote until it has caught up
-    silent: bool = False  #: whether the master runs, but is out of contact with the leader, as when its disk hangs
+    silent: bool = False  #: whether the master runs, but does not answer the leader; its disk may be hanging
     disk: str = "ok"  #: one of "ok", "low" (free space is below the reserve) or "full" (writes wait for free space)
     disk_free_bytes: int = 0  #: free disk space
     disk_reserve_bytes: int = 0  #: free space below which the master accepts no new work

@@ -1,7 +1,7 @@
 # ruff: noqa: ASYNC110, ASYNC230, ASYNC240
 """What a failed or stopped attempt has started is gone before its retry begins.
 
-The leftover of the first attempt never ends by itself, and holds the lock of a file. The retry returns whether the
+The leftover of the first attempt runs forever, and holds the lock of a file. The retry returns whether the
 lock is free.
 """
 

@@ -22,7 +22,7 @@ GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which
 #: How long a stopped call's leftovers may run beside other calls, which a kill would repeat. The limit is needed
 #: because those calls may be waiting for the leftovers.
 LINGER_S = 60.0
-EXIT_S = 1.0  #: after the grace period of its last calls, a process has this long to end them by itself
+EXIT_S = 1.0  #: after the grace period of its last calls, a process has this long to end them and exit
 
 
 class Call(Struct):

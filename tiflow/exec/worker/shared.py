@@ -232,7 +232,7 @@ class _Call:
         #: replies from the leader; None means that the call is being stopped
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
-        self.leftovers: set[Any] = set()  #: its unfinished asyncio tasks, and work that it has given to other pools
+        self.leftovers: set[Any] = set()  #: its unfinished asyncio tasks, and its work in any pool
         self.outcome = End(None, 0)  #: set when its function has ended
         self.lingers = False  #: see `protocol.Lingers`
         self.is_stuck = False  #: whether its leftovers ignore their cancellation
@@ -472,7 +472,7 @@ class _Call:
         """See `running.Process`. Only the function of a workflow runs other steps in its process."""
 
     def end_leftovers(self) -> None:
-        """See `mark_step`."""
+        """See `running.Process`. Only the function of a workflow runs other steps in its process."""
 
     def is_success(self, error: SystemExit) -> bool:
         """See `running.Process`."""

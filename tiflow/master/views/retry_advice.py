@@ -61,7 +61,7 @@ def kept_failure_advice(state: Tables, job: Job) -> str:
 
 
 def _successes_warning(state: Tables, moves: list[Move]) -> str:
-    """Name the successful steps that a retry would repeat, so that nobody repeats a payment by accident."""
+    """Name the successful steps that a retry would repeat, so that no payment is repeated by accident."""
     names: Counter[str] = Counter()
     for move in reversed(moves):
         for step in repeated_steps(state, move.job.uid, move.from_step):
