@@ -175,7 +175,10 @@ APP = """
 import asyncio, os, tiflow
 
 async def set_up():
-    await asyncio.sleep(0)
+    if directory := os.environ.get("GATE"):
+        open(f"{directory}/setting-up", "w").close()
+        while not os.path.exists(f"{directory}/set-up"):
+            await asyncio.sleep(0.05)
 
 @tiflow.task(calls_per_worker=10)
 async def wait(directory: str, name: str):
@@ -193,9 +196,17 @@ def test_the_calls_of_an_app_share_a_process_and_report_their_own_progress(clien
     (tmp_path / "pyproject.toml").write_text(settings)
     client.apps.deploy(tmp_path)
 
-    jobs = {name: client.function("waiting/wait").start(str(tmp_path), name) for name in "abc"}
+    wait = client.function("waiting/wait").options(env={"GATE": str(tmp_path)})
+    jobs = {"a": wait.start(str(tmp_path), "a")}
+    eventually((tmp_path / "setting-up").exists, within_s=100)
+    jobs |= {name: wait.start(str(tmp_path), name) for name in "bc"}  # they arrive while `setup` runs the event loop
+    for job in jobs.values():
+        eventually(lambda job=job: job.tasks()[0].state == "running" or jobs["a"].info().ended_at_ms)
+    (tmp_path / "set-up").touch()
+
     for name, job in jobs.items():
-        eventually(lambda name=name, job=job: f"message='{name}'" in repr(job.info()), within_s=100)
+        eventually(lambda job=job: job.info().progress or job.info().ended_at_ms, within_s=100)
+        assert f"message='{name}'" in repr(job.info())
     (tmp_path / "go").touch()
 
     assert len(set(tiflow.gather(list(jobs.values()), timeout=100))) == 1

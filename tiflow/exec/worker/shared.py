@@ -83,14 +83,19 @@ class SharedWorker:
         self.loop.set_task_factory(self._new_task)
         self.loop.run_in_executor = self._run_in_executor  # type: ignore[method-assign, assignment]
         self._watch_subprocesses()
-        self.loop.add_reader(self.worker.fd, self._receive)
         while not self._is_closed:
             for body in protocol.take_frames(self._received):
                 self._handle(_decode(body))
-            # asyncio lets these two escape from a task that a call has created; the call gets them from that task
-            with suppress(SystemExit, KeyboardInterrupt):
-                self.loop.run_forever()
+            self._run_until_message()
         exit_process()
+
+    def _run_until_message(self) -> None:
+        """Only this method watches the socket. A message must not stop the event loop while `setup` is running it."""
+        self.loop.add_reader(self.worker.fd, self._receive)
+        # asyncio lets these two escape from a task that a call has created; the call gets them from that task
+        with suppress(SystemExit, KeyboardInterrupt):
+            self.loop.run_forever()
+        self.loop.remove_reader(self.worker.fd)
 
     def _coroutine_of(self, id: int) -> Coroutine[Any, Any, Any] | None:
         call = self.calls.get(id)
