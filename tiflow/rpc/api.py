@@ -84,6 +84,7 @@ JSON_ARGUMENTS_BYTES_MAX = 1 << 20
 HOSTS_PER_PAGE = 100
 WAITED_JOBS_MAX = 2_000
 WATCHED_JOBS_MAX = 1_000
+RENEWED_JOBS_MAX = 10_000
 WAIT_MS_MAX = 1_000  #: longest wait of `WaitJobs`; shorter than a client's time limit for one attempt
 TTL_MS_MAX = 3_650 * 86_400_000
 
@@ -535,6 +536,8 @@ class RenewClient(Request[PoolInfo], frozen=True):
     right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
     reads = True
     uid: Count
+    #: further jobs whose leases are renewed; those outside of the caller's projects are ignored
+    others: Annotated[tuple[Count, ...], Meta(max_length=RENEWED_JOBS_MAX)] = ()
 
 
 # ---- requests from a job master. `attempt` is the job master's own attempt

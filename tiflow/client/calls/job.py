@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from heapq import nsmallest
 from threading import Event
 from typing import Any
 
@@ -56,6 +57,7 @@ KEPT_GROUPS_MAX, KEPT_BYTES_MAX = 200, 16 << 20
 GROUPS_MAX = POOL_GROUPS_MAX - 2 * api.ADDED_GROUPS_MAX  #: groups of the job, with a reserve
 GROUPS_BYTES_MAX = POOL_BYTES_MAX - 2 * SPEC_BYTES_MAX  #: size of these groups, with a reserve
 LEFT_BYTES_MIN = 1 << 20  #: a larger result that is passed to other calls is only fetched if the program reads it
+RENEWED_ALONE_MAX = 20  #: with more jobs, one request renews all leases, and only one job shows why its calls wait
 QUOTA_RETRY_S = 0.1
 REASON_S_MAX = 1.0  #: time limit for asking why calls wait
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
@@ -249,9 +251,11 @@ class CallsJob:
         renew_s = self._renewed_s + self._renew_s
         if self.uid and now_s >= renew_s:
             return 0.0  # a lease must not expire because other jobs have much to send
-        if self._has_work():
-            return self._ready_s
-        return renew_s
+        if not self._has_work():
+            return renew_s
+        if self.uid and self._must_seal() and self._refused_s == math.inf:
+            return 0.0  # before new jobs are created, because each open job adds to the work of the link
+        return self._ready_s
 
     def _has_work(self) -> bool:
         if self.is_aborted or self._to_cancel or self._unsent or not self.uid:
@@ -297,7 +301,7 @@ class CallsJob:
         if not self.uid:
             self._create()
         if time.monotonic() >= self._renewed_s + self._renew_s:
-            self._call(api.RenewClient(uid=self.uid))
+            self._renew()
             self._show_why_calls_wait()
             return
         self._ready_s = time.monotonic()
@@ -344,6 +348,15 @@ class CallsJob:
         self._renewed_s = time.monotonic()
         self._link.output.show_preparations(reply.preparing, self._shown_reasons)
         return reply
+
+    def _renew(self) -> None:
+        """Renew the lease. Many jobs share a request, because their own requests would leave no time for calls."""
+        jobs, others = self._link.live_jobs(), []
+        if len(jobs) > RENEWED_ALONE_MAX:
+            others = nsmallest(api.RENEWED_JOBS_MAX, jobs, key=lambda job: job._renewed_s)
+        self._call(api.RenewClient(self.uid, tuple(job.uid for job in others)))
+        for job in others:
+            job._renewed_s = self._renewed_s
 
     def _show_why_calls_wait(self) -> None:
         """Called when nothing has been sent for a while. If no call has started either, the user may wait forever."""

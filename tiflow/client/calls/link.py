@@ -46,6 +46,8 @@ class Link:
         self.ended = threading.Event()  #: set once the remaining output has been printed as well
         self._due = threading.Condition(lock)  #: notified when a job has something to send
         self._changed = threading.Condition(lock)  #: notified when the reader or a fetch may continue
+        self._unserved: dict[Any, None] = {}  #: the jobs that wait for their first step, oldest first
+        self._served: dict[Any, None] = {}  #: the other jobs
         self._busy: set[Any] = set()  #: the jobs that senders are serving
         self._senders = self._fetching_bytes = 0
         self._answered_s = time.monotonic()
@@ -59,7 +61,7 @@ class Link:
     def add(self, job: Any) -> None:
         if not self.jobs:
             self._answered_s = time.monotonic()
-        self.jobs[job] = None
+        self.jobs[job] = self._unserved[job] = None
         if self._senders < min(len(self.jobs), SENDERS_MAX):
             self._senders += 1
             _start(self._send)
@@ -80,6 +82,10 @@ class Link:
     def is_silent(self) -> bool:
         return bool(self.jobs) and time.monotonic() - self._answered_s > self.renew_s + KEEPALIVE_S
 
+    def live_jobs(self) -> list[Any]:
+        """Return the jobs that exist in the cluster and have not ended there, oldest first."""
+        return [job for job in list(self._served) if job.uid and job.last_error is None]
+
     def call(self, request: api.Request[T]) -> T:
         reply = self.client._masters.call(request, stop=self.stopped)
         self._answered_s = time.monotonic()
@@ -92,15 +98,16 @@ class Link:
         if job.uid:
             job.reader.stop.set()
         with self.lock:
-            self.jobs.pop(job, None)
+            for jobs in (self.jobs, self._unserved, self._served):
+                jobs.pop(job, None)
             self.wake_all()
-        if job.last_error is None or len(self.jobs) >= api.WATCHED_JOBS_MAX:  # the stream has the wrong jobs
+        if job.last_error is None or len(self._served) >= api.WATCHED_JOBS_MAX:  # the stream has the wrong jobs
             self.watch_again()
 
     def end_idle_jobs(self) -> None:
         """Let the jobs without calls end, because they count toward the quota of their project."""
         with self.lock:
-            for job in self.jobs:
+            for job in self._served:
                 if not job.has_calls():
                     job.accepts_calls = False
             self.wake_all()
@@ -164,10 +171,13 @@ class Link:
         with self.lock:
             while not self.stopped.is_set():
                 now_s = time.monotonic()
-                times = {job: job.due_s(now_s) for job in list(self.jobs) if job not in self._busy}
+                jobs = [*self._served, *itertools.islice(self._unserved, 1)]
+                times = {job: job.due_s(now_s) for job in jobs if job not in self._busy}
                 job = min(times, key=times.__getitem__, default=None)
                 wait_s = times.get(job, now_s + self.renew_s) - now_s
                 if wait_s <= 0:
+                    self._unserved.pop(job, None)
+                    self._served[job] = None
                     self._busy.add(job)
                     return job
                 self._due.wait(min(wait_s, self.renew_s))
@@ -198,7 +208,7 @@ class Link:
         """Wait for jobs whose rows must be read, and return them by uid. The dict is empty once the link stops."""
         with self.lock:
             while not self.stopped.is_set():
-                jobs = [job for job in list(self.jobs) if job.uid and job.last_error is None]
+                jobs = self.live_jobs()
                 if jobs:
                     self._watch, self._is_following, self._is_outdated = Stop(), False, False
                     return {job.uid: job for job in jobs[: api.WATCHED_JOBS_MAX]}

@@ -110,7 +110,11 @@ class PoolService:
             yield update
 
     async def renew_client(self, request: api.RenewClient, caller: Caller) -> PoolInfo:
-        return await self._renewed(self._context.leader, request.uid)
+        leader = self._context.leader
+        for other in filter(None, map(self._context.state.job_of, request.others)):
+            if caller.principal.sees(other.spec.project):
+                leader.pool_leases.renew(other.uid)
+        return await self._renewed(leader, request.uid)
 
     async def _renewed(self, leader: Leader, uid: int) -> PoolInfo:
         leader.pool_leases.renew(uid)
