@@ -59,6 +59,16 @@ class PowerCut:
     def ballast(self, name: str) -> "Ballast":
         return Ballast(self._directory / name)
 
+    @contextmanager
+    def frozen(self, name: str) -> Iterator[None]:
+        """Let all writes to a file system hang for the time of the `with` block."""
+        directory, environment = str(self._directory / name), os.environ | {"PATH": SYSTEM_PATH}
+        subprocess.run(["fsfreeze", "--freeze", directory], check=True, env=environment)
+        try:
+            yield
+        finally:
+            subprocess.run(["fsfreeze", "--unfreeze", directory], check=True, env=environment)
+
     def cut(self) -> None:
         """Copy the images as they are now. All processes that write to them must be stopped before (SIGSTOP)."""
         before = [self._image(name) for name in self._names]

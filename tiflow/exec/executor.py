@@ -181,6 +181,7 @@ class Executor:
         """Start the loops that run until the executor stops."""
         context, enrollment = self._context, self._startup.enrollment
         context.tasks.spawn(self._disk.run())
+        context.tasks.spawn(self._disk.watch_for_hangs())
         context.tasks.spawn(self._runner.shares.run(context.agent.assignments))
         context.tasks.spawn(LimitEnforcer(context, self._runner).run())
         context.tasks.spawn(Sampler(context, self._runner).run())

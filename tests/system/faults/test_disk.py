@@ -1,14 +1,16 @@
-"""Full, failing and hanging disks of real masters: no acknowledged job is lost."""
+"""Full, failing and hanging disks of real masters and executors: no acknowledged job is lost."""
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+import tiflow
 from tests.support import strace
 from tests.support.cluster import Cluster, eventually
 from tests.support.submissions import Submissions, assert_no_job_was_lost
-from tests.support.volumes import MIB, Ballast, small_disks
+from tests.support.volumes import MIB, Ballast, PowerCut, small_disks
 from tiflow.errors import NoSpace, TiflowError
 from tiflow.security.tokens import parse
 
@@ -188,3 +190,25 @@ def test_a_leader_whose_fsync_hangs_is_replaced_before_it_returns(new_cluster: N
 
     catch_up(cluster, old)
     assert_no_job_was_lost(cluster, submissions)
+
+
+@pytest.mark.tier(3)
+def test_a_task_leaves_an_executor_whose_disk_hangs_and_the_executor_returns(tmp_path: Path):
+    @tiflow.task
+    def write_until_moved(marks: Path) -> int:
+        while tiflow.current().attempt == 1:
+            Path("scratch").write_text("data")
+            (marks / "started").touch()
+        return tiflow.current().attempt
+
+    config = {"retention": {"disk-reserve": "1MiB"}}
+    with closing(PowerCut(tmp_path, ["hanging"])) as disks, Cluster(1, 0) as cluster:
+        cluster.add_executor("hanging", data_dir=tmp_path / "hanging", labels={"disk": "bad"}, config=config)
+        with tiflow.connect(cluster.master_addrs) as client:
+            job = write_until_moved.start(tmp_path)
+            eventually((tmp_path / "started").exists, within_s=60)
+            cluster.add_executor("healthy")
+            with disks.frozen("hanging"):
+                assert job.result(timeout=150) == 2
+
+            client.command(["true"], selectors=["disk=bad"]).result(timeout=100)

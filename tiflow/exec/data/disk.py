@@ -1,19 +1,23 @@
-"""Monitors the executor's disk: prunes logs, and reports when there is no space for new tasks."""
+"""Monitors the executor's disk: prunes logs, and notices when the disk is full or hangs."""
 
 import asyncio
 import os
 import time
 from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import structlog
 
 from tiflow.config.executor import RetentionConfig
 from tiflow.daemon.eventloop import next_round
-from tiflow.exec.data import logs
+from tiflow.exec.data import layout, logs
 from tiflow.exec.linux import task_user
 
 CHECK_S = 0.5
 PRUNE_S = 60.0
+PROBE_S = 5.0
+HANG_S = 60.0  #: a disk may stall for this long, for example for a snapshot, before its tasks move to other executors
 RECOVERED = 1.25  #: multiple of the reserve that must be free before an unhealthy executor accepts tasks again
 
 log = structlog.get_logger()
@@ -99,6 +103,28 @@ class DiskMonitor:
                 await self._prune()
             self.check()
             await next_round(CHECK_S)
+
+    async def watch_for_hangs(self) -> None:
+        """Block the event loop while the disk hangs under running tasks, until canceled.
+
+        The executor then stops renewing its lease, like any frozen executor. So the guardian kills the tasks, and the
+        leader places them elsewhere."""
+        writer = ThreadPoolExecutor(1, "disk-probe")  # the default threads may all be waiting for the disk
+        while True:
+            await next_round(PROBE_S)
+            if not self._running():
+                continue
+            write = writer.submit(self._write_probe)
+            await asyncio.wait([asyncio.wrap_future(write)], timeout=HANG_S)
+            if not write.done():
+                remedy = f"check the disk of {self._data_dir}; the executor continues when the disk responds"
+                log.error("disk_hangs", seconds=HANG_S, remedy=remedy)
+                write.result()
+
+    def _write_probe(self) -> None:
+        """There is no `fsync`, which can take minutes on a disk that is only busy."""
+        with suppress(OSError), open(layout.probe_path(self._data_dir), "wb") as file:  # `check` reports a full disk
+            file.write(b"\n")
 
     def check(self) -> None:
         problem = disk_problem(self._data_dir, self._retention.disk_reserve.bytes, unhealthy=bool(self._problem))

@@ -27,6 +27,7 @@
     tls/…                                                see `joining`
     attempts.db                                          see `attempts`
     journal                                              see `journal`
+    probe                                                see `disk`
 
 Standard library only: worker processes import this.
 """
@@ -78,6 +79,10 @@ def container_dir(box: str) -> str:
 
 def token_path(box: str) -> str:
     return f"{box}/token"
+
+
+def probe_path(data_dir: str) -> str:
+    return f"{data_dir}/probe"
 
 
 def progress_path(box: str) -> str:
