@@ -7,7 +7,11 @@ from collections.abc import Coroutine
 from functools import cache
 from typing import Any
 
+from tiflow.python import running
+
 CANCEL_S_MAX = 5.0  #: how long a call's leftover asyncio tasks get to handle their cancellation
+
+background: set[asyncio.Task[Any]] = set()  #: the unfinished tasks that outlive calls; see `running.is_background`
 
 
 def current() -> asyncio.AbstractEventLoop:
@@ -26,21 +30,32 @@ def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
     try:
         return loop.run_until_complete(main)
     finally:
-        left = asyncio.all_tasks(loop) - older
+        left = asyncio.all_tasks(loop) - older - background
         if left and not keeps_tasks:
             if main.done():
                 print(f"tiflow: canceled {len(left)} asyncio tasks that the call did not await", file=sys.stderr)
             _cancel(loop, left, older)
 
 
+def new_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    """The task factory of the event loop."""
+    task = asyncio.Task(coroutine, loop=loop, **options)
+    if running.is_background.get():
+        background.add(task)
+        task.add_done_callback(background.discard)
+    return task
+
+
 @cache
 def _loop() -> asyncio.AbstractEventLoop:
-    return asyncio.new_event_loop()
+    loop = asyncio.new_event_loop()
+    loop.set_task_factory(new_task)
+    return loop
 
 
 def _cancel(loop: asyncio.AbstractEventLoop, left: set[asyncio.Task[Any]], older: set[asyncio.Task[Any]]) -> None:
     for task in left:
         task.cancel()
     loop.run_until_complete(asyncio.wait(left, timeout=CANCEL_S_MAX))
-    if asyncio.all_tasks(loop) - older:  # the tasks ignored the cancellation, or started new tasks
+    if asyncio.all_tasks(loop) - older - background:  # the tasks ignored the cancellation, or started new tasks
         loop.close()

@@ -136,6 +136,9 @@ _importer: SharedCall | None = None  #: the call for which modules are being imp
 #: the function that `run` called most recently, until that call has passed its limit check
 callee: ContextVar[object] = ContextVar("callee", default=None)
 is_importing = False  #: whether this is a worker process that is importing a user's modules
+#: whether this code works for the whole worker process, and not for one call: `setup`, imports, an initializer, and
+#: the asyncio tasks that they start, directly or not
+is_background: ContextVar[bool] = ContextVar("is_background", default=False)
 group: GroupSpec | None = None  #: in a worker process: the group of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None

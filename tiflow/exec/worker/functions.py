@@ -89,7 +89,7 @@ class Functions:
 
     def check_code(self, batch: Batch) -> None:
         """Clear `is_reusable` if a batch needs a different version of a module than this process has imported."""
-        if self._modules is None or self._group == (batch.job_uid, batch.spec.name):
+        if not self.is_reusable or self._modules is None or self._group == (batch.job_uid, batch.spec.name):
             return
         if self._group[0] != batch.job_uid:
             importlib.invalidate_caches()  # the job may need a file that is new

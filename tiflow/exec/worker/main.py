@@ -216,7 +216,7 @@ class Worker:
         self._tasks = 0
         self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
         self._variables: dict[str, str] = {}  #: environment variables of the last batch
-        self._children: set[int] | None = None  #: processes that `setup` and the first imports have started
+        self.kept_children: set[int] | None = None  #: processes that `setup` and the first imports have started
         self._mask: Callable[[str], str] = str  #: hides the secrets of the last batch
         self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
         self._left_threads: set[threading.Thread] = set()  #: all threads that tasks have left running
@@ -313,7 +313,7 @@ class Worker:
 
         `is_strict` also counts daemon threads, and the children and busy pools of earlier tasks, to which this task
         may have given work. That often costs the warm process, so it is reserved for stops and automatic retries."""
-        older, kept_children = self._older_threads.values(), self._children or set()
+        older, kept_children = self._older_threads.values(), self.kept_children or set()
         if is_strict:
             children = unfinished.running_children()
             threads = unfinished.new_threads(older) | unfinished.in_pools(self._left_threads)
@@ -460,7 +460,7 @@ class Worker:
         self.functions.note_imports()
         words[RESIDENT] = resident_bytes()
         self._check_left_threads()
-        words[LEFTOVERS] = self._has_unjoined_threads or not unfinished.children() <= (self._children or set())
+        words[LEFTOVERS] = self._has_unjoined_threads or not unfinished.children() <= (self.kept_children or set())
         words[RECYCLE] = is_spent or self._must_recycle()
 
     def _check_left_threads(self) -> None:
@@ -576,15 +576,19 @@ class Worker:
                 self._sent.begin(batch, index)
             except OSError as error:
                 raise _NoFiles(str(error)) from None
-        found = self.functions.find(batch, index, process)
+        token = running.is_background.set(True)
+        try:
+            found = self.functions.find(batch, index, process)
+        finally:
+            running.is_background.reset(token)
         if self.fd < 0:  # a child that an import or an initializer has forked
             exit_process()
         if self._sent is not None and not self._has_files:
             self._sent.keep_imports()
         self._has_files = batch.is_shared
         self.functions.note_imports()
-        if self._children is None:
-            self._children = unfinished.children()
+        if self.kept_children is None:
+            self.kept_children = unfinished.children()
         return found
 
     def _run_task(self, batch: Batch, index: int) -> End:

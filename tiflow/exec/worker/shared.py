@@ -21,7 +21,7 @@ from contextvars import Context, copy_context
 from functools import wraps
 from queue import SimpleQueue
 from types import coroutine
-from typing import Any, Never
+from typing import Any, Never, TypeVar
 
 from msgspec import msgpack
 
@@ -40,6 +40,8 @@ from tiflow.python.runner import check_async, name_of
 from tiflow.spec.failures import cut
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import CALLS_PER_WORKER_MAX, DURABLE_INLINE_BYTES_MAX, Python
+
+T = TypeVar("T")
 
 BEAT_NS = 50_000_000  #: interval at which the event loop shows that it is free
 LATE_NS = 20_000_000  #: a beat that is this late shows that the event loop was blocked
@@ -63,8 +65,6 @@ class SharedWorker:
         self._received = bytearray(worker.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
-        self._kept_tasks: set[asyncio.Task[Any]] = set()  #: the asyncio tasks that `setup` and imports have started
-        self._is_loading = False
         self.owners: dict[int, int] = {}  #: the id of the call that has started each subprocess, or 0, by pid
         self._beat: asyncio.TimerHandle | None = None
         self._measure_ns = 0  #: when the usage is measured next
@@ -136,7 +136,6 @@ class SharedWorker:
             self._beat_ns = boot_ns()
             self._on_beat()
         worker.begin_shared(batch)
-        self._is_loading = True
         calls = []
         for index in range(batch.start, batch.stop):
             if worker.functions.is_reusable:
@@ -147,25 +146,24 @@ class SharedWorker:
             else:
                 worker.words[main.RECYCLE] = True
                 self.send(protocol.Refused(call_id(batch.number, index)))
-        self._is_loading = False
         for call, context in calls:
             call.task = self.loop.create_task(call.run(), context=context)
 
     # ---- which call has started what
 
     def _new_task(self, loop: asyncio.AbstractEventLoop, function: Any, **options: Any) -> asyncio.Task[Any]:
-        task, call = asyncio.Task(function, loop=loop, **options), _current_call()
-        if self._is_loading:
-            _track(task, self._kept_tasks)
-        elif call is not None:
+        task, call = event_loop.new_task(loop, function, **options), _owner()
+        if call is not None:
             _track(task, call.leftovers)
         return task
 
     def _run_in_executor(self, executor: Executor | None, function: Callable[..., Any], *args: Any) -> Awaitable[Any]:
-        executor = executor or self.loop._default_executor  # type: ignore[attr-defined]  # the user may have set it
-        future, call = executor.submit(function, *args), _current_call()
-        if call is not None and not self._is_loading:
+        default = self.loop._default_executor  # type: ignore[attr-defined]  # the user may have set it
+        future, call = (executor or default).submit(function, *args), _owner()
+        if call is not None:
             _track(future, call.leftovers)
+            if executor is None:
+                _track(future, call.threads)
         return asyncio.wrap_future(future, loop=self.loop)
 
     def _watch_subprocesses(self) -> None:
@@ -174,7 +172,7 @@ class SharedWorker:
         @wraps(initialize)
         def initialize_owned(process: subprocess.Popen[Any], *args: Any, **options: Any) -> None:
             initialize(process, *args, **options)
-            call = None if self._is_loading else _current_call()
+            call = _owner()
             self.owners[process.pid] = call.id if call else 0
 
         subprocess.Popen.__init__ = initialize_owned  # type: ignore[method-assign, assignment]
@@ -204,7 +202,7 @@ class SharedWorker:
 
         This cannot be done earlier: an asyncio task that one call left behind, for example for a connection pool, may
         still be serving the other calls."""
-        for task in asyncio.all_tasks(self.loop) - self._kept_tasks - {last.task}:
+        for task in asyncio.all_tasks(self.loop) - event_loop.background - {last.task}:
             task.cancel()
         self.owners.clear()
         self.worker.end_shared(self.calls_total)
@@ -278,17 +276,32 @@ class _Call:
             return copy_context()
 
     async def run(self) -> None:
-        end = self.outcome = await self._outcome()
-        if main.is_stopped_or_retried(self._batch, end):
+        self.outcome = await self._outcome()
+        if not main.is_stopped_or_retried(self._batch, self.outcome):
+            await self._wait_for_threads()
+        if main.is_stopped_or_retried(self._batch, self.outcome):
             await self._end_leftovers()
-        while threads := self.threads.copy():  # the call must not be reported as ended while its work goes on
-            with suppress(asyncio.CancelledError):  # the user's code may still cancel this task
-                await asyncio.wait([asyncio.wrap_future(future) for future in threads])
         progress.writer.free((self._batch.placement, self._index))
         self.flush()
         self._has_ended = True
         self._variables.pop(CALL_TOKEN, None)
-        self._shared.end(self, end)
+        self._shared.end(self, self.outcome)
+
+    async def _wait_for_threads(self) -> None:
+        """The call must not be reported as ended while its work goes on. A stop during the wait voids its outcome."""
+        self._cancelable = self.task
+        while (threads := self.threads.copy()) and not self.stopped:
+            with suppress(asyncio.CancelledError):  # by `stop`, or by the user's code
+                await asyncio.wait([asyncio.wrap_future(future) for future in threads])
+        self._cancelable = None
+        if threads:
+            self.outcome = End(None, self._run_us(), stopped=True)
+
+    def _in_thread(self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
+        """Like `asyncio.to_thread`, but never in a pool of the user, whose threads the call itself may need."""
+        future = self._shared.threads.submit(function, *args)
+        _track(future, self.threads)
+        return asyncio.wrap_future(future)
 
     async def _end_leftovers(self) -> None:
         """Wait until the work that this call has left running is gone.
@@ -324,7 +337,8 @@ class _Call:
     def _children(self) -> list[int]:
         """Return the children of the process that this call may have started, including orphans."""
         owners = self._shared.owners
-        return [pid for pid in unfinished.running_children(self._sent_ns) if owners.get(pid, self.id) == self.id]
+        children = unfinished.running_children(self._sent_ns).difference(self._worker.kept_children or ())
+        return [pid for pid in children if owners.get(pid, self.id) == self.id]
 
     async def _outcome(self) -> End:
         is_calling = True
@@ -334,7 +348,7 @@ class _Call:
             if self.stopped:  # the function has ignored the cancellation; its return value does not count
                 raise TaskStopped
             if len(data) > DURABLE_INLINE_BYTES_MAX:  # it may have to wait for room
-                result = await asyncio.to_thread(self._worker.result_of, self._batch, self._index, data)
+                result = await self._in_thread(self._worker.result_of, self._batch, self._index, data)
             else:
                 result = self._worker.result_of(self._batch, self._index, data)
             return End(result, self._run_us())
@@ -356,7 +370,7 @@ class _Call:
         assert isinstance(work, Python)
         if work.durable:  # a step waits for the leader and for blobs, so only its coroutine runs in the event loop
             check_async(work.function, arguments[2])
-            return await asyncio.to_thread(entry, *arguments)
+            return await self._in_thread(entry, *arguments)
         function, args, kwargs, batch = arguments
         check_async(name_of(function), function)
         try:
@@ -373,7 +387,7 @@ class _Call:
     async def _close(self, error: BaseException | None) -> None:
         """Close what the call has opened. A client waits for the calls that were submitted through it."""
         if self.at_end is not None:
-            await asyncio.to_thread(self.at_end.__exit__, type(error) if error else None, error, None)
+            await self._in_thread(self.at_end.__exit__, type(error) if error else None, error, None)
 
     async def _await(self, function: Coroutine[Any, Any, Any]) -> Any:
         """Run the user's coroutine, which `stop` cancels."""
@@ -502,6 +516,11 @@ def _current_call() -> _Call | None:
     return call
 
 
+def _owner() -> _Call | None:
+    """Return the call that answers for the work that the running code starts."""
+    return None if running.is_background.get() else _current_call()
+
+
 def _track(future: Any, unfinished_ones: set[Any]) -> None:
     """Keep a future in a set until it is done."""
     unfinished_ones.add(future)
@@ -509,14 +528,10 @@ def _track(future: Any, unfinished_ones: set[Any]) -> None:
 
 
 class _Threads(ThreadPoolExecutor):
-    """The event loop's default executor. Each function runs in its call's context, and counts as part of the call."""
+    """The event loop's default executor. Each function runs in its call's context."""
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future = super().submit(copy_context().run, function, *args, **kwargs)
-        call = _current_call()
-        if call is not None:
-            _track(future, call.threads)
-        return future
+        return super().submit(copy_context().run, function, *args, **kwargs)
 
 
 class _Stream(io.RawIOBase):

@@ -1,0 +1,221 @@
+"""What an app's `setup` and imports start belongs to the worker process, and not to the call that came first."""
+
+import itertools
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+
+pytestmark = pytest.mark.tier(2)
+
+Deploy = Callable[..., Callable[[str], Any]]
+
+PRELUDE = """
+import asyncio, concurrent.futures, fcntl, os, pathlib, threading, time, tiflow
+
+MARKS = pathlib.Path({marks!r})
+
+def mark(name):
+    (MARKS / name).touch()
+
+async def until(name):
+    while not (MARKS / name).exists():
+        await asyncio.sleep(0.02)
+
+def set_up():
+    pass
+"""
+
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(1, 1, 2) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def deploy(cluster: Cluster, tmp_path: Path) -> Iterator[Deploy]:
+    """Deploy modules, of which `main` has the `setup`. The result finds a function by its name."""
+
+    def deploy(**modules: str) -> Callable[[str], Any]:
+        app, directory = f"app{next(_numbers)}", tmp_path / "app"
+        directory.mkdir()
+        for name, code in modules.items():
+            (directory / f"{name}.py").write_text(PRELUDE.format(marks=str(tmp_path)) + code)
+        settings = f'[tool.tiflow]\napp = "{app}"\nmodules = {list(modules)}\nsetup = "main:set_up"\n'
+        (directory / "pyproject.toml").write_text(settings)
+        client.apps.deploy(directory)
+        return lambda name: client.function(f"{app}/{name}")
+
+    with tiflow.connect(cluster.master_addrs) as client:
+        yield deploy
+        for job in client.jobs(state="running"):
+            client.job(job.id).cancel()
+
+
+def wait_until_running(*jobs: tiflow.Job[Any]) -> None:
+    eventually(lambda: all(job.tasks()[0].state == "running" for job in jobs), within_s=60)
+
+
+FAILING = """
+async def set_up():
+    if (MARKS / "down").exists():
+        mark("connecting")
+        await until("refused")
+        raise ConnectionError("the database is down")
+
+@tiflow.task(calls_per_worker=10)
+async def work():
+    pass
+"""
+
+
+def test_calls_that_wait_for_a_failing_setup_do_not_run_without_it(deploy: Deploy, tmp_path: Path):
+    work = deploy(main=FAILING)("work")
+    (tmp_path / "down").touch()
+    jobs = [work.start()]
+    eventually((tmp_path / "connecting").exists, within_s=60)
+    jobs += [work.start(), work.start()]
+    wait_until_running(*jobs)
+    (tmp_path / "refused").touch()
+
+    errors = tiflow.gather(jobs, timeout=100, return_exceptions=True)
+    assert [type(error) for error in errors] == [ConnectionError] * 3
+
+
+BACKGROUND = """
+requests = asyncio.Queue()
+
+async def serve():
+    while True:
+        (reply,) = await asyncio.gather(requests.get())  # in a new task each time
+        reply.set_result(os.getpid())
+
+async def set_up():
+    global tasks
+    tasks = [asyncio.create_task(serve())]
+    if not (MARKS / "deployed").exists():
+        return
+    tasks.append(asyncio.create_task(asyncio.to_thread(threading.Event().wait)))
+
+@tiflow.task
+async def ask():
+    reply = asyncio.get_running_loop().create_future()
+    requests.put_nowait(reply)
+    return await reply
+"""
+
+
+@pytest.mark.parametrize("calls_per_worker", [1, 10])
+def test_the_background_work_of_setup_outlives_calls(deploy: Deploy, tmp_path: Path, calls_per_worker: int):
+    ask = deploy(main=BACKGROUND)("ask").options(calls_per_worker=calls_per_worker, grace=0)
+    (tmp_path / "deployed").touch()
+
+    assert len({ask.start().result(timeout=60) for _ in range(3)}) == 1
+
+
+OWN_THREADS = """
+async def set_up():
+    asyncio.get_running_loop().set_default_executor(concurrent.futures.ThreadPoolExecutor(1))
+
+@tiflow.task(calls_per_worker=10)
+async def step(number):
+    return await asyncio.to_thread(abs, number)
+
+@tiflow.workflow
+def flow():
+    return tiflow.gather(step.map([-1, -2]))
+"""
+
+
+def test_steps_do_not_occupy_the_default_executor_of_the_user(deploy: Deploy):
+    assert deploy(main=OWN_THREADS)("flow").start().result(timeout=100) == [1, 2]
+
+
+UPLOADING = """
+async def upload():
+    with open(MARKS / "lock", "a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        mark("uploading")
+        await asyncio.Event().wait()
+
+@tiflow.task(calls_per_worker=10, retries=1, backoff=0, grace=1)
+async def work():
+    if tiflow.current().attempt == 1:
+        mark("working")
+        await until("importing")
+        asyncio.create_task(upload())
+        await until("imported")
+        raise OSError("the first attempt fails")
+    with open(MARKS / "lock", "a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+"""
+
+IMPORTING = """
+if (MARKS / "working").exists():
+    mark("importing")
+    asyncio.get_event_loop().run_until_complete(until("uploading"))
+    mark("imported")
+
+@tiflow.task(calls_per_worker=10)
+async def other():
+    pass
+"""
+
+
+def test_an_import_that_runs_the_event_loop_does_not_adopt_the_tasks_of_calls(deploy: Deploy, tmp_path: Path):
+    function = deploy(main=UPLOADING, second=IMPORTING)
+    job = function("work").start()
+    eventually((tmp_path / "working").exists, within_s=60)
+
+    tiflow.gather([job, function("other").start()], timeout=100)
+
+
+POOL = """
+def set_up():
+    global pool
+    pool = concurrent.futures.ProcessPoolExecutor(1)
+    pool.submit(int).result()
+
+@tiflow.task(calls_per_worker=10, retries=1, backoff=0)
+async def work():
+    mark(f"pid-{os.getpid()}")
+    assert tiflow.current().attempt == 2
+"""
+
+
+def test_the_process_pool_of_setup_is_no_leftover_of_the_first_call(deploy: Deploy, tmp_path: Path):
+    deploy(main=POOL)("work").start().result(timeout=100)
+
+    assert len(list(tmp_path.glob("pid-*"))) == 1
+
+
+ABANDONING = """
+@tiflow.task(calls_per_worker=10, grace=0)
+async def work(abandons):
+    if abandons:
+        asyncio.get_running_loop().run_in_executor(None, asyncio.run, until("go"))
+        asyncio.get_running_loop().call_soon(mark, "returned")
+    else:
+        await until("go")
+    return tiflow.current().attempt
+"""
+
+
+def test_a_call_that_is_stopped_while_it_waits_for_its_thread_spares_other_calls(deploy: Deploy, tmp_path: Path):
+    work = deploy(main=ABANDONING)("work")
+    bystander = work.start(False)
+    wait_until_running(bystander)
+    job = work.start(True)
+    eventually((tmp_path / "returned").exists, within_s=60)
+    job.cancel()
+    eventually(lambda: b"this call waits for" in b"".join(chunk.data for chunk in job.logs()))
+    (tmp_path / "go").touch()
+
+    assert bystander.result(timeout=100) == 1
