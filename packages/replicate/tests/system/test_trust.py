@@ -9,9 +9,12 @@ from packages.replicate.tests.system.in_threads import Replication, crash, fill,
 from packages.replicate.tests.system.servers import Servers, Session
 from tests.support.cluster import eventually
 from tests.support.mysql import MYSQL_ROOT
+from tiflow_replicate.chunks.ranges import Watch
 from tiflow_replicate.chunks.servers import Servers as Connections
-from tiflow_replicate.database import Database
+from tiflow_replicate.database import Again, Database
 from tiflow_replicate.follow import follower
+from tiflow_replicate.state import State
+from tiflow_replicate.user_requests import Requests
 
 pytestmark = pytest.mark.mysql
 __all__ = ["job", "servers"]
@@ -621,3 +624,20 @@ def test_the_copy_obeys_its_limit(job: Replication, monkeypatch):
     job.start_chunks(Stopping())
     job.assert_equal()
     assert [one for one in waits if one > 0.1] == [1.0] * 4
+
+
+@pytest.mark.tier(3)
+def test_a_check_of_more_shards_than_the_source_can_cache_names_the_setting(job: Replication, monkeypatch):
+    def evicted(self: Watch) -> None:
+        raise Again
+
+    route = {"schema-pattern": "d", "table-pattern": "t_*", "target-schema": "d", "target-table": "t"}
+    job.configure(routes={"t": route})
+    tables = "".join(f"CREATE TABLE t_{number} (id INT PRIMARY KEY, v INT);" for number in range(201))
+    begin(job, f"SET GLOBAL table_definition_cache = 400; {tables} INSERT INTO t_0 VALUES (1, 1)")
+    job.target.run("UPDATE d.t SET v = 9")
+    monkeypatch.setattr(Watch, "holding", evicted)
+    with State(job.config) as state:
+        Requests(job.config, state).begin_check(repair=True)
+
+    assert "SET GLOBAL table_definition_cache = 402" in str(job.blocked())

@@ -6,6 +6,7 @@ The second read of the source waits until every logged transaction is visible, b
 contain those transactions.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -148,9 +149,25 @@ class _Comparison:
     def _read_again(self, conditions: dict[Side, list[str]], watches: list[Watch]) -> Digests:
         """Read the sources after the last wait for the followers. Raises Again if a table has been replaced."""
         with ExitStack() as held:
-            for watch in watches:
-                held.enter_context(watch.holding())
+            try:
+                for watch in watches:
+                    held.enter_context(watch.holding())
+            except Again:
+                self._check_table_caches()
+                raise
             return self._in_sources(conditions)
+
+    def _check_table_caches(self) -> None:
+        """Raise Blocked if watches may never succeed: MySQL also prepares a statement again after it has dropped the
+        definition of the table from its cache."""
+        for source, count in Counter(shard.database for shard in self._shards).items():
+            size = int(source.value("SELECT @@table_definition_cache"))
+            if size < 2 * count:
+                raise Blocked(
+                    f"table_definition_cache = {size}: too small to check the {count} tables that are merged into "
+                    f"{show_table(self._target.name)}. In the source, run SET GLOBAL table_definition_cache = "
+                    f"{2 * count}."
+                )
 
     def repair(self, differences: dict[Row, str]) -> int:
         """Overwrite these rows with the sources' values. Raises Again if a row changed before it was locked.
