@@ -111,7 +111,8 @@ class Changes:
             rounds = [
                 [
                     f"ALTER TABLE accounts ADD COLUMN note VARCHAR(20) DEFAULT 'note {n}' AFTER id",
-                    "ALTER TABLE accounts DROP COLUMN note",
+                    # without a rebuild, MariaDB keeps each dropped column until the row is too large
+                    "ALTER TABLE accounts DROP COLUMN note, FORCE",
                 ],
                 ["CREATE INDEX price ON items (price)", "ALTER TABLE items DROP INDEX price"],
                 [
