@@ -43,7 +43,7 @@ def test_a_finished_job_is_closed_before_further_jobs_are_created(client: tiflow
     assert max(open_jobs) == 1
 
 
-def test_many_waiting_jobs_keep_their_leases_with_few_requests(client: tiflow.Client, monkeypatch):
+def test_many_jobs_keep_their_leases_with_few_requests_and_say_why_they_wait(client, monkeypatch, capsys):
     call, renewals = link.Link.call, []
 
     def record(self: link.Link, request: Any) -> Any:
@@ -56,9 +56,11 @@ def test_many_waiting_jobs_keep_their_leases_with_few_requests(client: tiflow.Cl
     monkeypatch.setattr(link, "SENDERS_MAX", 1)
     monkeypatch.setattr(job, "RENEWED_ALONE_MAX", 1)
     monkeypatch.setattr(runner, "CLIENT_TTL_S", 5 * SLOWDOWN)
+    absolute.submit(0).result(LONG_S)  # the oldest job is idle
     waiting = absolute.options(selectors=["no=where"])
     futures = [waiting.options(labels={"n": str(number)}).submit(number) for number in range(5)]
 
     # A lease lasts for four renewals.
-    eventually(lambda: sum(len(request.others) == 5 for request in renewals) > 5, within_s=60)
+    eventually(lambda: sum(len(request.others) == 6 for request in renewals) > 5, within_s=60)
     assert not any(future.done() for future in futures)
+    assert "no=where" in capsys.readouterr().err

@@ -3,8 +3,8 @@
 
 import asyncio
 import sys
+import time
 from collections.abc import Coroutine
-from functools import cache
 from typing import Any
 
 from tiflow.python import running
@@ -16,10 +16,11 @@ background: set[asyncio.Task[Any]] = set()  #: the unfinished tasks that outlive
 
 def current() -> asyncio.AbstractEventLoop:
     """Return the event loop, and make it the current one."""
-    if _loop().is_closed():
-        _loop.cache_clear()
-    asyncio.set_event_loop(_loop())  # an earlier call may have used `asyncio.run`, which unsets it
-    return _loop()
+    if running.loop is None or running.loop.is_closed():
+        running.loop = asyncio.new_event_loop()
+        running.loop.set_task_factory(new_task)
+    asyncio.set_event_loop(running.loop)  # an earlier call may have used `asyncio.run`, which unsets it
+    return running.loop
 
 
 def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
@@ -46,16 +47,12 @@ def new_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) ->
     return task
 
 
-@cache
-def _loop() -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
-    loop.set_task_factory(new_task)
-    return loop
-
-
 def _cancel(loop: asyncio.AbstractEventLoop, left: set[asyncio.Task[Any]], older: set[asyncio.Task[Any]]) -> None:
     for task in left:
         task.cancel()
-    loop.run_until_complete(asyncio.wait(left, timeout=CANCEL_S_MAX))
-    if asyncio.all_tasks(loop) - older - background:  # the tasks ignored the cancellation, or started new tasks
-        loop.close()
+    until_s = time.monotonic() + CANCEL_S_MAX
+    while left and time.monotonic() < until_s:  # their cleanup may start further tasks
+        loop.run_until_complete(asyncio.wait(left, timeout=until_s - time.monotonic()))
+        left = asyncio.all_tasks(loop) - older - background
+    if left:
+        loop.close()  # the worker process then exits after this call

@@ -197,13 +197,13 @@ def test_a_task_leaves_an_executor_whose_disk_hangs_and_the_executor_returns(tmp
     @tiflow.task
     def write_until_moved(marks: Path) -> int:
         while tiflow.current().attempt == 1:
-            Path("scratch").write_text("data")
+            (marks / "hanging" / "scratch").write_text("data")
             (marks / "started").touch()
         return tiflow.current().attempt
 
     config = {"retention": {"disk-reserve": "1MiB"}}
     with closing(PowerCut(tmp_path, ["hanging"])) as disks, Cluster(1, 0) as cluster:
-        cluster.add_executor("hanging", data_dir=tmp_path / "hanging", labels={"disk": "bad"}, config=config)
+        cluster.add_executor("hanging", data_dir=tmp_path / "hanging" / "data", labels={"disk": "bad"}, config=config)
         with tiflow.connect(cluster.master_addrs) as client:
             job = write_until_moved.start(tmp_path)
             eventually((tmp_path / "started").exists, within_s=60)

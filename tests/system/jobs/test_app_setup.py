@@ -97,27 +97,69 @@ async def serve():
         (reply,) = await asyncio.gather(requests.get())  # in a new task each time
         reply.set_result(os.getpid())
 
-async def set_up():
-    global tasks
-    tasks = [asyncio.create_task(serve())]
-    if not (MARKS / "deployed").exists():
-        return
-    tasks.append(asyncio.create_task(asyncio.to_thread(threading.Event().wait)))
+async def events():
+    try:
+        yield
+    finally:
+        await asyncio.sleep(0.01)
+
+async def read_events():
+    async for _ in events():
+        await asyncio.Event().wait()
 
 @tiflow.task
 async def ask():
+    asyncio.create_task(read_events())  # a leftover whose cleanup needs a new task
+    await asyncio.sleep(0)
     reply = asyncio.get_running_loop().create_future()
     requests.put_nowait(reply)
     return await reply
+
+@tiflow.task
+def close():
+    asyncio.get_event_loop().close()
 """
 
+SET_UPS = {
+    "async": """
+async def set_up():
+    global tasks
+    tasks = [asyncio.create_task(serve())]
+    if (MARKS / "deployed").exists():
+        tasks.append(asyncio.create_task(asyncio.to_thread(threading.Event().wait)))
+""",
+    "plain": """
+def set_up():
+    asyncio.get_event_loop().create_task(serve())
+""",
+    "thread": """
+def set_up():
+    threading.Thread(target=asyncio.run_coroutine_threadsafe, args=(serve(), asyncio.get_event_loop())).start()
+""",
+    "factory": """
+async def set_up():
+    asyncio.get_running_loop().set_task_factory(lambda loop, code, **more: asyncio.Task(code, loop=loop, **more))
+    asyncio.create_task(serve())
+""",
+}
 
-@pytest.mark.parametrize("calls_per_worker", [1, 10])
-def test_the_background_work_of_setup_outlives_calls(deploy: Deploy, tmp_path: Path, calls_per_worker: int):
-    ask = deploy(main=BACKGROUND)("ask").options(calls_per_worker=calls_per_worker, grace=0)
+
+@pytest.mark.parametrize(
+    ("kind", "calls_per_worker"), [("async", 1), ("async", 10), ("plain", 1), ("thread", 10), ("factory", 10)]
+)
+def test_the_background_work_of_setup_outlives_calls(deploy, tmp_path: Path, kind: str, calls_per_worker: int):
+    ask = deploy(main=BACKGROUND + SET_UPS[kind])("ask").options(calls_per_worker=calls_per_worker, grace=0)
     (tmp_path / "deployed").touch()
 
     assert len({ask.start().result(timeout=60) for _ in range(3)}) == 1
+
+
+def test_setup_runs_again_after_a_task_has_closed_the_event_loop(deploy: Deploy):
+    function = deploy(main=BACKGROUND + SET_UPS["async"])
+    first = function("ask").start().result(timeout=60)
+    function("close").start().result(timeout=60)
+
+    assert function("ask").start().result(timeout=60) != first
 
 
 OWN_THREADS = """

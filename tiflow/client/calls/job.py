@@ -57,7 +57,9 @@ KEPT_GROUPS_MAX, KEPT_BYTES_MAX = 200, 16 << 20
 GROUPS_MAX = POOL_GROUPS_MAX - 2 * api.ADDED_GROUPS_MAX  #: groups of the job, with a reserve
 GROUPS_BYTES_MAX = POOL_BYTES_MAX - 2 * SPEC_BYTES_MAX  #: size of these groups, with a reserve
 LEFT_BYTES_MIN = 1 << 20  #: a larger result that is passed to other calls is only fetched if the program reads it
-RENEWED_ALONE_MAX = 20  #: with more jobs, one request renews all leases, and only one job shows why its calls wait
+RENEWED_ALONE_MAX = (
+    20  #: with more jobs, one request renews all leases, and the jobs take turns to show why calls wait
+)
 QUOTA_RETRY_S = 0.1
 REASON_S_MAX = 1.0  #: time limit for asking why calls wait
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
@@ -172,6 +174,7 @@ class CallsJob:
         self._added = 0  #: number of the last addition that the masters have
         self._call_count = 0  #: numbers the calls in printed output
         self._shown_reasons: set[str] = set()
+        self._explained_s = -math.inf  #: when the masters were last asked why its calls wait
         self._has_outcome = False  #: whether a call has succeeded or failed
         self._is_sealed = False  #: whether the masters know that no more groups follow
         self._fetches = 0
@@ -302,7 +305,6 @@ class CallsJob:
             self._create()
         if time.monotonic() >= self._renewed_s + self._renew_s:
             self._renew()
-            self._show_why_calls_wait()
             return
         self._ready_s = time.monotonic()
         unsent = {draft.group.name: draft.start for drafts in self._unsent for draft in drafts}
@@ -357,12 +359,18 @@ class CallsJob:
         self._call(api.RenewClient(self.uid, tuple(job.uid for job in others)))
         for job in others:
             job._renewed_s = self._renewed_s
+        with self._lock:
+            waiting = [job for job in others or [self] if job._has_only_waiting_calls()]
+        if waiting:
+            min(waiting, key=lambda job: job._explained_s)._show_why_calls_wait()
+
+    def _has_only_waiting_calls(self) -> bool:
+        return bool(self._groups) and not any(future.is_started for future in self.futures())
 
     def _show_why_calls_wait(self) -> None:
         """Called when nothing has been sent for a while. If no call has started either, the user may wait forever."""
-        with self._lock:
-            waits = self._groups and not any(future.is_started for future in self.futures())
-        if waits and self._link.output.is_shown:
+        self._explained_s = time.monotonic()
+        if self._link.output.is_shown:
             with suppress(TiflowError):
                 reasons = self._masters.call(api.GetJob(id=self.id), timeout_s=REASON_S_MAX).waiting
                 self._link.output.show_preparations(

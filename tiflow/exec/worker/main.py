@@ -468,6 +468,8 @@ class Worker:
         self.words[THREADS] = bool(self._left_threads)
 
     def _is_reusable(self) -> bool:
+        if running.loop is not None and running.loop.is_closed():  # with the connections and tasks of `setup`
+            return False
         return self.functions.is_reusable and (self._sent is None or self._sent.is_reusable())
 
     def _must_recycle(self) -> bool:

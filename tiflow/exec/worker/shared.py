@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from contextvars import Context, copy_context
-from functools import wraps
+from functools import partial, wraps
 from queue import SimpleQueue
 from types import coroutine
 from typing import Any, Never, TypeVar
@@ -65,6 +65,8 @@ class SharedWorker:
         self._received = bytearray(worker.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
+        self._task_factory: Callable[..., Any] | None = None  #: see `_watch_tasks`
+        self._tasks_of_calls: set[asyncio.Task[Any]] = set()  #: the unfinished ones, also of calls that have ended
         self.owners: dict[int, int] = {}  #: the id of the call that has started each subprocess, or 0, by pid
         self._beat: asyncio.TimerHandle | None = None
         self._measure_ns = 0  #: when the usage is measured next
@@ -80,7 +82,6 @@ class SharedWorker:
             file = io.TextIOWrapper(_Stream(number + 1), "utf-8", "backslashreplace", write_through=True)
             setattr(sys, name, file)
         self.loop.set_default_executor(self.threads)
-        self.loop.set_task_factory(self._new_task)
         self.loop.run_in_executor = self._run_in_executor  # type: ignore[method-assign, assignment]
         self._watch_subprocesses()
         while not self._is_closed:
@@ -146,15 +147,24 @@ class SharedWorker:
             else:
                 worker.words[main.RECYCLE] = True
                 self.send(protocol.Refused(call_id(batch.number, index)))
+        self._watch_tasks()
         for call, context in calls:
             call.task = self.loop.create_task(call.run(), context=context)
 
     # ---- which call has started what
 
-    def _new_task(self, loop: asyncio.AbstractEventLoop, function: Any, **options: Any) -> asyncio.Task[Any]:
-        task, call = event_loop.new_task(loop, function, **options), _owner()
+    def _watch_tasks(self) -> None:
+        """Wrap the task factory, which `setup` or an import may have replaced."""
+        factory = self.loop.get_task_factory() or event_loop.new_task
+        if factory is not self._task_factory:
+            self._task_factory = partial(self._new_task, factory)
+            self.loop.set_task_factory(self._task_factory)
+
+    def _new_task(self, factory: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        task, call = factory(*args, **options), _owner()
         if call is not None:
             _track(task, call.leftovers)
+            _track(task, self._tasks_of_calls)
         return task
 
     def _run_in_executor(self, executor: Executor | None, function: Callable[..., Any], *args: Any) -> Awaitable[Any]:
@@ -182,7 +192,7 @@ class SharedWorker:
     def end(self, call: "_Call", end: End) -> None:
         del self.calls[call.id]
         if not self.calls:
-            self._become_idle(call)
+            self._become_idle()
         if not self.calls or boot_ns() >= self._measure_ns:  # the usage of calls that end together is measured once
             self._measure_ns = boot_ns() + BEAT_NS
             end = self.worker.with_usage(end)
@@ -197,12 +207,12 @@ class SharedWorker:
             self.send(protocol.Ended(call.id, call.outcome, call.was_held_up()))  # type: ignore[arg-type]
         os._exit(0)
 
-    def _become_idle(self, last: "_Call") -> None:
+    def _become_idle(self) -> None:
         """Clean up before the process gives up its slot.
 
         This cannot be done earlier: an asyncio task that one call left behind, for example for a connection pool, may
         still be serving the other calls."""
-        for task in asyncio.all_tasks(self.loop) - event_loop.background - {last.task}:
+        for task in self._tasks_of_calls.copy():
             task.cancel()
         self.owners.clear()
         self.worker.end_shared(self.calls_total)

@@ -160,13 +160,14 @@ class _Comparison:
     def _check_table_caches(self) -> None:
         """Raise Blocked if watches may never succeed: MySQL also prepares a statement again after it has dropped the
         definition of the table from its cache."""
-        for source, count in Counter(shard.database for shard in self._shards).items():
-            size = int(source.value("SELECT @@table_definition_cache"))
+        counts = Counter((shard.table.source, shard.database) for shard in self._shards)
+        for (source, database), count in counts.items():
+            size = int(database.value("SELECT @@table_definition_cache"))
             if size < 2 * count:
                 raise Blocked(
                     f"table_definition_cache = {size}: too small to check the {count} tables that are merged into "
-                    f"{show_table(self._target.name)}. In the source, run SET GLOBAL table_definition_cache = "
-                    f"{2 * count}."
+                    f"{show_table(self._target.name)}. In the source {source}, run "
+                    f"SET GLOBAL table_definition_cache = {2 * count}."
                 )
 
     def repair(self, differences: dict[Row, str]) -> int:
