@@ -23,16 +23,21 @@ CLIENTS = 4
 LONG_S = 90 * SLOWDOWN
 
 
-def kill_workers(cluster: Cluster, log: Path, duration_s: float) -> int:
-    """Kill processes that have just written to the log. Return how many."""
+def kill_workers(cluster: Cluster, log: Path, duration_s: float, used: set[str]) -> int:
+    """Kill processes that have just written to the log. Return how many.
+
+    A line is `used` only once. Otherwise a slow machine would kill each replay at the same point, and a workflow that
+    crashes ten times without a new step fails."""
     killed, until_s = 0, time.monotonic() + duration_s
     with log.open() as file:
         file.seek(0, os.SEEK_END)
         while time.monotonic() < until_s:
             time.sleep(random.random() * 0.15)
-            for pid in [json.loads(line)["pid"] for line in file.readlines()[1:][-2:-1]]:
-                with suppress(ProcessLookupError):
-                    if pid in cluster._left_behind():  # its number may have been reused
+            for line in map(json.loads, file.readlines()[1:][-2:-1]):
+                pid = line.pop("pid")
+                if str(line) not in used and pid in cluster._left_behind():  # the pid may have been reused
+                    used.add(str(line))
+                    with suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGKILL)
                         killed += 1
     return killed
@@ -53,13 +58,13 @@ def test_recorded_steps_never_change_and_each_attempt_has_one_effect(
             results.append(job.result(timeout=LONG_S))
         return results
 
-    faults, until_s = Counter[str](), time.monotonic() + FAULTS_S
+    faults, used, until_s = Counter[str](), set[str](), time.monotonic() + FAULTS_S
     with tiflow.connect(cluster.master_addrs), ThreadPoolExecutor(CLIENTS) as threads:
         clients = [threads.submit(run_orders) for _ in range(CLIENTS)]
         try:
             while time.monotonic() < until_s or not faults["executor"]:
                 for kind in ("leader", "executor"):
-                    faults["worker"] += kill_workers(cluster, log, random.uniform(0.5, 2))
+                    faults["worker"] += kill_workers(cluster, log, random.uniform(0.5, 2), used)
                     name = cluster.wait_leader() if kind == "leader" else random.choice(cluster.executors)
                     cluster.restart(name)
                     faults[kind] += 1
