@@ -128,10 +128,6 @@ async def set_up():
     if (MARKS / "deployed").exists():
         tasks.append(asyncio.create_task(asyncio.to_thread(threading.Event().wait)))
 """,
-    "plain": """
-def set_up():
-    asyncio.get_event_loop().create_task(serve())
-""",
     "thread": """
 def set_up():
     threading.Thread(target=asyncio.run_coroutine_threadsafe, args=(serve(), asyncio.get_event_loop())).start()
@@ -144,9 +140,7 @@ async def set_up():
 }
 
 
-@pytest.mark.parametrize(
-    ("kind", "calls_per_worker"), [("async", 1), ("async", 10), ("plain", 1), ("thread", 10), ("factory", 10)]
-)
+@pytest.mark.parametrize(("kind", "calls_per_worker"), [("async", 1), ("async", 10), ("thread", 10), ("factory", 10)])
 def test_the_background_work_of_setup_outlives_calls(deploy, tmp_path: Path, kind: str, calls_per_worker: int):
     ask = deploy(main=BACKGROUND + SET_UPS[kind])("ask").options(calls_per_worker=calls_per_worker, grace=0)
     (tmp_path / "deployed").touch()
@@ -160,6 +154,22 @@ def test_setup_runs_again_after_a_task_has_closed_the_event_loop(deploy: Deploy)
     function("close").start().result(timeout=60)
 
     assert function("ask").start().result(timeout=60) != first
+
+
+OWN_LOOP = """
+def set_up():
+    global loop
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
+
+@tiflow.task
+def has_loop_of_setup():
+    return asyncio.get_event_loop() is loop
+"""
+
+
+def test_plain_tasks_keep_the_event_loop_that_a_plain_setup_has_installed(deploy: Deploy):
+    assert deploy(main=OWN_LOOP)("has_loop_of_setup").start().result(timeout=60)
 
 
 OWN_THREADS = """

@@ -115,13 +115,9 @@ class Functions:
         self._modules.use(_code_of(batch)[1])
         self._group = batch.job_uid, batch.spec.name
         if batch.spec.setup:
-            from tiflow.python import event_loop  # imported late: few programs need asyncio
-
-            event_loop.current()  # a `setup` that is not async may ask for it, too
             setup = self._find(batch.spec.setup)
             with importing():
                 run(setup)
-            event_loop.current()  # a new one if `setup` has closed it, so that the process stays reusable
         self.is_reusable = True
 
     def find(self, batch: Batch, index: int, process: Process) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
