@@ -1,15 +1,17 @@
 """Mutation tests: each mutant changes one place of `tiflow.sched`, and at least one test must fail.
 
-Run by hand: `python tests/unit/mutants.py [--machine] [WORD …]`, which takes some minutes. `--machine` runs only the
+Run by hand: `python tests/unit/mutants.py [--machine] [WORD …]`, which takes about an hour. `--machine` runs only the
 hypothesis test of the state machine; words select the mutants whose text contains one of them. Add a mutant for each
 new handler.
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
+from importlib.util import cache_from_source
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -497,7 +499,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
 
 
 def main(arguments: list[str]) -> int:
-    tests = TESTS[-1:] if "--machine" in arguments else TESTS
+    tests = list(TESTS[-1:] if "--machine" in arguments else TESTS)
     words = [argument for argument in arguments if not argument.startswith("--")]
     survivors = 0
     with tempfile.TemporaryDirectory() as directory:
@@ -519,25 +521,34 @@ def main(arguments: list[str]) -> int:
     return min(survivors, 1)
 
 
-def _survives(tree: Path, mutant: tuple[str, str, str], tests: tuple[str, ...]) -> bool:
+def _survives(tree: Path, mutant: tuple[str, str, str], tests: list[str]) -> bool:
     file, old, new = mutant
     path = tree / "tiflow" / "sched" / file
     original = path.read_text()
     assert old in original, f"{file} does not contain {old!r}"
-    path.write_text(original.replace(old, new, 1))
+    _write(path, original.replace(old, new, 1))
     try:
         return _passes(tree, tests)
     finally:
-        path.write_text(original)
+        _write(path, original)
 
 
-def _passes(tree: Path, tests: tuple[str, ...]) -> bool:
-    environment = {**os.environ, "TIFLOW_HYPOTHESIS_NO_SHRINK": "1", "PYTHONDONTWRITEBYTECODE": "1"}
-    command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", *tests]
+def _write(path: Path, text: str) -> None:
+    path.write_text(text)
+    Path(cache_from_source(str(path))).unlink(missing_ok=True)  # its size and time may match the new text
+
+
+def _passes(tree: Path, tests: list[str]) -> bool:
+    """Run the tests. A file that fails moves to the front of `tests`, because it may catch the next mutant, too."""
+    environment = {**os.environ, "TIFLOW_HYPOTHESIS_NO_SHRINK": "1", "PYTHONDONTWRITEBYTECODE": ""}
+    command = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "-p", "no:cacheprovider", *tests]
     try:
-        return subprocess.run(command, cwd=tree, env=environment, capture_output=True, timeout=300).returncode == 0
+        done = subprocess.run(command, cwd=tree, env=environment, capture_output=True, text=True, timeout=300)
     except subprocess.TimeoutExpired:
         return False
+    failed = re.findall(r"^FAILED (\S+?)::", done.stdout, re.MULTILINE)
+    tests.sort(key=lambda file: file not in failed or file == TESTS[-1])  # the last file is slow
+    return done.returncode == 0
 
 
 if __name__ == "__main__":
