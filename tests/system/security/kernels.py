@@ -28,7 +28,7 @@ def passes(release: str, cgroups: str, rows: str) -> bool:
     tests = [sys.executable, "-m", "pytest", "tests/system/security/test_sandbox.py", "-k", rows, "-qs", "--tb=short"]
     with tempfile.NamedTemporaryFile("w", dir=kernel) as script:
         script.write(f"""
-            export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TERM=dumb TIFLOW_TEST_SLOWDOWN=10
+            export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TERM=dumb TIFLOW_TEST_SLOWDOWN=30
             mount -t tmpfs tmpfs /var/tmp
             mount -t tmpfs tmpfs /run
             {CGROUPS[cgroups]}
