@@ -7,20 +7,20 @@ import time
 from collections.abc import Coroutine
 from typing import Any
 
-from tiflow.python import running
+from tiflow.python import loop_state
 
 CANCEL_S_MAX = 5.0  #: how long a call's leftover asyncio tasks get to handle their cancellation
 
-background: set[asyncio.Task[Any]] = set()  #: the unfinished tasks that outlive calls; see `running.is_background`
+background: set[asyncio.Task[Any]] = set()  #: the unfinished tasks that outlive calls; see `loop_state.is_background`
 
 
 def current() -> asyncio.AbstractEventLoop:
     """Return the event loop, and make it the current one."""
-    if running.loop is None or running.loop.is_closed():
-        running.loop = asyncio.new_event_loop()
-        running.loop.set_task_factory(new_task)
-    asyncio.set_event_loop(running.loop)  # an earlier call may have used `asyncio.run`, which unsets it
-    return running.loop
+    if loop_state.loop is None or loop_state.loop.is_closed():
+        loop_state.loop = asyncio.new_event_loop()
+        loop_state.loop.set_task_factory(new_task)
+    asyncio.set_event_loop(loop_state.loop)  # an earlier call may have used `asyncio.run`, which unsets it
+    return loop_state.loop
 
 
 def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
@@ -41,7 +41,7 @@ def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
 def new_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
     """The task factory of the event loop."""
     task = asyncio.Task(coroutine, loop=loop, **options)
-    if running.is_background.get():
+    if loop_state.is_background.get():
         background.add(task)
         task.add_done_callback(background.discard)
     return task

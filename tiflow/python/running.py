@@ -9,15 +9,12 @@ from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
-from typing import TYPE_CHECKING, Any, NamedTuple, Never, Protocol
+from typing import Any, NamedTuple, Never, Protocol
 
 from tiflow.python import django_connections, progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, GroupSpec, Packages, Python
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
@@ -139,10 +136,6 @@ _importer: SharedCall | None = None  #: the call for which modules are being imp
 #: the function that `run` called most recently, until that call has passed its limit check
 callee: ContextVar[object] = ContextVar("callee", default=None)
 is_importing = False  #: whether this is a worker process that is importing a user's modules
-#: whether this code works for the whole worker process, and not for one call: `setup`, imports, an initializer, and
-#: the asyncio tasks that they start, directly or not
-is_background: ContextVar[bool] = ContextVar("is_background", default=False)
-loop: "AbstractEventLoop | None" = None  #: see `event_loop`; it is here because most processes never import asyncio
 group: GroupSpec | None = None  #: in a worker process: the group of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None

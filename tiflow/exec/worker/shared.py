@@ -33,7 +33,7 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, stacks, streams, unfinished
 from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.python import event_loop, progress, running
+from tiflow.python import event_loop, loop_state, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
 from tiflow.python.runner import check_async, name_of
@@ -528,7 +528,7 @@ def _current_call() -> _Call | None:
 
 def _owner() -> _Call | None:
     """Return the call that answers for the work that the running code starts."""
-    return None if running.is_background.get() else _current_call()
+    return None if loop_state.is_background.get() else _current_call()
 
 
 def _track(future: Any, unfinished_ones: set[Any]) -> None:
