@@ -57,7 +57,7 @@ def from_job_file(call: Call) -> Started:
     keys = {"function": f"{contract.__name__}:{call.name}", "items": [call.plan], "path": [str(Path.cwd())]}
     keys |= {name.replace("_", "-"): value for name, value in call.options.items()}
     if "retry-on" in keys:
-        keys["retry-on"] = [call.options["retry_on"].__name__]
+        keys["retry-on"] = [kind.__name__ for kind in call.options["retry_on"]]
     lines = [f"{key} = {json.dumps(value)}" for key, value in keys.items() if key != "env"]
     lines += [f"env.{key} = {json.dumps(value)}" for key, value in call.options.get("env", {}).items()]
     file = Path(call.plan[0]).with_suffix(".toml")
@@ -90,6 +90,12 @@ class Scenario:
 
 RETRY = {"retries": 2, "backoff": 0}
 SETTINGS = {"env": {"COLOR": "red"}, "setup": f"{contract.__name__}:set_up", "cpu": 1}
+
+
+def retry_on(*kinds: type[BaseException]) -> dict[str, Any]:
+    return RETRY | {"retry_on": list(kinds)}
+
+
 SCENARIOS = {
     "value": Scenario(["return"], VALUE, "succeeded"),
     "exception": Scenario(["raise"], Declined, "failed"),
@@ -99,8 +105,14 @@ SCENARIOS = {
     "cancel": Scenario(["hang"], tiflow.errors.CallCanceled, "canceled", options=RETRY | {"grace": 0}),
     "retries": Scenario(["raise", "crash", "return"], VALUE, "succeeded", 3, RETRY),
     "retries_used_up": Scenario(["crash", "raise"], Declined, "failed", 3, RETRY),
-    "retry_on_a_base_class": Scenario(["raise", "return"], VALUE, "succeeded", 2, RETRY | {"retry_on": LookupError}),
-    "retry_on_another_class": Scenario(["raise"], Declined, "failed", 1, RETRY | {"retry_on": ConnectionError}),
+    "retry_on_a_base_class": Scenario(["raise", "return"], VALUE, "succeeded", 2, retry_on(LookupError)),
+    "retry_on_every_attempt": Scenario(["raise", "raise", "return"], VALUE, "succeeded", 3, retry_on(Exception)),
+    "retry_on_another_class": Scenario(["raise"], Declined, "failed", 1, retry_on(ConnectionError)),
+    "retry_on_excludes_crashes": Scenario(["crash", "return"], tiflow.TaskFailed, "failed", 1, retry_on(Exception)),
+    "retry_on_excludes_timeouts": Scenario(
+        ["hang"], tiflow.TaskFailed, "failed", 1, retry_on(ConnectionError) | {"timeout": "1s", "grace": 0}
+    ),
+    "retry_on_task_failed": Scenario(["crash", "raise"], Declined, "failed", 2, retry_on(tiflow.TaskFailed)),
     "options": Scenario(["return"], VALUE, "succeeded", options=SETTINGS, variables=["red", "yes", "1"]),
 }
 QUICK = ("value", "exception", "retries", "cancel")
@@ -145,7 +157,7 @@ def test_all_ways_agree(cluster: Cluster, tmp_path: Path, name: str, function: s
     states = [client.job(job.id).wait(timeout=WAIT_S).state for job in client.jobs()]
     assert states == [scenario.state] * len(WAYS)
     books = {way: contract.read(tmp_path / way) for way in WAYS}
-    if name == "timeout":
+    if "timeout" in scenario.options:
         assert max(map(len, books.values())) <= 1
         return
     assert {way: len(book) for way, book in books.items()} == same_for_all(scenario.attempts)

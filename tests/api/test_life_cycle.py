@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+import tiflow
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
@@ -69,7 +70,7 @@ def test_final_errors_are_not_retried(cluster: Cluster):
     client = cluster.client()
     command = client.command(["sh", "-c", "exit 3"], retries=4, backoff=0.01, retry_on=(4,))
     python = start_map(client, "marks:fail", ["x"], path=WORK, retries=4, backoff=0.01, retry_on=("KeyError",))
-    other = client.command(["sh", "-c", "exit 4"], retries=2, backoff=0.01, retry_on=(4,))
+    other = client.command(["sh", "-c", "exit 4"], retries=2, backoff=0.01, retry_on=(4, tiflow.TaskFailed))
 
     assert [next(job.results(details=True)).attempt for job in (command, python, other)] == [1, 1, 3]
 

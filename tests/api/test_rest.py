@@ -4,12 +4,16 @@ import json
 import re
 import time
 from base64 import b64decode, b64encode
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
+from tiflow.errors import InvalidArgument
+from tiflow.rpc import api
 from tiflow.web.routes import ROUTES
 
 #: a request to each route that changes nothing
@@ -192,7 +196,8 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
         ("POST", "jobs", {"argv": ["true"], "priority": 10**30}, 400, "priority"),
         ("POST", "jobs", {"argv": ["true"], "items-file": "-"}, 400, "must be an absolute path"),
         ("POST", "jobs", {"argv": ["true"], "items-file": "/etc/passwd"}, 400, "send the items as a list"),
-        ("POST", "jobs", b'{"items": ' + b"[" * 9_000, 400, "must be a JSON object"),
+        ("POST", "jobs", b'{"items": ' + b"[" * 9_000, 400, "more than 100 levels deep"),
+        ("POST", "jobs", b'{"items": [', 400, "must be a JSON object"),
         ("POST", "jobs", b"," * 60_000, 413, "at most 50000 values"),
         ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
@@ -208,6 +213,40 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
 def test_errors_name_the_mistake(http: Http, method: str, path: str, body: Any, status: int, text: str):
     found, answer = http.send(method, path, body)
     assert (found, text in answer["message"]) == (status, True), answer
+
+
+WIDE_UNIONS = """
+import dataclasses, typing
+kinds = tuple(dataclasses.make_dataclass(f"Kind{n}", [(f"a{n}", int)]) for n in range(150))
+@tiflow.task
+def take(values: list[typing.Union[(*kinds, float)]]):
+    return len(values)
+"""
+
+
+def test_a_call_that_is_too_costly_or_too_deep_is_refused(http: Http, cluster: Cluster, tmp_path: Path):
+    cluster.client().apps.deploy(write_app(tmp_path, WIDE_UNIONS, app="wide"))
+    path = "apps/wide/functions/take/start?wait=30s"
+    nested = json.loads("[" * 500 + "]" * 500)
+
+    assert http("POST", path, {"args": [[1] * 8_000]})["result"] == 8_000
+    assert http("POST", path, {"args": [[{"a149": 1}] * 20]})["result"] == 20
+    for body, text in (
+        ({"args": [[{"a149": 1}] * 2_000]}, "values: takes too long to check"),
+        ({"args": [nested]}, "levels deep"),
+        ({"args": [[]], "options": {"delay": nested}}, "levels deep"),
+    ):
+        status, answer = http.send("POST", path, body)
+        assert (status, text in answer["message"]) == (400, True), answer
+    for arguments, options, text in (
+        ([[0] * 60_000], {}, "at most 50000 values"),
+        (nested, {}, "levels deep"),
+        *(([[]], {name: nested}, f"{name}: is nested") for name in ("delay", "env", "on_failure")),
+    ):
+        given = api.JsonArguments(json.dumps([arguments, {}]).encode())
+        request = api.StartCall("wide/take", given, "refused", "token", int(time.time() * 1_000), options)
+        with pytest.raises(InvalidArgument, match=text):
+            cluster.client()._masters.call(request)
 
 
 @pytest.mark.usefixtures("admin")

@@ -36,7 +36,7 @@ def test_a_union_does_not_search_for_each_value(search):
 
     convert_arguments([parameter], [{"prize": 1}] * 100, {})
 
-    assert search.call_count == 5
+    assert search.call_count == 0
 
 
 def test_no_other_module_uses_difflib():

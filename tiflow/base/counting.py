@@ -1,18 +1,27 @@
-"""Counts the values in msgpack without decoding it.
+"""Measures msgpack and JSON without decoding them.
 
 Four megabytes can contain four million lists. The decoder would hold the GIL until it has created all of them, so it
 would stall the event loop even from another thread.
 """
 
+from array import array
+from itertools import accumulate
+
 from msgspec import Raw
 
 VALUES_MAX = 50_000  #: keys, values and containers that are decoded at once, in a few milliseconds
+#: levels of arrays and objects in a request. Recursive code that reads them stays far from Python's recursion limit
+DEPTH_MAX = 100
+TOO_DEEP = f"is nested more than {DEPTH_MAX} levels deep; flatten it, or send it as a string"
 
 #: first byte → size of the rest, for numbers, extensions of a fixed size, and short strings
 _FIXED = dict(zip(range(0xCA, 0xD9), (4, 8, 1, 2, 4, 8, 1, 2, 4, 8, 2, 3, 5, 9, 17), strict=True))
 _FIXED |= {0xA0 + size: size for size in range(32)}
 #: first byte → size of the length, for bytes, extensions, strings, arrays and maps
 _LENGTHS = dict(zip((*range(0xC4, 0xCA), *range(0xD9, 0xE0)), (1, 2, 4) * 3 + (2, 4) * 2, strict=True))
+#: maps each bracket of JSON to the change in depth, as a signed byte
+_DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_NOT_BRACKETS = bytes(set(range(256)).difference(b"[{]}"))
 
 
 def array_length(data: bytes) -> int:
@@ -47,3 +56,27 @@ def has_more_values(encoded: bytes | Raw, limit: int = VALUES_MAX) -> bool:
         else:
             at += _FIXED.get(first, 0)
     return announced > limit
+
+
+def has_too_many_values(text: bytes) -> bool:
+    """Whether JSON has more than VALUES_MAX commas and opening brackets outside of strings."""
+    if sum(map(text.count, b",[{")) <= VALUES_MAX:
+        return False
+    return sum(map(_without_strings(text).count, b",[{")) > VALUES_MAX
+
+
+def is_too_deep(text: bytes) -> bool:
+    """Whether JSON has more than DEPTH_MAX levels. Only its first VALUES_MAX containers are considered."""
+    if sum(map(text.count, b"[{")) <= DEPTH_MAX:
+        return False
+    changes = _without_strings(text).translate(_DEPTH_CHANGES, _NOT_BRACKETS)
+    depths = accumulate(array("b", changes[: 2 * VALUES_MAX]))
+    return max(depths, default=0) > DEPTH_MAX
+
+
+def _without_strings(text: bytes) -> bytes:
+    """Remove the strings from JSON. Each value has at most four quotes, so only a text with too many values keeps
+    some of its strings."""
+    unescaped = text.replace(rb"\\", b"").replace(rb"\"", b"")
+    parts = unescaped.split(b'"', 4 * (VALUES_MAX + 1))
+    return b"".join(parts[::2])

@@ -1,8 +1,10 @@
 """A thread for computations whose duration a caller controls, so that the event loop continues in the meantime."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from typing import TypeVar
 from weakref import WeakValueDictionary
@@ -10,9 +12,10 @@ from weakref import WeakValueDictionary
 T = TypeVar("T")
 
 INLINE_BYTES_MAX = 16 << 10  #: input that is processed in the event loop, in a few milliseconds at worst
+LONG_S = 0.02  #: after work that has taken more CPU time than this, its account pauses for the same time
 
-#: name of the caller of the current request. Callers take turns, so that a flood mostly delays its own sender
-current_caller: ContextVar[str] = ContextVar("current_caller", default="")
+#: `Principal.account` of the current request; "" for the master's own work
+current_account: ContextVar[str] = ContextVar("current_account", default="")
 
 _turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 _thread = ThreadPoolExecutor(1, thread_name_prefix="offload")  # more threads would only compete with the event loop
@@ -21,7 +24,34 @@ _thread = ThreadPoolExecutor(1, thread_name_prefix="offload")  # more threads wo
 async def offload(work: Callable[[], T]) -> T:
     """Run `work` in the offload thread.
 
+    Accounts take turns, so a flood mostly delays its own sender. An account also pauses after long work, so that
+    others find the thread free for half of the time, instead of waiting behind long work for each of their turns.
+
     `work` must not change shared data. Calls into C code hold the GIL, so each such call must be short.
     """
-    async with _turns.setdefault(current_caller.get(), asyncio.Lock()):
-        return await asyncio.get_running_loop().run_in_executor(_thread, copy_context().run, work)
+    loop = asyncio.get_running_loop()
+    turn = _turns.setdefault(current_account.get(), asyncio.Lock())
+    took_s = 0.0
+
+    def timed() -> T:
+        nonlocal took_s
+        began_s = time.thread_time()
+        try:
+            return work()
+        finally:
+            took_s = time.thread_time() - began_s
+
+    def end_turn() -> None:
+        if took_s > LONG_S:
+            loop.call_later(took_s, turn.release)
+        else:
+            turn.release()
+
+    def on_done(_: object) -> None:
+        with suppress(RuntimeError):  # the event loop has been closed
+            loop.call_soon_threadsafe(end_turn)
+
+    await turn.acquire()
+    future = _thread.submit(copy_context().run, timed)
+    future.add_done_callback(on_done)  # the turn ends with the work, even if the caller has given up before
+    return await asyncio.wrap_future(future)

@@ -42,7 +42,7 @@ from tiflow.framework import types
 from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.python import versions
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.options import SERVER_OPTIONS
+from tiflow.rpc.options import RESERVED_ADDRESS, SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
 from tiflow.rpc.to_peers import Channels, Masters
@@ -150,7 +150,10 @@ class Executor:
         """Serve results, logs and blobs at `addr`."""
         config, tls = self._context.config, self._startup.tls
         message_bytes_max = BODY_BYTES_MAX + (1 << 20)  # the largest message is a request to a member, with headers
-        server = grpc.aio.server(options=[*SERVER_OPTIONS, ("grpc.max_receive_message_length", message_bytes_max)])
+        options = dict(SERVER_OPTIONS) | {"grpc.max_receive_message_length": message_bytes_max}
+        if os.environ.get(RESERVED_ADDRESS) == config.addr:
+            options["grpc.so_reuseport"] = 1
+        server = grpc.aio.server(options=list(options.items()))
         guarded = GuardedServer(server, self._gate.admit)
         service = Server(self._context, self._runner, self._blobs.store, tls, self._startup.cgroup_mode)
         add_ExecutorServicer_to_server(service, guarded)

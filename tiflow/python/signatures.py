@@ -121,7 +121,7 @@ class _Hints:
         if origin in _ARRAY_KINDS:
             return Hint(_ARRAY_KINDS[origin], parts=parts or (Hint(),))
         if origin in _MAPPINGS:
-            return Hint("dict", parts=parts or (Hint(), Hint()))
+            return Hint("dict", parts=(*parts, Hint(), Hint())[:2])
         if args:  # the fields of a generic class would lose their types
             return Hint("unsupported", str(annotation)[:200])
         return self._class(origin)

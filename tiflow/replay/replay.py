@@ -115,7 +115,7 @@ class Replay:
         crash, run_ms = self.ledger.crash, 0
         number = 1 + self.ledger.losses  # a lost process may have begun this step, which it records only at the end
         if crash is not None and crash.step == spec.number:  # the step killed the previous process
-            if retry is None:
+            if retry is None or not retry.retries_crashes:
                 self.ledger.send(begin=(spec,), outcome=Outcome.of_error(crash.error))
                 return
         else:

@@ -6,6 +6,8 @@ from typing import TypeAlias
 Option: TypeAlias = tuple[str, int]
 
 MESSAGE_BYTES_MAX = 16 << 20
+#: names an address that `tiflow dev` has reserved for its child, which must then bind it with SO_REUSEPORT
+RESERVED_ADDRESS = "TIFLOW_RESERVED_ADDRESS"
 
 CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),

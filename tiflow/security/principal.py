@@ -56,6 +56,12 @@ class Principal(Struct, frozen=True, cache_hash=True):
             return self.projects[0]
         return ""
 
+    @property
+    def account(self) -> str:
+        """Who is charged for expensive requests. All tokens and tasks of a project share one account, so that a
+        project cannot gain a larger share of a master by using many of them."""
+        return ",".join(self.projects) or f"{self.kind} {self.name}"
+
     def check_sees(self, project: str, what: str) -> None:
         """Raise PermissionDenied unless the principal may see `project`. `what` names the object in the error."""
         if not self.sees(project):

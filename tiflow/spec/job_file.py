@@ -435,7 +435,7 @@ def _items(file: TasksFile, at: str, directory: Path | None) -> dict[str, Any]:
         raise InvalidArgument(f"{at}{given[0]} and {given[1]}: both set the number of tasks; keep one of them")
     if file.items_glob is not None:
         pattern = file.items_glob
-        if re.search(r"^~/|\{(?!\])[^{}]*,[^{}]*\}", pattern):  # it would silently match nothing
+        if re.search(r"^~/|\{(?!\])[^{},]*,[^{}]*\}", pattern):  # it would silently match nothing
             raise InvalidArgument(
                 f"{at}items-glob = {show(pattern)}: ~ and {{a,b}} are not expanded; write the full path, and one "
                 "group for each pattern; [~] and [{] match these characters"

@@ -56,6 +56,7 @@ TOKEN_CHARS_MAX = 128  #: length of submission tokens, executor uids and boot id
 
 AFTER_PER_JOB_MAX = 1_000  #: entries in all `GroupSpec.after` of a job together
 RETRY_ON_MAX = 100  #: exit codes or exception types in `RetryPolicy.retry_on`
+TASK_FAILED = "tiflow.errors:TaskFailed"  #: the name of `tiflow.TaskFailed` in `RetryPolicy.retry_on`
 WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
 NOTIFICATION = "notification"  #: the type of the job that delivers an event to a URL
 DEFAULT_PROJECT = "default"
@@ -245,13 +246,18 @@ class RetryPolicy(Record, frozen=True):
     #: run time in seconds after which an attempt counts as healthy. If it fails later, failures are counted from 1
     #: again; 0 means never
     backoff_reset_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
-    #: the exit codes of commands, or the exception types of functions, that are retried; () means all. A type is
-    #: "module:QualName" or a bare name, and includes its subclasses. Crashes and timeouts are retried in any case
+    #: the exit codes of commands, or the exception types of functions, that are retried; () means all failures. A
+    #: type is "module:QualName" or a bare name, and includes its subclasses. TASK_FAILED adds crashes and timeouts
     retry_on: Annotated[tuple[int | str, ...], Length(0, RETRY_ON_MAX)] = ()
 
     def allows_retry(self, failures: int) -> bool:
         """Whether a task may start again after this many failures."""
         return self.attempts == 0 or failures < (self.attempts or 1)
+
+    @property
+    def retries_crashes(self) -> bool:
+        """Whether `retry_on` includes failures without an exception or an exit code, such as crashes and timeouts."""
+        return not self.retry_on or TASK_FAILED in self.retry_on
 
     def backoff_after_s(self, failures: int) -> float:
         """Return the time between a failure and the next attempt, given the number of failures so far."""

@@ -18,6 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
+from tiflow.base.counting import DEPTH_MAX, TOO_DEEP
 from tiflow.base.values import duration_ms, parse_bytes, show, suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.images import full_name, with_selector
@@ -31,6 +32,7 @@ from tiflow.spec.model import (
     GROUP_FIELDS,
     KEEP_MS_MAX,
     START_AT_MS_MAX,
+    TASK_FAILED,
     TASKS_PER_JOB_MAX,
     TIMEOUT_MS_MAX,
     UNIQUE_CHARS_MAX,
@@ -68,7 +70,8 @@ class Options(TypedDict, total=False):
     #: always runs again, and this does not count as a retry.
     retries: int | None
     #: The exception types to retry, including their subclasses, or the exit codes to retry for a command. By default,
-    #: all failures are retried. Crashes and timeouts are retried regardless of this option. It requires `retries`.
+    #: all failures are retried. With this option, nothing else is retried: timeouts and crashes are retried only if
+    #: `tiflow.TaskFailed` itself is listed. This option requires `retries`.
     retry_on: Failure | Sequence[Failure] | None
     #: The delay before the first retry, as a duration. The delay doubles with each retry, up to `backoff_max`. The
     #: default is 1 second. This option requires `retries`.
@@ -245,10 +248,13 @@ def _number(minimum: int, maximum: int) -> Kind:
 
 def _retry_on(value: Any, key: str) -> tuple[int | str, ...]:
     if not isinstance(value, list):
-        return (value,)
+        value = [value]
     if not value:
         raise InvalidArgument(f"{key} = []: is empty; to retry nothing, set retries to 0")
-    return tuple(value)
+    return tuple(_TASK_FAILED_NAMES.get(entry, entry) for entry in value)
+
+
+_TASK_FAILED_NAMES = dict.fromkeys(("TaskFailed", "tiflow.TaskFailed", "tiflow:TaskFailed"), TASK_FAILED)
 
 
 def _unique(value: str, key: str) -> str:
@@ -467,11 +473,12 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
                 remedy = GANG_IN_WORKFLOW
             raise InvalidArgument(f"{key}: does not apply to {place.name}; {remedy}")
         if name == "env" and not isinstance(value, Mapping):
-            raise InvalidArgument(f"{key} = {show(value)}: must map variables to values; packages go into `packages`")
+            shown = show(plain(value, key))
+            raise InvalidArgument(f"{key} = {shown}: must map variables to values; packages go into `packages`")
         if name == "packages" and isinstance(value, os.PathLike):
             value = os.path.abspath(os.path.expanduser(value))  # a string without a slash would be a name
         if name not in FOLLOW_UPS:
-            value = plain(value)
+            value = plain(value, key)
             check_type(key, value, KINDS[name].type)
             if name in _TABLES:
                 _check_names(_TABLES[name], value, key, key_of)
@@ -503,8 +510,10 @@ _REMEDIES = {
 }
 
 
-def plain(value: Any) -> Any:
-    """Convert a Python object to the types of TOML and JSON. Containers are copied."""
+def plain(value: Any, key: str = "an option", depth: int = 0) -> Any:
+    """Convert a Python object to the types of TOML and JSON. Containers are copied. Raises InvalidArgument."""
+    if depth > DEPTH_MAX:
+        raise InvalidArgument(f"{key}: {TOO_DEEP}")
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, date):
@@ -516,9 +525,9 @@ def plain(value: Any) -> Any:
     if isinstance(value, type) and issubclass(value, BaseException):
         return f"{value.__module__}:{value.__qualname__}"
     if isinstance(value, list | tuple | set | frozenset):
-        return [plain(entry) for entry in value]
+        return [plain(entry, key, depth + 1) for entry in value]
     if isinstance(value, Mapping):
-        return {name: plain(entry) for name, entry in value.items()}
+        return {name: plain(entry, key, depth + 1) for name, entry in value.items()}
     return value
 
 

@@ -24,9 +24,9 @@ from tiflow.spec.rules import ID_CHARS, ID_WORDS
 
 def parse_selector(text: str, key: str) -> Selector:
     """Parse a selector: `zone=eu`, `disk!=hdd`, `zone in eu|us`, `node~e[0-9]+`, or `gpu` if the label must exist."""
-    regex = re.fullmatch(r"\s*([\w.-]+)\s*~\s*(.*?)\s*", text, re.DOTALL)
-    if regex:
-        return Selector(regex[1], "regex", (regex[2],))
+    name, tilde, pattern = text.partition("~")
+    if tilde and re.fullmatch(r"[\w.-]+", name.strip()):
+        return Selector(name.strip(), "regex", (pattern.strip(),))
     name, word, values = text.partition(" in ")
     if word:
         return Selector(name.strip(), "in", tuple(value.strip() for value in values.split("|")))

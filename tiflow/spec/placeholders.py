@@ -21,7 +21,7 @@ _is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
 _takes_value = re.compile(r"[-+][a-zA-Z]*[oO]|-[WX]|--rcfile|--init-file").fullmatch
 #: (name of an interpreter, its option that takes a script)
 _INTERPRETERS = (
-    (re.compile(r"(a|ba|da|k|mk|z|c|tc|fi)?sh"), re.compile(r"-[a-zA-Z]*c[a-zA-Z]*|--command")),
+    (re.compile(r"(a|ba|da|k|mk|z|c|tc|fi)?sh"), re.compile(r"-[abd-zA-Z]*c[a-zA-Z]*|--command")),
     (re.compile(r"python[\d.]*"), re.compile(r"-[a-zA-Z]*c")),
     (re.compile(r"perl|ruby|node|Rscript"), re.compile(r"-[a-zA-Z]*[eE]|--eval")),
 )

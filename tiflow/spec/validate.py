@@ -30,6 +30,7 @@ from tiflow.spec.model import (
     RESOURCES_MAX,
     SPEC_BYTES_MAX,
     STDLIB,
+    TASK_FAILED,
     TASK_FILES_MAX,
     TASKS_PER_JOB_MAX,
     Call,
@@ -425,12 +426,16 @@ def check_files(group: GroupSpec, at: str = "") -> None:
 
 def _check_retry_on(group: GroupSpec, key: str) -> None:
     for entry in group.retry.retry_on:
+        if entry == TASK_FAILED:
+            continue
         if not isinstance(group.work, Command):
             if not isinstance(entry, str) or len(entry) > FUNCTION_CHARS_MAX or not _is_exception(entry):
                 reason = "must be an exception type, for example ConnectionError; only commands have exit codes"
                 raise InvalidField(key, reason, entry)
         elif not isinstance(entry, int):
-            raise InvalidField(key, "must be an exit code; only Python functions raise exceptions", entry)
+            raise InvalidField(
+                key, "must be an exit code or tiflow.TaskFailed; only Python functions raise exceptions", entry
+            )
         elif not (1 <= entry <= 255 or -64 <= entry <= -1):
             raise InvalidField(key, "must be between 1 and 255, or between -64 and -1 for a signal", entry)
 

@@ -6,6 +6,7 @@ from typing import Any, Literal
 from msgspec import Struct, json
 from msgspec.structs import asdict, replace
 
+from tiflow.base.counting import VALUES_MAX, has_too_many_values
 from tiflow.base.masking import masked, masked_config
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
@@ -13,7 +14,7 @@ from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
 from tiflow.views import stale
 from tiflow.views.job_filter import STATES
 from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
-from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
+from tiflow.web.route import Parameters
 
 OUR_TYPES = {"FakeJob": "fake"}
 _THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
@@ -123,7 +124,7 @@ def spec_of(job: EngineJob) -> JobSpec:
     if not is_json:
         _check_toml_size(job.config)
     elif has_too_many_values(job.config):  # base64 hid these values from the check of the body
-        raise InvalidArgument(f"config: must have at most {BODY_VALUES_MAX} values")
+        raise InvalidArgument(f"config: must have at most {VALUES_MAX} values")
     try:
         config = json.decode(job.config) if is_json else tomllib.loads(job.config.decode())
     except ValueError as error:
@@ -156,8 +157,8 @@ def _check_toml_size(data: bytes) -> None:
     tomllib copies the whole path for each part of a dotted key, so a key of 100 KB would take 10 GB.
     """
     values = sum(map(data.count, b",[{.\n"))
-    if values > BODY_VALUES_MAX:
-        raise InvalidArgument(f"config: must have at most {BODY_VALUES_MAX} values, lines and dots; use JSON")
+    if values > VALUES_MAX:
+        raise InvalidArgument(f"config: must have at most {VALUES_MAX} values, lines and dots; use JSON")
     dots = max(line.count(b".") for line in data.split(b"\n"))
     if values * dots > TOML_STEPS_MAX:
         raise InvalidArgument(f"config: has a line with {dots} dots, which is too many; split it, or use JSON")

@@ -20,6 +20,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from tiflow.base.counting import TOO_DEEP, VALUES_MAX, has_too_many_values, is_too_deep
 from tiflow.base.values import suggest
 from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
@@ -35,7 +36,6 @@ Subscribe = Callable[[frozenset[str], int | None, Principal], AsyncGenerator[byt
 PREFIX = "/api/v1/"
 CALLER = "tiflow.caller"  #: ASGI scope key for the caller, set once a request has passed the gate
 BODY_BYTES_MAX = 1 << 20
-BODY_VALUES_MAX = 50_000  #: commas and brackets in a body; decoding holds the GIL
 PAGE_SIZE, PAGE_SIZE_MAX = 100, 1_000
 ANSWER_S_MAX = 45.0
 CONSISTENCIES = ("strong", "available", "stale")
@@ -307,14 +307,6 @@ def convert(given: dict[str, Any], kind: Any, *, strict: bool = True) -> Any:
         raise InvalidArgument(f"{name}{value}: {text[:1].lower()}{text[1:]}") from None
 
 
-def has_too_many_values(data: bytes) -> bool:
-    """Whether JSON has more than BODY_VALUES_MAX commas and brackets outside of strings."""
-    if sum(map(data.count, b",[{")) <= BODY_VALUES_MAX:
-        return False
-    parts = data.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"', 2 * BODY_VALUES_MAX)
-    return sum(map(b"".join(parts[::2]).count, b",[{")) > BODY_VALUES_MAX
-
-
 def _choices(kind: Any, path: str) -> list[str]:
     """Return the values that are allowed at a path such as `filter.state[0]`."""
     if get_origin(kind) is Literal:
@@ -331,7 +323,9 @@ def _choices(kind: Any, path: str) -> list[str]:
 
 def json_object(data: bytes, name: str = "body") -> dict[str, Any]:
     if has_too_many_values(data):
-        raise TooLarge(f"{name}: must have at most {BODY_VALUES_MAX} values; use `tiflow job run` for larger jobs")
+        raise TooLarge(f"{name}: must have at most {VALUES_MAX} values; use `tiflow job run` for larger jobs")
+    if is_too_deep(data):
+        raise InvalidArgument(f"{name}: {TOO_DEEP}")
     try:
         return json.decode(data, type=dict[str, Any]) if data else {}
     except (ValueError, RecursionError) as error:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -49,3 +50,27 @@ def test_another_user_can_neither_call_nor_read_nor_replace_a_master(
     dev.terminate()
     dev.wait()
     assert not saved_token_path(address).exists()
+
+
+def test_an_executor_restarts_on_its_port_which_no_other_process_can_take(
+    popen: Callable[..., subprocess.Popen], tmp_path: Path
+):
+    options = ["--masters=1", "--executors=1", "--port-base=0", f"--data-dir={tmp_path}/dev", "--json"]
+    dev = popen([sys.executable, "-m", "tiflow", "dev", *options], stdout=subprocess.PIPE)
+    cluster = json.loads(dev.stdout.readline())
+    (executor,) = cluster["executors"]
+
+    def reapers() -> list[str]:
+        return re.findall(r"guardian=(\d+)", (tmp_path / "dev/e0.log").read_text())
+
+    for starts in (2, 3):
+        reaper = reapers()[-1]
+        os.kill(int(Path(f"/proc/{reaper}/task/{reaper}/children").read_text()), signal.SIGKILL)
+        eventually(lambda starts=starts: len(reapers()) == starts)
+    with tiflow.connect(cluster["master_addrs"]) as client:
+        assert client.command(["true"]).wait(timeout=60).state == "succeeded"
+
+    os.kill(executor["pid"], signal.SIGKILL)
+    eventually(lambda: not Path(f"/proc/{executor['pid']}").exists())
+    with pytest.raises(OSError, match="in use"):
+        socket.create_server(("127.0.0.1", int(executor["addr"].rpartition(":")[2])))

@@ -23,6 +23,7 @@ from tiflow.sched.state.commands import AnyCommand, Entry, RerunLost, RetryTasks
 from tiflow.sched.state.model import JOB_TERMINAL, Executor, Job, JobState, Placement, job_state, progress
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import (
+    TASK_FAILED,
     After,
     Command,
     Framework,
@@ -44,7 +45,7 @@ policies = st.builds(
     backoff_multiplier=st.sampled_from([1, 1.7]),
     backoff_max_s=st.sampled_from([0, 1.5, 300]),
     backoff_reset_s=st.sampled_from([0, 0, 0.5]),
-    retry_on=st.sampled_from([(), (), (3, -9)]),
+    retry_on=st.sampled_from([(), (), (3, -9), (3, TASK_FAILED)]),
 )
 _ALARM = GroupSpec("alarm", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0, 0))
 #: the second one ends in the command that starts it, and starts another one

@@ -67,7 +67,7 @@ from tiflow.sched.state.model import (
     TaskStep,
 )
 from tiflow.spec.follow_ups import all_specs
-from tiflow.spec.model import NOT_STARTED, GroupSpec, JobSpec, RetryPolicy
+from tiflow.spec.model import NOT_STARTED, TASK_FAILED, GroupSpec, JobSpec, RetryPolicy
 
 
 def _fits(task: Task, step: TaskStep | None) -> bool:
@@ -776,8 +776,8 @@ class ReferenceModel:
             if policy.backoff_reset_s and event.run_ms >= policy.backoff_reset_s * 1_000:
                 task.failures = 0
             task.failures += 1
-            exited = 0 < event.exit_code < NOT_STARTED
-            excluded = exited and policy.retry_on and event.exit_code not in policy.retry_on
+            reasons = {event.exit_code} if 0 < event.exit_code < NOT_STARTED else {event.exit_code, TASK_FAILED}
+            excluded = policy.retry_on and not event.exception and reasons.isdisjoint(policy.retry_on)
             final = job.closed or event.final or excluded or 0 < policy.attempts <= task.failures
             if task.revoked:
                 task.move(TaskState.CANCELED)

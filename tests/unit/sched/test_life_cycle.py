@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.support.invariants import JOB_TRANSITIONS, TASK_TRANSITIONS
@@ -29,7 +30,7 @@ from tiflow.sched.state.commands import (
     TaskEvents,
 )
 from tiflow.sched.state.model import Job, JobState, TaskState
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
+from tiflow.spec.model import TASK_FAILED, Command, GroupSpec, JobSpec, Python, RetryPolicy
 
 DOCS = Path(__file__).parents[3] / "docs"
 
@@ -173,23 +174,28 @@ def test_a_job_can_be_canceled_while_it_is_paused_or_waits_for_a_retry(cluster):
 
 
 @pytest.mark.parametrize(
-    ("work", "event", "state"),
+    ("work", "event", "is_retried", "is_retried_with_task_failed"),
     [
-        (Command(("x",)), {"exit_code": 3}, TaskState.WAITING),
-        (Command(("x",)), {"exit_code": -9}, TaskState.WAITING),
-        (Command(("x",)), {"exit_code": 4}, TaskState.FAILED),
-        (Command(("x",)), {"error": "timed out"}, TaskState.WAITING),
-        (Python("a:b"), {"error": "KeyError: 'x'"}, TaskState.WAITING),
-        (Python("a:b"), {"error": "ValueError", "final": True}, TaskState.FAILED),
+        (Command(("x",)), {"exit_code": 3}, True, True),
+        (Command(("x",)), {"exit_code": -9}, True, True),
+        (Command(("x",)), {"exit_code": 4}, False, False),
+        (Command(("x",)), {"exit_code": -11}, False, True),
+        (Command(("x",)), {"error": "timed out"}, False, True),
+        (Python("a:b"), {"error": "timed out"}, False, True),
+        (Python("a:b"), {"error": "its process exited", "exit_code": 3}, False, True),
+        (Python("a:b"), {"error": "KeyError: 'x'", "exception": msgpack.encode(b"raised")}, True, True),
+        (Python("a:b"), {"error": "ValueError", "exception": msgpack.encode(b"raised"), "final": True}, False, False),
     ],
 )
-def test_only_the_failures_in_retry_on_are_retried(cluster, work, event, state):
-    retry = replace(THREE_ATTEMPTS, retry_on=(3, -9) if isinstance(work, Command) else ("KeyError",))
-    job = submit(cluster, work=work, retry=retry)
+def test_only_the_failures_in_retry_on_are_retried(cluster, work, event, is_retried, is_retried_with_task_failed):
+    listed = (3, -9) if isinstance(work, Command) else ("KeyError",)
+    executor = cluster.register()
+    for retry_on, expected in ((listed, is_retried), ((*listed, TASK_FAILED), is_retried_with_task_failed)):
+        job = submit(cluster, id=f"j{len(retry_on)}", work=work, retry=replace(THREE_ATTEMPTS, retry_on=retry_on))
 
-    cluster.event(cluster.place(job, cluster.register(), 0, 1), "failed", **event)
+        cluster.event(cluster.place(job, executor, 0, 1), "failed", **event)
 
-    assert cluster.task(job)[0] is state
+        assert cluster.task(job)[0] is (TaskState.WAITING if expected else TaskState.FAILED)
 
 
 def test_a_long_healthy_run_resets_the_number_of_failures(cluster):

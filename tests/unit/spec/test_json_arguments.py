@@ -6,6 +6,7 @@ import json
 from datetime import date, timedelta
 from decimal import Decimal
 from typing import Literal, NamedTuple, TypedDict
+from unittest.mock import Mock
 from uuid import UUID
 
 import pydantic
@@ -13,7 +14,9 @@ import pytest
 
 from tiflow.errors import InvalidArgument
 from tiflow.python.signatures import from_json, parameters_of
-from tiflow.spec.deployed.json_arguments import convert_arguments, parse_arguments
+from tiflow.spec.deployed import json_arguments
+from tiflow.spec.deployed.json_arguments import TooCostly, convert_arguments, parse_arguments
+from tiflow.spec.deployed.signatures import Hint, Parameter, RecordField, check_hints
 
 
 class Color(enum.Enum):
@@ -83,6 +86,10 @@ def test_values_get_their_types(hint, text, expected):
         (float, "1e999", "must be a number"),
         (Literal[1], "true", "must be one of 1"),
         (dict[int, int], '{"1": 1, "1.0": 2}', "two keys"),
+        (int | None, '"x"', 'value = "x": must be an integer$'),
+        (int | str, "[]", "must be an integer; or .* must be a string$"),
+        (int | Point | Row, '{"y": 1}', "^value.y: is not a field of Point; .* or value.y: is not a field of Row"),
+        (object, "[" * 99 + "]" * 99, "more than 100 levels"),
         (complex, "1", "cannot be created from JSON"),
         ("Missing", "1", "not defined at run time"),
     ],
@@ -160,3 +167,80 @@ def test_a_model_that_accepts_unknown_fields_may_be_nested_anywhere():
     (value,), _ = from_json(taking(Webhook), b"[[%b], {}]" % body)
 
     assert (value.aliased.x, value.by_number[7].x) == (1, 2)
+
+
+def union(*members: Hint) -> Hint:
+    return Hint("union", parts=members)
+
+
+def list_of(element: Hint) -> Hint:
+    return Hint("list", parts=(element,))
+
+
+def check(hint: Hint, value: object, steps_max: int, **records: tuple[RecordField, ...]) -> None:
+    parameter = Parameter("value", hint=hint, records=records)
+    convert_arguments([parameter], *parse_arguments(json.dumps([[value], {}]).encode()), steps_max=steps_max)
+
+
+WIDE = tuple(RecordField(f"field{number}") for number in range(2_000))
+BRANCH = union(Hint("record", "Sum"), Hint("record", "Product"), Hint("int"))
+TREE = {
+    name: (RecordField("left", BRANCH), RecordField("sign", Hint("choice", choices=(f'"{sign}"',))))
+    for name, sign in (("Sum", "+"), ("Product", "*"))
+}
+
+
+def product(depth: int) -> object:
+    return {"left": product(depth - 1), "sign": "*"} if depth else 1
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (list_of(union(*[Hint("record", "Wide")] * 150, Hint("float"))), [1] * 1_000),
+        (list_of(Hint("record", "Wide")), [{}] * 1_000),
+        (list_of(Hint("choice", choices=tuple(map(str, range(2_000))))), [1_999] * 1_000),
+        (BRANCH, product(90)),
+    ],
+    ids=["wide union", "wide record", "many choices", "nested unions"],
+)
+def test_the_steps_for_large_hints_add_to_the_steps_for_the_values(hint: Hint, value: object):
+    check(hint, value, 5_000, Wide=WIDE, **TREE)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (list_of(union(*[Hint("date")] * 150, Hint("str"))), ["x"] * 100),
+        (union(*[list_of(Hint("int"))] * 150), [*range(100), "x"]),
+        (union(*[Hint("choice", choices=("1",))] * 150), [0] * 100),
+        (union(*[Hint("choice", choices=("1",))] * 150), ["x" * 10_000]),
+        (union(*[Hint("bytes")] * 150), "x" * 10_001),
+        (union(*[Hint("dict", parts=(Hint("int"), Hint()))] * 150), {"x" * 10_000: 1}),
+        (union(*[Hint("record", "Wide")] * 150), dict.fromkeys([*(field.name for field in WIDE[:100]), "other"])),
+    ],
+    ids=["scalars", "lists", "choices", "long choices", "long strings", "long keys", "records"],
+)
+def test_all_repeated_work_counts_against_the_budget(hint: Hint, value: object):
+    with pytest.raises(TooCostly, match="value: takes too long"):
+        check(hint, value, 5_000, Wide=WIDE)
+
+
+def test_the_errors_that_a_union_discards_are_not_formatted(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(json_arguments, "json_text", spy := Mock(return_value="x"))
+
+    with pytest.raises(InvalidArgument, match=r"value\[100\] = x: must be a date"):
+        check(list_of(union(*[Hint("date")] * 20, Hint("int"), Hint("str"))), [*["x"] * 100, True], 5_000)
+
+    assert spy.call_count == 3
+
+
+def test_the_leader_hashes_no_numbers_that_a_caller_has_chosen():
+    (value,), _ = convert_arguments(parameters_of(taking(dict[int, int])), [{"1": 2}], {})
+    assert value == {"1": 2}
+
+
+@pytest.mark.parametrize("hint", [Hint("list"), list_of(Hint("record", "Missing")), union(), Hint("dict")])
+def test_incomplete_hints_cannot_be_deployed(hint: Hint):
+    with pytest.raises(InvalidArgument, match="incomplete type hint"):
+        check_hints(Parameter("value", records={"Row": (RecordField("field", hint),)}), "take.value")

@@ -2,21 +2,27 @@
 
 import asyncio
 import json
+import subprocess
+import sys
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 
+from tiflow.base.counting import has_too_many_values, is_too_deep
 from tiflow.errors import MASK, InvalidArgument
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.job_file import parse_job
+from tiflow.spec.validate import check_job
 from tiflow.views.records import JobInfo, JobPage
 from tiflow.web.engine import EngineJob, job_view, spec_of
 from tiflow.web.guard import SiteGuard
 from tiflow.web.handlers import bulk, jobs, results
 from tiflow.web.handlers.downloads import read_executor
 from tiflow.web.handlers.jobs import DryRun
-from tiflow.web.route import Call, has_too_many_values
+from tiflow.web.route import Call
 
 
 def shown(config: str) -> Any:
@@ -38,6 +44,33 @@ def test_commas_count_only_outside_of_strings():
     assert not has_too_many_values(json.dumps(['a",b,[c],{d}\\'] * 40_000).encode())
     for first in ('"', "\\", '\\"'):
         assert has_too_many_values(json.dumps([first, *[0] * 60_000]).encode())
+
+
+def test_brackets_count_only_outside_of_strings():
+    assert not is_too_deep(json.dumps(['"[{\\' * 200, [[]] * 200]).encode())
+    assert not is_too_deep(b'[{"a":' * 50 + b"1" + b"}]" * 50)
+    hiding = {str(number): "]]]" for number in range(40_000)}
+    assert is_too_deep(json.dumps([hiding, json.loads("[" * 100 + "]" * 100)]).encode())
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"selectors": ["a~x" + " " * 900_000 + "y"]},
+        {"items-glob": "/{" + "," * 900_000},
+        {"argv": ["sh", "-" + "c" * 900_000 + "!", "{item}"], "items": [1]},
+    ],
+    ids=["selector", "glob", "shell option"],
+)
+def test_no_pattern_needs_quadratic_time(keys: dict[str, Any]):
+    """A regular expression holds the GIL, even in a thread. Each of these values once took hours."""
+    code = "import json, sys; from tests.unit.web.test_limits import parse; parse(json.load(sys.stdin))"
+    subprocess.run([sys.executable, "-c", code], input=json.dumps(keys), text=True, check=True, timeout=120)
+
+
+def parse(keys: dict[str, Any]) -> None:
+    with suppress(InvalidArgument):
+        check_job(parse_job({"argv": ["true"]} | keys, "body", None, "id"))
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ from tiflow.config.executor import SANDBOX_LEVELS
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.exec.linux.trees import remove_tree
+from tiflow.rpc.options import RESERVED_ADDRESS
 from tiflow.security.files import write_file
 from tiflow.security.tokens import read_token, saved_token_path
 from tiflow.views.records import MasterInfo
@@ -227,6 +228,7 @@ class Cluster:
                     stdout=log,
                     stderr=log,
                     process_group=0,  # Ctrl-C reaches only this process, which then stops the others in order
+                    env=os.environ | {RESERVED_ADDRESS: child.addr},
                     preexec_fn=partial(die_with_parent, os.getpid()),
                 )
 
@@ -503,15 +505,19 @@ def _reserve_ports(children: Sequence[Child], stack: ExitStack) -> list[socket.s
     """Bind the same ports as the children do.
 
     The caller clears SO_REUSEADDR once the children are listening. From then on, no other user can take over the port
-    of a killed child and be trusted in its place.
+    of a killed child and be trusted in its place. An executor that restarts itself must bind its port again, so its
+    port has SO_REUSEPORT, which admits only processes of the same user.
     """
     reserved = []
-    for address in filter(None, (address for child in children for address in (child.addr, child.http))):
-        one = stack.enter_context(socket.socket())
-        reserved.append(one)
-        one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        with suppress(OSError):  # the child reports it
-            one.bind((HOST, address_port(address)))
+    for child in children:
+        for address in filter(None, (child.addr, child.http)):
+            one = stack.enter_context(socket.socket())
+            reserved.append(one)
+            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if child.kind == "executor":
+                one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            with suppress(OSError):  # the child reports it
+                one.bind((HOST, address_port(address)))
     return reserved
 
 

@@ -156,7 +156,11 @@ def is_stopped_or_retried(batch: Batch, end: End) -> bool:
     """Whether a task was stopped, or has failed and will be retried automatically."""
     if end.result is not None or end.leaves:
         return False
-    return end.stopped or end.is_fault or (not end.final and batch.spec.retry.allows_retry(batch.failures + 1))
+    if end.stopped or end.is_fault:
+        return True
+    if end.final or not (end.exception or batch.spec.retry.retries_crashes):
+        return False
+    return batch.spec.retry.allows_retry(batch.failures + 1)
 
 
 def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
@@ -641,7 +645,7 @@ class Worker:
         else:
             raised, final = Raised.capture(error, mask), not is_retried(error, batch.spec.retry)
         end = End(None, run_us, raised.description, final, trace=raised.trace)
-        if isinstance(error, CallFailed) and batch.spec.name != MASTER_GROUP:  # its step has the exception
+        if isinstance(error, CallFailed) and final and batch.spec.name != MASTER_GROUP:  # its step has the exception
             return end
         return replace(end, exception=self._write_exception(batch, index, raised))
 

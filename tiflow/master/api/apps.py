@@ -96,6 +96,8 @@ class AppService:
         starts = in_slices(range(from_ms, now_ms + 1, period_ms))
         history = [self._stats(key, at_ms, min(now_ms, at_ms + period_ms - 1)) async for at_ms in starts]
         info = function_info(request.function, function)
+        sees_input = caller.principal.has_role(SUBMITTER)
+        parameters = await offload(lambda: views.parameter_infos(function, sees_input=sees_input))
         stats = self._stats(key, from_ms, now_ms)
         if stats and stats.failed > sum(error.count for error in errors):
             warning = warning or UNLISTED
@@ -104,7 +106,7 @@ class AppService:
             app=app.name,
             project=app.project,
             version=app.current.version.id,
-            parameters=views.parameter_infos(function, sees_input=caller.principal.has_role(SUBMITTER)),
+            parameters=parameters,
             from_ms=from_ms,
             period_ms=period_ms,
             history=tuple(history),

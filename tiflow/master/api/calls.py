@@ -1,13 +1,15 @@
 """The handler that starts a function of an app by its name. It turns the request into an ordinary submission."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
+from tiflow.base.counting import VALUES_MAX, has_more_values, has_too_many_values
+from tiflow.daemon.offload import offload
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
@@ -23,11 +25,17 @@ from tiflow.spec import names
 from tiflow.spec.deployed import calls
 from tiflow.spec.deployed.apps import AppFunction, deployed_work
 from tiflow.spec.deployed.call_options import argument_keys, with_caller_options
-from tiflow.spec.deployed.json_arguments import convert_arguments, json_digest, parse_arguments
+from tiflow.spec.deployed.json_arguments import TooCostly, convert_arguments, json_digest, parse_arguments
 from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD
 from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import Call, JobSpec
 from tiflow.views.records import JobInfo
+
+#: The budget for checking JSON arguments against type hints, in the steps of `convert_arguments`. It grows with the
+#: size of the arguments, and the largest budget takes about half a second.
+STEPS_MIN, STEPS_PER_BYTE, STEPS_MAX = 20_000, 10, 300_000
+#: A call within these limits is built in the event loop, in about a millisecond. Other calls use the offload thread.
+INLINE_TEXT_BYTES_MAX, INLINE_STEPS_MAX, INLINE_OPTION_VALUES_MAX = 4 << 10, 500, 60
 
 
 class CallService:
@@ -91,15 +99,28 @@ async def scheduled_call(state: Tables, request: api.CreateSchedule) -> JobSpec:
 
 async def _spec_of(state: Tables, request: api.StartCall) -> JobSpec:
     """Return the job for a request. It has no code yet, which keeps its log entry small."""
+    build = partial(_build, request, _find(state, request))
+    arguments, text_bytes = request.arguments, 0
+    if isinstance(arguments, api.JsonArguments):
+        text_bytes = len(arguments.text)
+    if text_bytes <= INLINE_TEXT_BYTES_MAX and not _has_large_options(request):
+        with suppress(TooCostly):
+            return build(INLINE_STEPS_MAX)
+    return await offload(partial(build, min(STEPS_MAX, STEPS_MIN + STEPS_PER_BYTE * text_bytes)))
+
+
+def _has_large_options(request: api.StartCall) -> bool:
+    if not request.options:
+        return False
+    encoded = msgpack.encode(request.options)
+    return len(encoded) > INLINE_TEXT_BYTES_MAX or has_more_values(encoded, INLINE_OPTION_VALUES_MAX)
+
+
+def _build(request: api.StartCall, function: AppFunction, steps_max: int) -> JobSpec:
     name = names.bare(request.function)
-    function = _find(state, request)
     arguments = request.arguments
     if isinstance(arguments, api.JsonArguments):
-        convert = partial(_from_json, name, function, arguments.text, needs_digest=not request.is_id_generated)
-        if len(arguments.text) > INLINE_BYTES_MAX:
-            arguments = await offload(convert)
-        else:
-            arguments = convert()
+        arguments = _from_json(name, function, arguments.text, steps_max, needs_digest=not request.is_id_generated)
     return _job(request.new_id, name, function, arguments, request.options)
 
 
@@ -126,13 +147,17 @@ def _find(state: Tables, request: api.StartCall) -> AppFunction:
     return function
 
 
-def _from_json(name: str, function: AppFunction, text: bytes, *, needs_digest: bool) -> api.EncodedArguments:
+def _from_json(
+    name: str, function: AppFunction, text: bytes, steps_max: int, *, needs_digest: bool
+) -> api.EncodedArguments:
+    if has_too_many_values(text):
+        raise InvalidArgument(f"{name}: the arguments must have at most {VALUES_MAX} values; pass a URL instead")
     args, kwargs = parse_arguments(text)
     calls.check_arguments(name, function, Call(len(args), tuple(kwargs)))
     try:
-        args, kwargs = convert_arguments(function.parameters, args, kwargs)
+        args, kwargs = convert_arguments(function.parameters, args, kwargs, steps_max=steps_max)
     except InvalidArgument as error:
-        raise InvalidArgument(f"{name}: {error}") from None
+        raise type(error)(f"{name}: {error}") from None
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
     items, described = (msgpack.encode([json_item(text)]),), texts.describe_arguments(args, kwargs)
     digest = json_digest(text) if needs_digest else 0

@@ -9,7 +9,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base.counting import has_more_values
-from tiflow.daemon.offload import INLINE_BYTES_MAX, current_caller, offload
+from tiflow.daemon.offload import INLINE_BYTES_MAX, current_account, offload
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import (
     Internal,
@@ -103,7 +103,7 @@ class RequestRouter:
     ) -> Allowance | None:
         """Run the checks that are possible before the request is decoded, and wait for the caller's turn."""
         principal = caller.principal
-        current_caller.set(principal.name)
+        current_account.set(principal.account)
         names.current_project.set(caller.current_project)
         if caller.accepts_stale:
             reads_stale.set(kind in STALE_READS)
@@ -217,7 +217,7 @@ class RequestRouter:
         reads_stale.set(allowed)
 
     async def compute(self, work: Callable[[], T], by: Caller | None) -> T:
-        current_caller.set(by.name if by else "")
+        current_account.set(by.principal.account if by else "")
         return await offload(work)
 
     async def next_turn(self) -> None:

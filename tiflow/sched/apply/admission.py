@@ -67,6 +67,7 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
 from tiflow.spec.data.items import are_distinct, check_items
 from tiflow.spec.deployed import apps
+from tiflow.spec.deployed.signatures import check_hints
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups, changed
 from tiflow.spec.limits import NO_RATE
@@ -397,6 +398,8 @@ def _check_app_function(state: Tables, command: DeployApp, name: str, sample: ap
     for record in (function, function.timing, *function.parameters):
         if record is not None:
             check_fields(record, f"{name}.")
+    for parameter in function.parameters:
+        check_hints(parameter, f"{name}.{parameter.name[:100]}")
     function.check_json(f"{name}.options")
     work = apps.deployed_work(function.job)
     if work is None or work.deployed != f"{names.bare(command.name)}/{name}" or len(function.job.groups) != 1:

@@ -44,6 +44,7 @@ from tiflow.spec.model import (
     PREEMPTED,
     RUN_ALONE,
     Command,
+    Framework,
     GroupSpec,
     Millis,
     RetryPolicy,
@@ -660,8 +661,16 @@ def _is_final(spec: GroupSpec, event: TaskEvent) -> bool:
     """Whether a retry cannot help, according to the executor or the retry policy."""
     if event.final:
         return True
-    has_exited = isinstance(spec.work, Command) and 0 < event.exit_code < NOT_STARTED
-    return has_exited and bool(spec.retry.retry_on) and event.exit_code not in spec.retry.retry_on
+    if not spec.retry.retry_on or isinstance(spec.work, Framework):
+        return False
+    if event.exception:  # the worker has compared it with `retry_on`, because only the worker has the class
+        return False
+    if isinstance(spec.work, Command):
+        if event.exit_code in spec.retry.retry_on:
+            return False
+        if 0 < event.exit_code < NOT_STARTED:
+            return True
+    return not spec.retry.retries_crashes
 
 
 def return_tasks(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:

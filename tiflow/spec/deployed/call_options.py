@@ -62,7 +62,7 @@ def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
     given = check_options(options, START._replace(is_retried=True))
     for name in FOLLOW_UPS:
         if name in given:
-            given[name] = plain(given[name])
+            given[name] = plain(given[name], name)
             if not isinstance(given[name], str | list | dict):
                 raise InvalidArgument(
                     f"{name}: must be a URL, a command as a list, or a dict, in a call by name; to use a workflow, "

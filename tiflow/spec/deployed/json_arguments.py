@@ -3,25 +3,31 @@
 The leader and the worker run the same conversion. The leader does not have the user's classes, so it only checks
 that the arguments fit, and rejects the call if they do not. The worker also calls the constructors. No value is ever
 dropped or rounded: a field that the class lacks is an error.
+
+Callers choose the values, and anybody who may deploy chooses the hints. So the leader counts the steps of a
+conversion and stops at a budget, no step takes long, and only the error that the caller will see is ever formatted.
 """
 
 import json
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from hashlib import sha256
-from itertools import count
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 from uuid import UUID
 
 import msgspec
 
-from tiflow.base.values import parse_duration_ms, suggest
+from tiflow.base.counting import TOO_DEEP, is_too_deep
+from tiflow.base.values import elided, parse_duration_ms, suggest
 from tiflow.errors import InvalidArgument
-from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, match_arguments
+from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField, match_arguments
+
+T = TypeVar("T")
 
 #: Constructors by `Hint.name`. Each takes the JSON text of a choice, the fields of a record, or the value of a model.
 Constructors: TypeAlias = Mapping[str, Callable[[Any], Any]]
@@ -43,14 +49,26 @@ SCALARS: dict[str, tuple[type, str]] = {
     "path": (Path, "a path"),
 }
 _CONTAINERS: dict[str, Callable[[Any], Any]] = {"list": list, "set": set, "frozenset": frozenset, "variadic": tuple}
-_SUGGESTIONS_MAX = 5  #: per call; a union discards the errors of the types that do not fit, for each value
+#: The JSON values that each kind of hint can accept: arrays, objects, or (for `object`) all other values. A kind that
+#: is missing here may accept any value.
+_SHAPES = (
+    dict.fromkeys(SCALARS, object) | dict.fromkeys((*_CONTAINERS, "tuple"), list) | {"dict": dict, "record": dict}
+)
+_REASONS_MAX = 3  #: members of a union whose errors are reported
+_STEP_BYTES = 32  #: a long string or number costs one step for this many bytes
 _NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: spelled as in results
 
 
-def parse_json(text: str | bytes) -> Any:
+class TooCostly(InvalidArgument):
+    """The arguments need more steps than the budget of their conversion allows."""
+
+
+def parse_json(text: bytes) -> Any:
     """Parse JSON. Numbers with a fraction become Decimals, which keep all digits. Raises InvalidArgument."""
+    if is_too_deep(text):
+        raise InvalidArgument(TOO_DEEP)
     try:
-        return json.loads(text, parse_float=Decimal, parse_constant=_refuse_constant, object_pairs_hook=_object)
+        return _decode(text.decode())
     except InvalidArgument:
         raise
     except (ValueError, ArithmeticError, RecursionError) as error:
@@ -68,6 +86,9 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
             raise InvalidArgument(f"has the key {key[:100]} twice; remove one of them")
         found[key] = value
     return found
+
+
+_decode = json.JSONDecoder(parse_float=Decimal, parse_constant=_refuse_constant, object_pairs_hook=_object).decode
 
 
 class Word(str):
@@ -89,17 +110,16 @@ def parse_arguments(text: bytes) -> tuple[list[Any], dict[str, Any]]:
     match both:
         case [list() as args, dict() as kwargs]:
             return args, kwargs
-        case [list() as args, dict() as kwargs, "words"]:
+        case [list() as args, dict() as kwargs, "words"] if all(
+            type(one) is str for one in (*args, *kwargs.values())
+        ):
             return list(map(Word, args)), {key: Word(word) for key, word in kwargs.items()}
     raise InvalidArgument("args must be an array, and kwargs must be an object")
 
 
 def json_digest(text: bytes) -> int:
     """Return `Call.digest` for JSON arguments. Spaces and the order of keys do not count. Raises InvalidArgument."""
-    try:
-        canonical = json.dumps(parse_json(text), sort_keys=True, default=repr)
-    except RecursionError:
-        return 0
+    canonical = json.dumps(parse_json(text), sort_keys=True, default=repr)
     return int.from_bytes(sha256(canonical.encode()).digest()[:8]) >> 1
 
 
@@ -108,50 +128,118 @@ def convert_arguments(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     constructors: Constructors | None = None,
+    steps_max: float = math.inf,
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Convert parsed arguments. Without `constructors`, records stay dicts, and enums stay their values.
+    """Convert parsed arguments. Without `constructors`, records stay dicts, enums stay their values, and the keys of
+    dicts are strings.
+
+    Args:
+        steps_max: The budget. A step compares one value with one hint, and takes a few microseconds.
 
     Raises:
+        TooCostly: The budget is used up.
         InvalidArgument: The arguments do not fit. The message names the argument and the field.
     """
     matched = match_arguments(parameters, len(args), kwargs)
+    converter = _Converter(constructors, steps_max)
     converted = []
-    unknown_fields = count()
     for parameter, (key, value) in zip(matched, (*enumerate(args), *kwargs.items()), strict=True):
-        path = parameter.name
+        name = parameter.name[:100]
         if parameter.kind == VAR_KEYWORD:
-            path = str(key)[:100]
+            name = str(key)[:100]
         elif parameter.kind == VAR_POSITIONAL:
-            path = f"args[{key}]"
+            name = f"args[{key}]"
         try:
-            converter = _Converter(parameter, constructors, unknown_fields)
-            if isinstance(value, Word):
-                converted.append(converter.convert_word(str(value), parameter.hint, path))
-            else:
-                converted.append(converter.convert(value, parameter.hint, path))
+            converted.append(converter.convert_argument(value, parameter, name))
+        except _Misfit as misfit:
+            raise InvalidArgument(misfit.message()) from None
         except RecursionError:
-            raise InvalidArgument(f"{path}: is nested too deeply") from None
+            raise InvalidArgument(f"{name}: is nested too deeply for its type hint; simplify one of them") from None
+        except _OutOfSteps:
+            raise TooCostly(
+                f"{name}: takes too long to check against its type hint; send fewer values, or use a union with "
+                "fewer members"
+            ) from None
     return converted[: len(args)], dict(zip(kwargs, converted[len(args) :], strict=True))
 
 
+#: A part of an argument: the name of the argument, or the path of a container with an index or a key. None stands
+#: for one of the container's keys.
+_Path: TypeAlias = "str | tuple[_Path, int | str | None]"
+
+
+def _path_text(path: _Path) -> str:
+    if isinstance(path, str):
+        return path
+    container, key = path
+    if key is None:
+        return f"a key of {_path_text(container)}"
+    if isinstance(key, int):
+        return f"{_path_text(container)}[{key}]"
+    return f"{_path_text(container)}.{key[:100]}"
+
+
+class _OutOfSteps(Exception):
+    """The budget of a conversion is used up."""
+
+
+class _Misfit(Exception):
+    """A value does not fit a hint. Unions discard most misfits, so each reason is formatted only on demand."""
+
+    def __init__(self, *reasons: Callable[[], str]) -> None:
+        self.reasons = reasons
+
+    def message(self) -> str:
+        texts = dict.fromkeys(reason() for reason in self.reasons)
+        return elided("; or ".join(texts), 600)
+
+
+def _invalid(path: _Path, problem: Callable[[], str]) -> _Misfit:
+    return _Misfit(lambda: f"{_path_text(path)}: {problem()}")
+
+
+def _must_be(path: _Path, value: Any, wanted: Callable[[], str]) -> _Misfit:
+    return _Misfit(lambda: f"{_path_text(path)} = {json_text(value)[:80]}: must be {wanted()}")
+
+
 class _Converter:
-    """Converts one argument. `path` names the part of the argument for errors."""
+    """Converts the arguments of one call. Its methods raise `_Misfit` and `_OutOfSteps`."""
 
-    def __init__(
-        self, parameter: Parameter, constructors: Constructors | None, unknown_fields: Iterator[int]
-    ) -> None:
-        self._unknown_fields = unknown_fields  #: counts them in all arguments of the call
-        self._records = parameter.records
+    def __init__(self, constructors: Constructors | None, steps_max: float) -> None:
         self._constructors = constructors
-        #: Caches the conversion of each part of the argument to a union. Nested unions would otherwise take
-        #: exponential time.
-        self._unions: dict[tuple[int, int, str], tuple[Any, Any]] = {}
+        self._steps_left = steps_max
+        self._records: Mapping[str, Sequence[RecordField]] = {}  #: the classes of the current parameter
+        self._indexes: dict[tuple[int, object], Any] = {}  #: see `_index`
+        #: The outcome for each container and union, by their ids. Nested unions would otherwise take exponential
+        #: time. An entry includes its container, so that the id is not reused.
+        self._unions: dict[tuple[int, int], tuple[Any, Any]] = {}
 
-    def convert(self, value: Any, hint: Hint, path: str) -> Any:
-        if hint.kind == "any":
-            return _untyped(value, path)
+    def convert_argument(self, value: Any, parameter: Parameter, name: str) -> Any:
+        self._records = parameter.records
+        if isinstance(value, Word):
+            return self._word(str(value), parameter.hint, name)
+        return self._convert(value, parameter.hint, name)
+
+    def _spend(self, steps: int) -> None:
+        self._steps_left -= steps
+        if self._steps_left < 0:
+            raise _OutOfSteps
+
+    def _index(self, parts: Sequence[Any], build: Callable[..., T], *args: object) -> T:
+        """Return `build(parts, *args)` for the members, choices or fields of a hint. It is computed once per call."""
+        key = id(parts), (build, *args)
+        if key not in self._indexes:
+            self._spend(len(parts))
+            self._indexes[key] = build(parts, *args)
+        index: T = self._indexes[key]
+        return index
+
+    def _convert(self, value: Any, hint: Hint, path: _Path) -> Any:
+        self._spend(1)
         if hint.kind in SCALARS:
-            return _scalar(value, hint.kind, path)
+            return self._scalar(value, hint.kind, path)
+        if hint.kind == "any":
+            return self._untyped(value, path)
         if hint.kind in _CONTAINERS or hint.kind == "tuple":
             return self._array(value, hint, path)
         if hint.kind == "dict":
@@ -164,146 +252,176 @@ class _Converter:
             return self._record(value, hint, path)
         if hint.kind == "model":
             return self._construct(hint, value, path)
-        raise InvalidArgument(
-            f"{path}: its type {hint.name} cannot be created from JSON; change the type hint, or call it from Python"
-        )
+        remedy = "change the type hint, or call it from Python"
+        raise _invalid(path, lambda: f"its type {hint.name} cannot be created from JSON; {remedy}")
 
-    def convert_word(self, word: str, hint: Hint, path: str) -> Any:
+    def _parse(self, text: str) -> Any:
+        """Parse JSON that is inside of a string. Raises InvalidArgument."""
+        self._spend(5 + len(text) // _STEP_BYTES + sum(map(text.count, ",[{")))
+        return parse_json(text.encode(errors="surrogatepass"))
+
+    def _word(self, word: str, hint: Hint, name: str) -> Any:
         """See `Word`."""
-        looks_like_json = word.startswith(("{", "[", '"'))
         try:
-            value = parse_json(word)
+            value = self._parse(word)
         except InvalidArgument as error:
-            if looks_like_json and not any(part.kind == "str" for part in (hint, *hint.parts)):
-                raise InvalidArgument(f"{path} = {word[:80]}: {error}; quote it for the shell") from None
-            return self.convert(word, hint, path)
+            if word.startswith(("{", "[", '"')) and not self._takes_strings(hint):
+                raise InvalidArgument(f"{name} = {word[:80]}: {error}; quote it for the shell") from None
+            return self._convert(word, hint, name)
         try:
-            return self.convert(value, hint, path)
-        except InvalidArgument as error:
+            return self._convert(value, hint, name)
+        except _Misfit as misfit:
             try:
-                return self.convert(word, hint, path)
-            except InvalidArgument:
-                raise error from None
+                return self._convert(word, hint, name)
+            except _Misfit:
+                raise misfit from None
 
-    def _array(self, value: Any, hint: Hint, path: str) -> Any:
+    def _takes_strings(self, hint: Hint) -> bool:
+        self._spend(len(hint.parts))
+        return any(part.kind == "str" for part in (hint, *hint.parts))
+
+    def _array(self, value: Any, hint: Hint, path: _Path) -> Any:
         if not isinstance(value, list):
-            raise _misfit(path, value, "an array")
+            raise _must_be(path, value, lambda: "an array")
         if hint.kind == "tuple":
             if len(value) != len(hint.parts):
-                raise _misfit(path, value, f"an array of {len(hint.parts)} elements")
-            return tuple(self.convert(value[at], part, f"{path}[{at}]") for at, part in enumerate(hint.parts))
-        elements = [self.convert(one, hint.parts[0], f"{path}[{at}]") for at, one in enumerate(value)]
+                raise _must_be(path, value, lambda: f"an array of {len(hint.parts)} elements")
+            return tuple(self._convert(value[at], part, (path, at)) for at, part in enumerate(hint.parts))
+        elements = [self._convert(one, hint.parts[0], (path, at)) for at, one in enumerate(value)]
         if self._constructors is None:
             return elements  # records are still dicts, which cannot be put into a set
         try:
             return _CONTAINERS[hint.kind](elements)
         except TypeError as error:
-            raise InvalidArgument(f"{path}: cannot be a set: {error}") from None
+            raise _invalid(path, partial("cannot be a set: {}".format, error)) from None
 
-    def _dict(self, value: Any, hint: Hint, path: str) -> dict[Any, Any]:
+    def _dict(self, value: Any, hint: Hint, path: _Path) -> dict[Any, Any]:
         if not isinstance(value, dict):
-            raise _misfit(path, value, "an object")
+            raise _must_be(path, value, lambda: "an object")
         converted = {}
         for text, one in value.items():
-            key = self._key(text, hint.parts[0], f"a key of {path}")
+            key = self._key(text, hint.parts[0], (path, None))
+            if self._constructors is None:
+                key = str(key)  # a caller could choose numbers that all have the same hash
             if key in converted:
-                raise InvalidArgument(f"{path}: has two keys that mean {text[:100]}; remove one of them")
-            converted[key] = self.convert(one, hint.parts[1], f"{path}.{text[:100]}")
+                raise _invalid(path, partial("has two keys that mean {:.100}; remove one of them".format, text))
+            converted[key] = self._convert(one, hint.parts[1], (path, text))
         return converted
 
-    def _key(self, text: str, hint: Hint, path: str) -> Any:
+    def _key(self, text: str, hint: Hint, path: _Path) -> Any:
         """Convert the key of an object. JSON keys are always strings, even when they represent numbers."""
         try:
-            return self.convert(text, hint, path)
-        except InvalidArgument as error:
+            return self._convert(text, hint, path)
+        except _Misfit as misfit:
+            if text.lstrip().startswith(("[", "{")):
+                raise
             try:
-                key = parse_json(text)
+                key = self._parse(text)
             except InvalidArgument:
-                raise error from None
-            if isinstance(key, list | dict):
-                raise error from None
-            return self.convert(key, hint, path)
+                raise misfit from None
+        return self._convert(key, hint, path)
 
-    def _union(self, value: Any, hint: Hint, path: str) -> Any:
-        key = id(value), id(hint), path
-        if key not in self._unions:
-            # storing the value keeps its id from being reused
-            self._unions[key] = value, self._first_fit(value, hint, path)
-        outcome = self._unions[key][1]
-        if isinstance(outcome, InvalidArgument):
-            raise outcome
+    def _union(self, value: Any, hint: Hint, path: _Path) -> Any:
+        if isinstance(value, list | dict):
+            key = id(value), id(hint)
+            if key not in self._unions:
+                self._unions[key] = value, self._first_fit(value, hint, path)
+            outcome = self._unions[key][1]
+        else:
+            outcome = self._first_fit(value, hint, path)
+        if isinstance(outcome, _Misfit):
+            raise _Misfit(*outcome.reasons)  # a stored exception would keep all frames of its traceback
         return outcome
 
-    def _first_fit(self, value: Any, hint: Hint, path: str) -> Any:
-        """Return the value as the first type of a union that accepts it, or else an error."""
-        if value is None and Hint("none") in hint.parts:
-            return None
-        if type(value) is int and Hint("int") in hint.parts:  # a float would round it
-            return value
-        reasons = []
-        for part in hint.parts:
+    def _first_fit(self, value: Any, hint: Hint, path: _Path) -> Any:
+        """Return the value as the first member of a union that accepts it, or else return a `_Misfit`."""
+        reasons: tuple[Callable[[], str], ...] = ()
+        for member in self._index(hint.parts, _members_for, type(value)):
             try:
-                return self.convert(value, part, path)
-            except InvalidArgument as error:
-                if part.kind != "none":
-                    reasons.append(str(error))
-        return InvalidArgument("; or ".join(reasons)[:600])
+                return self._convert(value, member, path)
+            except _Misfit as misfit:
+                reasons = (*reasons, *misfit.reasons)[:_REASONS_MAX]
+        return _Misfit(*reasons)
 
-    def _choice(self, value: Any, hint: Hint, path: str) -> Any:
-        value = _untyped(value, path)
+    def _choice(self, value: Any, hint: Hint, path: _Path) -> Any:
+        value = self._untyped(value, path)
         text = json.dumps(value)
-        if text not in hint.choices:
-            raise _misfit(path, value, f"one of {', '.join(hint.choices[:20])}")
+        self._spend(len(text) // _STEP_BYTES)
+        if text not in self._index(hint.choices, frozenset):
+            raise _must_be(path, value, lambda: f"one of {', '.join(hint.choices[:20])}")
         if hint.name and self._constructors is not None:
             return self._construct(hint, text, path)
         return value
 
-    def _record(self, value: Any, hint: Hint, path: str) -> Any:
+    def _record(self, value: Any, hint: Hint, path: _Path) -> Any:
         if not isinstance(value, dict):
-            raise _misfit(path, value, f"an object with the fields of {_class_name(hint)}")
-        fields = {field.name: field for field in self._records[hint.name]}
+            raise _must_be(path, value, lambda: f"an object with the fields of {_class_name(hint)}")
+        hints, required = self._index(self._records[hint.name], _fields_by_name)
         for name in value:
-            if name not in fields:
-                remedy = "remove it"
-                if next(self._unknown_fields) < _SUGGESTIONS_MAX:
-                    remedy = suggest(name, fields, "its fields are:")
-                raise InvalidArgument(f"{path}.{name[:100]}: is not a field of {_class_name(hint)}; {remedy}")
-        for field in fields.values():
-            if field.is_required and field.name not in value:
-                raise InvalidArgument(f"{path}.{field.name}: is required by {_class_name(hint)}")
-        converted = {name: self.convert(one, fields[name].hint, f"{path}.{name}") for name, one in value.items()}
+            self._spend(1)
+            if name not in hints:
+                raise _invalid((path, name), partial(_unknown_field, name, hints, hint))
+        for name in required:
+            if name not in value:
+                raise _invalid((path, name), lambda: f"is required by {_class_name(hint)}")
+        converted = {name: self._convert(one, hints[name], (path, name)) for name, one in value.items()}
         return self._construct(hint, converted, path)
 
-    def _construct(self, hint: Hint, value: Any, path: str) -> Any:
+    def _construct(self, hint: Hint, value: Any, path: _Path) -> Any:
         if self._constructors is None:
             return value
         try:
             return self._constructors[hint.name](value)
         except Exception as error:  # noqa: BLE001  whatever the validation of the user's class raises
-            raise InvalidArgument(f"{path}: is not a valid {_class_name(hint)}: {error}") from None
+            raise _invalid(path, partial("is not a valid {}: {}".format, _class_name(hint), error)) from None
+
+    def _untyped(self, value: Any, path: _Path) -> Any:
+        """Return a value as `json.loads` would."""
+        if isinstance(value, Decimal):
+            return self._scalar(value, "float", path)
+        if isinstance(value, list):
+            self._spend(len(value))
+            return [self._untyped(one, path) for one in value]
+        if isinstance(value, dict):
+            self._spend(len(value))
+            return {key: self._untyped(one, path) for key, one in value.items()}
+        return value
+
+    def _scalar(self, value: Any, kind: str, path: _Path) -> Any:
+        wanted, description = SCALARS[kind]
+        if type(value) is wanted:
+            return value
+        self._spend(sys.getsizeof(value) // _STEP_BYTES)
+        try:
+            return _as_type(value, wanted)
+        except (ValueError, ArithmeticError, InvalidArgument):
+            raise _must_be(path, value, lambda: description) from None
+
+
+def _members_for(members: Sequence[Hint], kind: type) -> Sequence[Hint]:
+    """Return the members of a union that are tried for the JSON values of one Python type, in order."""
+    for exact, exact_kind in ((Hint("none"), type(None)), (Hint("int"), int)):
+        if kind is exact_kind and exact in members:  # an earlier float would round an integer
+            return [exact]
+    shape = kind if kind in (list, dict) else object
+    others = [member for member in members if member.kind != "none"] or list(members)
+    possible = [member for member in others if _SHAPES.get(member.kind, shape) is shape]
+    return possible or others[:_REASONS_MAX]  # if no member is possible, the first few explain why
+
+
+def _fields_by_name(fields: Sequence[RecordField]) -> tuple[dict[str, Hint], list[str]]:
+    """Return the hint of each field, and the names of the required fields."""
+    by_name = {field.name: field for field in fields}
+    hints = {name: field.hint for name, field in by_name.items()}
+    return hints, [name for name, field in by_name.items() if field.is_required]
+
+
+def _unknown_field(name: str, fields: Collection[str], hint: Hint) -> str:
+    return f"is not a field of {_class_name(hint)}; {suggest(name, fields, 'its fields are:')}"
 
 
 def _class_name(hint: Hint) -> str:
     return hint.name.rpartition(":")[2]
-
-
-def _untyped(value: Any, path: str) -> Any:
-    """Return a value as `json.loads` would."""
-    if isinstance(value, Decimal):
-        return _scalar(value, "float", path)
-    if isinstance(value, list):
-        return [_untyped(one, path) for one in value]
-    if isinstance(value, dict):
-        return {key: _untyped(one, path) for key, one in value.items()}
-    return value
-
-
-def _scalar(value: Any, kind: str, path: str) -> Any:
-    wanted, description = SCALARS[kind]
-    try:
-        return _as_type(value, wanted)
-    except (ValueError, ArithmeticError, InvalidArgument):
-        raise _misfit(path, value, description) from None
 
 
 def _as_type(value: Any, wanted: type) -> Any:
@@ -324,10 +442,6 @@ def _as_type(value: Any, wanted: type) -> Any:
     if wanted is Path and isinstance(value, str):
         return Path(value)
     return msgspec.convert(value, wanted)
-
-
-def _misfit(path: str, value: Any, wanted: str) -> InvalidArgument:
-    return InvalidArgument(f"{path} = {json_text(value)[:80]}: must be {wanted}")
 
 
 def json_text(value: Any) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Annotated
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length
 
@@ -54,6 +55,20 @@ class Parameter(Record, frozen=True):
     records: dict[str, tuple[RecordField, ...]] = {}  #: the fields of the classes that `hint` refers to
     default_key: str | None = None  #: the limit key derived from the default; None if the default cannot be a key
     default: Annotated[str, Length(0, DEFAULT_CHARS_MAX)] = ""  #: the source code of the default, for display
+
+
+def check_hints(parameter: Parameter, key: str) -> None:
+    """Raise InvalidField unless all hints of a parameter are complete, as described in `Hint`."""
+    hints = [parameter.hint, *(field.hint for fields in parameter.records.values() for field in fields)]
+    while hints:
+        hint = hints.pop()
+        lacks_fields = hint.kind == "record" and hint.name not in parameter.records
+        if lacks_fields or len(hint.parts) < _PARTS_MIN.get(hint.kind, 0):
+            raise InvalidField(key, "has an incomplete type hint; deploy with `tiflow deploy`", hint.kind)
+        hints += hint.parts
+
+
+_PARTS_MIN = {"list": 1, "set": 1, "frozenset": 1, "variadic": 1, "union": 1, "dict": 2}
 
 
 def match_arguments(parameters: Sequence[Parameter], positional: int, keywords: Collection[str]) -> list[Parameter]:
