@@ -230,7 +230,7 @@ def test_the_errors_that_a_union_discards_are_not_formatted(monkeypatch: pytest.
     monkeypatch.setattr(json_arguments, "json_text", spy := Mock(return_value="x"))
 
     with pytest.raises(InvalidArgument, match=r"value\[100\] = x: must be a date"):
-        check(list_of(union(*[Hint("date")] * 20, Hint("int"), Hint("str"))), [*["x"] * 100, True], 5_000)
+        check(list_of(union(*[Hint("date")] * 20, Hint("int"), Hint("str"))), [*["x"] * 100, True], 50_000)
 
     assert spy.call_count == 3
 

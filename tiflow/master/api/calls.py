@@ -32,7 +32,7 @@ from tiflow.spec.model import Call, JobSpec
 from tiflow.views.records import JobInfo
 
 #: The budget for checking JSON arguments against type hints, in the steps of `convert_arguments`. It grows with the
-#: size of the arguments, and the largest budget takes about half a second.
+#: size of the arguments, and the largest budget takes about a second.
 STEPS_MIN, STEPS_PER_BYTE, STEPS_MAX = 20_000, 10, 300_000
 #: A call within these limits is built in the event loop, in about a millisecond. Other calls use the offload thread.
 INLINE_TEXT_BYTES_MAX, INLINE_STEPS_MAX, INLINE_OPTION_VALUES_MAX = 4 << 10, 500, 60

@@ -55,6 +55,7 @@ _SHAPES = (
     dict.fromkeys(SCALARS, object) | dict.fromkeys((*_CONTAINERS, "tuple"), list) | {"dict": dict, "record": dict}
 )
 _REASONS_MAX = 3  #: members of a union whose errors are reported
+_MISFIT_STEPS = 2  #: what a member of a union costs in addition if it does not fit
 _STEP_BYTES = 32  #: a long string or number costs one step for this many bytes
 _NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: spelled as in results
 
@@ -340,6 +341,7 @@ class _Converter:
             try:
                 return self._convert(value, member, path)
             except _Misfit as misfit:
+                self._spend(_MISFIT_STEPS)
                 reasons = (*reasons, *misfit.reasons)[:_REASONS_MAX]
         return _Misfit(*reasons)
 
