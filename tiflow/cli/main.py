@@ -18,6 +18,8 @@ import click
 from tiflow import __version__
 from tiflow.base.entry_points import find_entry_points
 from tiflow.cli.common.command import Command, LazyGroup
+from tiflow.cli.common.no_pickles import refuse_pickles
+from tiflow.cli.common.options import Options
 from tiflow.cli.common.output import BROKEN_PIPE, echo, print_error
 from tiflow.errors import FailedPrecondition, TiflowError
 
@@ -175,6 +177,9 @@ def cli() -> None:
       tiflow job run -- echo hello  # run a command, and print its output
       tiflow status --watch         # watch the cluster
     """
+    # Import contracts keep pickles out of the servers, which an audit hook would slow down.
+    if click.get_current_context().invoked_subcommand not in ("master", "executor"):
+        refuse_pickles()
 
 
 def main(args: Sequence[str] | None = None) -> int:
@@ -186,8 +191,9 @@ def main(args: Sequence[str] | None = None) -> int:
     if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
         # files and pipes would otherwise use a code page, which lacks most characters
         sys.stdout.reconfigure(encoding="utf-8")
+    options = Options(owns_process=args is None)
     try:
-        code: Any = cli.main(args=args, prog_name="tiflow", standalone_mode=False)
+        code: Any = cli.main(args=args, prog_name="tiflow", standalone_mode=False, obj=options)
         sys.stdout.flush()
         return code if isinstance(code, int) else 0
     except TiflowError as error:

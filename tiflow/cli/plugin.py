@@ -12,6 +12,8 @@ A plug-in registers a command, or a group of commands, with an entry point in th
 
 A command returns its exit code, or None for 0. If it raises a `TiflowError`, tiflow prints the message as one line
 and exits with the code of the error.
+
+A command cannot load pickles. Read the values of a job with `Job.results(pickles=False)`.
 """
 
 from collections.abc import Iterable

@@ -12,7 +12,7 @@ import pkgutil
 import sys
 from collections.abc import Iterable, Iterator
 from types import ModuleType
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
@@ -29,6 +29,8 @@ from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, plain
 
+FOLLOW_UP_RULE = "in an app, it must be a workflow, a URL, or a command that is installed on the executors"
+
 
 class Found(Struct, frozen=True):
     """The description of a task or a workflow."""
@@ -37,7 +39,7 @@ class Found(Struct, frozen=True):
     is_workflow: bool
     parameters: tuple[Parameter, ...]
     options: dict[str, Any]  #: as a job file would have them, without `follow_ups`
-    follow_ups: dict[str, str]  #: the names of the workflows in `on_failure` and `on_success`
+    follow_ups: dict[Literal["on_failure", "on_success"], str]  #: the names of the workflows in these options
     summary: str  #: the first paragraph of its docstring
 
 
@@ -165,13 +167,11 @@ def _describe(function: Function) -> Found:
         raise InvalidArgument(
             f"{target}: workers cannot import it by this name; define it with `def` at the top level of its module"
         ) from None
-    follow_ups = {key: workflow.__name__ for key, workflow in _follow_ups(function).items()}
+    follow_ups: dict[Any, str] = {key: workflow.__name__ for key, workflow in _follow_ups(function).items()}
     options = {key: plain(value) for key, value in function.explicit_options.items() if key not in follow_ups}
     for key in FOLLOW_UPS:
         if isinstance(options.get(key), JobSpec) or callable(options.get(key)):
-            raise InvalidArgument(
-                f"{target}: {key}: in an app, it must be a workflow, a URL, a command or the path of a job file"
-            )
+            raise InvalidArgument(f"{target}: {key}: {FOLLOW_UP_RULE}")
     signed = imported if isinstance(function.function, str) else function
     written = _written_defaults(signed)
     parameters = tuple(

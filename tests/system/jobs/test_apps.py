@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import runpy
 import subprocess
 import sys
@@ -61,6 +62,38 @@ def report():
     title, mode, sent = cluster.client().function("folder/report").start().result()
     assert (title, mode, sent) == ("sales", "fast", sorted([*files, "flows/report.py", "pyproject.toml"]))
     assert Http.of(cluster)("GET", "apps/folder")["version"] == first["version"]
+
+
+def test_tasks_read_the_ignored_files_and_secrets_once_the_advice_is_followed(cluster: Cluster, tmp_path: Path):
+    code = """
+import os
+try:
+    from local_settings import HOST
+except ImportError:
+    HOST = "localhost"
+
+@tiflow.task
+def server(): return HOST, os.environ.get("VARIABLE") == "correct horse"
+"""
+    client, root = cluster.client(), write_app(tmp_path, code, app="mail")
+    (root / ".gitignore").write_text(".env\nlocal_settings.py")
+    (root / ".env").write_text("VARIABLE=correct horse")
+    (root / "local_settings.py").write_text("HOST = 'smtp'")
+
+    warnings = {cluster.cli("deploy", str(root), *flags, check=True).stderr for flags in (["--dry-run"], [], [])}
+
+    (warning,) = warnings  # the last deploy has found the version unchanged
+    assert client.function("mail/server").start().result() == ("localhost", False)
+    warning = warning.replace("PROJECT/NAME", "default/mail")
+    cluster.cli(*re.findall("`tiflow (.*?)`", warning)[0].split(), input="correct horse", check=True)
+    write_app(root, code, app="mail", settings="\n".join(re.findall(r"add (.*?) to \[tool.tiflow]", warning)))
+    (root / ".tiflowignore").write_text(re.findall("as in (.*)", warning)[0])
+    assert cluster.cli("deploy", str(root), check=True).stderr == ""
+    assert client.function("mail/server").start().result() == ("smtp", True)
+
+    # an error that quotes a secret still arrives as plain data
+    (root / "tasks.py").write_text("import os\nraise ValueError('no login with ' + os.environ['VARIABLE'])")
+    assert "cannot be imported: ValueError: no login" in cluster.cli("deploy", str(root)).stderr
 
 
 def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluster, tmp_path: Path):
@@ -128,6 +161,7 @@ def test_limits_follow_the_code_and_stay_paused(cluster: Cluster, tmp_path: Path
     [
         ("x = 1\nimport missing", "", 'tasks.py", line 3'),
         ("def start(): raise ValueError('no database')", 'setup = "tasks:start"', "ValueError: no database"),
+        ("def start(): raise ValueError('x' * 100_000)", 'setup = "tasks:start"', 'tasks.py", line 2, in start'),
         ("import os; os._exit(3)", "", "was not deployed"),
         ("", "", "defines no task or workflow"),
         ("@tiflow.task(cron='@daily')\ndef f(x): ...", "", "the parameter x has no default"),
@@ -188,6 +222,8 @@ def test_rollback_and_delete(cluster: Cluster, tmp_path: Path):
 
 def test_tiflow_dev_redeploys_and_survives_a_broken_edit(tmp_path: Path):
     root, log = write_app(tmp_path / "app", WORD.format("a")), tmp_path / "output"
+    (root / ".gitignore").write_text("*.mo")
+    (root / "shop.mo").touch()
     env = {name: value for name, value in os.environ.items() if not name.startswith(("TIFLOW_", "XDG_"))}
     argv = [sys.executable, "-m", "tiflow", "dev", "--temporary", "--masters=1", "--executors=1", "--port-base=0"]
     with (
@@ -207,6 +243,7 @@ def test_tiflow_dev_redeploys_and_survives_a_broken_edit(tmp_path: Path):
     assert log.read_text().count("app shop: version") == 2
     assert log.read_text().count("TIFLOW_APP=shop") == 1
     assert "line 2, in <module>" in log.read_text()
+    assert "are not deployed: shop.mo" in log.read_text()
 
 
 def test_a_deploy_without_an_executor_says_so(tmp_path: Path):

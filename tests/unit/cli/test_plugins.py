@@ -14,6 +14,7 @@ ENTRY_POINTS = """[tiflow.commands]
 greet = sample_commands.good:greet
 token = sample_commands.good:greet
 crash = sample_commands.bad:crash
+load = sample_commands.good:load
 number = sample_commands.good:NUMBER
 """
 GOOD = """
@@ -25,6 +26,11 @@ def greet():
     if not print_data({"name": "ada"}):
         echo("hello")
     return 3
+
+@command(local=True)
+def load():
+    import pickle
+    pickle.loads(b"cbuiltins\\nprint\\n(Vloaded\\ntR.")
 """
 
 
@@ -44,6 +50,14 @@ def test_a_command_of_a_plugin_has_the_usual_options_and_its_exit_code(capsys: p
 
     assert main(["gret"]) == 2
     assert "did you mean greet" in capsys.readouterr().err
+
+
+def test_the_process_of_a_command_cannot_load_a_pickle(tmp_path: Path):
+    done = subprocess.run([sys.executable, "-m", "tiflow", "load"], cwd=tmp_path, capture_output=True, text=True)
+
+    assert (done.returncode, done.stdout) == (9, "")
+    assert "commands never load pickles" in done.stderr
+    assert main(["load"]) == 0, "a program that calls `main` keeps its pickles"
 
 
 def test_the_help_lists_plugins_without_importing_them(capsys: pytest.CaptureFixture[str]):

@@ -4,6 +4,7 @@
   command for --watch (`watch`).
 - `connection` creates the client from these options, and `outage` explains why the client is waiting for a leader.
 - `names`, `paths` and `tasks` define argument types. Shell completion asks the cluster for names.
+- `no_pickles` keeps the code of executors and other users from running in a command.
 - `several` runs a command once for each of several names, and `job_file` applies --set to a job file.
 
 Everything is printed through `output`, which escapes control characters, because job ids, errors and logs are written

@@ -27,6 +27,7 @@ class Options:
     ca_path: str = ""
     cert_path: str = ""
     key_path: str = ""
+    owns_process: bool = False  #: whether this process is the `tiflow` command, and not a program that calls `main`
 
 
 def given() -> Options:

@@ -6,6 +6,7 @@ from tiflow.base.startup import importing
 from tiflow.cli.admin.executor_drain import drain
 from tiflow.cli.admin.executor_status import get, list_
 from tiflow.cli.common.command import Group, only_on_linux
+from tiflow.cli.common.no_pickles import refuse_pickles
 
 
 @click.group(cls=Group, invoke_without_command=True)
@@ -56,6 +57,7 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
           --advertise-addr ip1:10241 --token-file e7.token
     """
     if ctx.invoked_subcommand is not None:
+        refuse_pickles()
         return 0
     only_on_linux()
     from tiflow.config.executor import load_executor

@@ -1,4 +1,7 @@
-"""Imports a new version on an executor, before it becomes current."""
+"""Imports a new version on an executor, before it becomes current.
+
+The app's code and the executor may be hostile, so the outcome of the job is read only as plain data and text.
+"""
 
 from contextlib import suppress
 
@@ -8,14 +11,12 @@ from msgspec.structs import replace
 from tiflow.client import starting
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
-from tiflow.errors import FailedPrecondition, InvalidArgument, RemoteError, TaskFailed, TiflowError
+from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python.discovery import Description, Found
-from tiflow.python.raised import remote_traceback
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppVersion
-from tiflow.spec.failures import describe_with_notes
 from tiflow.spec.model import JobSpec, Millis, Python
 from tiflow.spec.selectors import can_match, matches
 
@@ -35,11 +36,8 @@ def find_functions(
     _check_executors(client, app, version)
     job = _start(client, app, project, version, timeout_ms)
     try:
-        if job.wait(timeout_ms / 1_000).state == "succeeded":
-            description = msgpack.decode(job.result(), type=Description)
-            job.delete()
-        else:
-            description = _failure(job)
+        job.wait(timeout_ms / 1_000)
+        description = _read_description(job)
     except TimeoutError:
         raise FailedPrecondition(
             f"app {app} was not deployed: timed out after {timeout_ms / 1_000:g} s waiting for an executor to import "
@@ -72,7 +70,9 @@ def _start(client: Connection, app: str, project: str, version: AppVersion, time
     assert isinstance(version.code.work, Python)
     # With the program of the version, the process stays warm for the first call.
     work = Python(_FUNCTION, version.code.work.path, program=version.program)
-    group = replace(version.code, name="main", work=work, items=items_encode([list(version.modules)]))
+    items = items_encode([list(version.modules)])
+    # With a preview, a worker would pickle a result that contains a secret, in order to attach a masked text.
+    group = replace(version.code, name="main", work=work, items=items, show_values=False)
     spec = JobSpec(
         "",
         (group,),
@@ -90,13 +90,19 @@ def _start(client: Connection, app: str, project: str, version: AppVersion, time
     return starting.submit(client, "", request, "deploy")
 
 
-def _failure(job: Job[bytes]) -> Description:
-    """Describe why the job has failed before or during the imports, for example in `setup` or in a crash."""
+def _read_description(job: Job[bytes]) -> Description:
+    """Return what an ended job has found, or why it has failed, for example in `setup` or in a crash."""
     hint = f"see `tiflow job logs {job.id}`"
+    (result,) = job.results(details=True, pickles=False)
+    if not result.ok:
+        info = job.info()
+        reason = result.error
+        if result.state == "canceled":
+            reason = info.error or f"the job {job.id} was canceled"
+        return Description(error=f"{reason}; {hint}", traceback=info.traceback)
     try:
-        job.result()
-    except (TaskFailed, RemoteError) as error:
-        return Description(error=f"{error}; {hint}")
-    except Exception as error:  # noqa: BLE001  `setup` may raise anything
-        return Description(error=f"{describe_with_notes(error)}; {hint}", traceback=remote_traceback(error))
-    return Description(error=f"the job {job.id} has failed; {hint}")
+        description = msgpack.decode(result.value, type=Description)
+    except (TypeError, ValueError, RecursionError) as error:
+        return Description(error=f"the executor has sent an invalid description of the app: {error}; {hint}")
+    job.delete()
+    return description

@@ -1,25 +1,34 @@
-"""Converts the functions that an executor has found in an app to the records of its version."""
+"""Converts the functions that an executor has found in an app to the records of its version.
 
-from collections.abc import Mapping
-from pathlib import Path
+The options of the functions come from the app's code and from the executor, and either may be hostile. So they are
+converted like a job that arrives over REST: without a directory, which makes every reference to this machine an
+error. The only exception is a file of `packages`, which is read if the version already contains that file.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from msgspec import json, msgpack
 from msgspec.structs import replace
 
 from tiflow.client.apps.code import with_packages
 from tiflow.client.apps.settings import AppSettings
-from tiflow.client.shipping import ship
+from tiflow.client.shipping import local_projects, ship
+from tiflow.client.shipping.packing import Source
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.python.discovery import Found
+from tiflow.python.discovery import FOLLOW_UP_RULE, Found
 from tiflow.python.encoding import ARGUMENTS
 from tiflow.python.workflows import Arguments
+from tiflow.spec.data import packs
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, Timing
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
 from tiflow.spec.job_file import with_job_options
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
-from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, START, check_options, with_call_options
+from tiflow.spec.notifications import is_job_file
+from tiflow.spec.options import DEPLOY, FOLLOW_UPS, SCHEDULE_KINDS, START, check_options, with_call_options
+from tiflow.spec.parse import parse_packages
 from tiflow.spec.steps import GRACE
 
 _DEPLOYED_TASK = START._replace(name="a deployed task", options=START.options | frozenset(SCHEDULE_KINDS))
@@ -31,25 +40,36 @@ _REFUSED = {
 }
 
 
-def build_functions(settings: AppSettings, found: Mapping[str, Found], upload: Upload) -> dict[str, AppFunction]:
-    """Return the functions of a version. Raises InvalidArgument, and the errors of `upload`."""
-    functions = {}
-    for name, function in found.items():
-        try:
-            job = _job(settings, found, name, upload, 0)
-            timing = _timing(function, job)
-        except InvalidArgument as error:
-            raise InvalidArgument(f"{function.target}: {error}") from None
-        options = json.encode(function.options | function.follow_ups, order="deterministic")
-        functions[name] = AppFunction(function.target, job, function.parameters, options, timing, function.summary)
-    return functions
+def build_functions(
+    settings: AppSettings, sources: Sequence[Source], found: Mapping[str, Found], upload: Upload
+) -> dict[str, AppFunction]:
+    """Return the functions of a version with the files `sources`. Raises InvalidArgument, and errors of `upload`."""
+    deployed_paths = [source.path for source in sources if source.kind in (packs.FILE, packs.PROGRAM)]
+    with local_projects.reading_only(deployed_paths):
+        return {name: _function(settings, found, name, upload) for name in found}
+
+
+def _function(settings: AppSettings, found: Mapping[str, Found], name: str, upload: Upload) -> AppFunction:
+    function = found[name]
+    try:
+        job = _job(settings, found, name, upload, 0)
+        timing = _timing(function, job)
+        options = json.encode({**function.options, **function.follow_ups}, order="deterministic")
+    except (InvalidArgument, TypeError) as error:  # TypeError: an unknown option, or a value that JSON lacks
+        raise InvalidArgument(f"{function.target}: {error}") from None
+    return AppFunction(function.target, job, function.parameters, options, timing, function.summary)
 
 
 def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: Upload, depth: int) -> JobSpec:
     """Return the spec of a job that calls a function without arguments."""
     if depth > DEPTH_MAX:
         raise InvalidArgument(TOO_DEEP)
+    if name not in found:
+        raise InvalidArgument(f"its follow-up {name} is not a function of the app; {FOLLOW_UP_RULE}")
     function = found[name]
+    for key in FOLLOW_UPS:
+        if is_job_file(function.options.get(key)):
+            raise InvalidArgument(f"{key} = {function.options[key]}: {FOLLOW_UP_RULE}")
     for key, remedy in _REFUSED.items():
         if key in function.options:
             raise InvalidArgument(f"{key}: does not apply to a deployed function, because {remedy}")
@@ -62,14 +82,20 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
         group = GroupSpec(MASTER_GROUP, work, items=items_encode([Arguments()]))
     else:
         group = GroupSpec("main", work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))
-    group = with_call_options(group, given, str(settings.root))
-    if group.packages and group.packages.file and not Path(group.packages.file).is_relative_to(settings.root):
-        raise InvalidArgument(f"packages = {given['packages']}: must be a relative path in the directory of the app")
+    group = with_call_options(group, given, _directory_for(given, settings))
     group = with_packages(replace(group, work=replace(work, function=function.target)), settings, upload)
     spec = JobSpec("", (), open=function.is_workflow, is_call=not function.is_workflow)
-    spec = ship.ship_job(with_job_options(spec, given, settings.root), upload)
+    spec = ship.ship_job(with_job_options(spec, given, None), upload)
     follow_ups = {key: _job(settings, found, other, upload, depth + 1) for key, other in function.follow_ups.items()}
     return replace(spec, groups=(group,), **follow_ups)
+
+
+def _directory_for(given: Mapping[str, Any], settings: AppSettings) -> str | None:
+    """Return the app's directory if `packages` names a file, and otherwise None. No other option needs it."""
+    root = str(settings.root)
+    if "packages" in given and parse_packages(given["packages"], root).file:
+        return root
+    return None
 
 
 def _timing(function: Found, job: JobSpec) -> Timing | None:

@@ -41,6 +41,9 @@ class Apps:
         The new version is imported on an executor first. Then it becomes current, together with its schedules and
         limits. If the files have not changed, nothing happens.
 
+        Credentials and the files that git ignores are not deployed. The logger ``tiflow`` warns about those files
+        that the app may need.
+
         Args:
             directory: The directory whose pyproject.toml contains ``[tool.tiflow]``, or a subdirectory of it.
             project: Project of the app. Default: the project in ``[tool.tiflow]``, or the current project.
@@ -52,7 +55,7 @@ class Apps:
                 error, the traceback is attached as a note.
             FailedPrecondition: No executor imported the version in time, or a concurrent deploy finished first.
         """
-        from tiflow.client.apps import check, code, functions, settings
+        from tiflow.client.apps import check, code, files, functions, settings
 
         check_type("project", project, str)
         timeout_ms = duration_ms(timeout, "timeout", 1, DAY_MS)
@@ -64,13 +67,14 @@ class Apps:
             known = self.get(name)
         except NotFound:
             known = None
+        sources = files.list_files(app)
         with client._new_upload(project) as upload:
-            version = code.ship_code(app, upload)
+            version = code.ship_code(app, sources, upload)
             upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
                 return Deployment(known.name, version.id, version.id)
             found = check.find_functions(client, app.name, project, version, timeout_ms)
-            version = replace(version, functions=functions.build_functions(app, found, upload))
+            version = replace(version, functions=functions.build_functions(app, sources, found, upload))
             upload.flush()
             replaces = known.revision if known else 0
             return client._masters.call(api.DeployApp(name, version, ids.new_uid(client._rng), replaces, dry_run))

@@ -10,7 +10,9 @@ import importlib.metadata
 import os
 import sys
 import tomllib
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +28,8 @@ OF_PROJECT = (
     *("sources", "workspace", "package", "managed", "conflicts", "environments", "required-environments"),
     *("dev-dependencies", "default-groups", "dependency-groups", "build-backend"),
 )
+#: the real paths of the only files that `read_bytes` may open; None: all files
+_readable: ContextVar[frozenset[str] | None] = ContextVar("readable", default=None)
 
 
 class LocalProjects:
@@ -125,9 +129,25 @@ def read_toml(path: str) -> dict[str, Any]:
         raise InvalidArgument(f"packages: {path} is not valid TOML: {error}") from None
 
 
-def read_bytes(path: str) -> bytes:
-    """Return the content of a file. Raises InvalidArgument."""
+@contextmanager
+def reading_only(paths: Iterable[str]) -> Iterator[None]:
+    """Within the block, `packages` can refer only to the deployed files in `paths`, directly or indirectly."""
+    token = _readable.set(frozenset(map(os.path.realpath, paths)))
     try:
+        yield
+    finally:
+        _readable.reset(token)
+
+
+def read_bytes(path: str) -> bytes:
+    """Return the content of a file. All files of `packages` are read by this function. Raises InvalidArgument."""
+    readable = _readable.get()
+    try:
+        if readable is not None and os.path.realpath(path) not in readable:
+            raise InvalidArgument(
+                f"packages: {path} is not among the deployed files; use a relative path in the app's directory, and "
+                "add an ignored file to inputs, or set packages in [tool.tiflow]"
+            )
         with open(path, "rb") as file:
             return file.read(FILES_BYTES_MAX + 1)
     except (OSError, ValueError) as error:

@@ -5,8 +5,9 @@ import os
 import re
 import stat
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
@@ -24,7 +25,8 @@ from tiflow.spec.field_errors import InvalidField
 FILES_MAX = 10_000  #: limited because each command task copies all files
 BYTES_MAX = 512 << 20
 _NAMED_MAX = 5
-_IGNORE_FILES = (".gitignore", ".tiflowignore")  #: the later one wins
+_OWN_IGNORE_FILE = ".tiflowignore"
+_IGNORE_FILES = (".gitignore", _OWN_IGNORE_FILE)  #: the later one wins
 _BYTES = "latin-1"  #: git compares bytes
 _NEVER = (".git", "local-key", packs.BYTECODE_DIR)
 _ENVIRONMENTS = (("pyvenv.cfg",), ("conda-meta",))  #: names that together identify a directory
@@ -34,12 +36,13 @@ _REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send 
 _is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
 _KEY_BYTES_MAX = 16 << 10
 _is_key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----|t[a-z]_[\w.-]{32,}\s*\Z").match
+_has_pem_key = re.compile(rb"^-----BEGIN [A-Z ]*PRIVATE KEY-----", re.MULTILINE).search  #: after a certificate
 _has_json_key = re.compile(rb'"private_key":\s*"-----BEGIN [A-Z ]*PRIVATE KEY-----').search  #: a service account
 _has_known_name = re.compile(
-    r"(^|/)([^/]*\.env|\.env\.[^/]+|\.envrc|\.netrc|\.pypirc|\.npmrc|\.pgpass|\.git-credentials"
-    r"|\.aws/credentials|\.docker/config\.json|\.kube/config|\.streamlit/secrets\.toml)\Z"
+    r"(^|/)([^/]*\.(env|p12|pfx)|\.env[._-][^/]+|\.envrc|\.netrc|\.pypirc|\.npmrc|\.pgpass|\.git-credentials"
+    r"|\.aws/credentials|\.docker/config\.json|\.kube/config|\.?secrets\.toml|\.git/config|local-key)\Z"
 ).search
-_is_example = re.compile(r"\b(example|sample|template|dist)(\.env)?\Z").search
+_is_example = re.compile(r"(\b|_)(example|sample|template|dist)(\.env)?\Z").search
 
 
 class Rule(NamedTuple):
@@ -48,6 +51,7 @@ class Rule(NamedTuple):
     directory: str  #: the directory of the ignore file, with a trailing slash
     pattern: GitIgnoreSpecPattern
     only_directories: bool
+    is_own: bool  #: whether the line is in a .tiflowignore
 
 
 def list_files(root: str, named: Container[str] = ()) -> list[Source]:
@@ -55,12 +59,25 @@ def list_files(root: str, named: Container[str] = ()) -> list[Source]:
 
     `named` contains the files that `inputs` lists explicitly.
     """
+    found = scan(root)
+    keys = [one.name for one in found if one.name not in named and has_credentials(one)]
+    if keys:
+        logging.getLogger(__name__).warning(
+            "working_dir: credentials are not sent: %s; pass them as secrets, add them to inputs to send them, or "
+            "list them in .gitignore",
+            ", ".join(keys[:_NAMED_MAX]),
+        )
+    return [one for one in found if one.name not in keys]
+
+
+def scan(root: str, ignored: list[str] | None = None) -> list[Source]:
+    """Return what `walk` yields, including credentials. Raises InvalidArgument if it is too much, and OSError."""
     if not os.path.isdir(root):
         raise InvalidField("working_dir", "must be a directory on this machine", root)
     if _is_one_of(root, _DATA_DIRS):
         raise InvalidField("working_dir", "is a data directory of tiflow; keep the code in another one", root)
     found: list[Source] = []
-    for source in walk(root):
+    for source in walk(root, ignored):
         found.append(source)
         if len(found) > FILES_MAX:
             counts = Counter(one.name.partition("/")[0] for one in found).most_common(_NAMED_MAX)
@@ -75,25 +92,20 @@ def list_files(root: str, named: Container[str] = ()) -> list[Source]:
             f"must have at most {terminal.size(BYTES_MAX)}, got {terminal.size(total)}; the largest files are {most}"
         )
         raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
-    keys = [one.name for one in found if one.name not in named and _has_credentials(one)]
-    if keys:
-        logging.getLogger(__name__).warning(
-            "working_dir: credentials are not sent: %s; pass them as secrets, add them to inputs to send them, or "
-            "list them in .gitignore",
-            ", ".join(keys[:_NAMED_MAX]),
-        )
-    return [one for one in found if one.name not in keys]
+    return found
 
 
-def _has_credentials(source: Source) -> bool:
+def has_credentials(source: Source) -> bool:
     """Whether a file looks as if it contains credentials. Raises OSError."""
-    if source.kind != packs.FILE:
+    if source.kind not in (packs.FILE, packs.PROGRAM):  # some file systems mark every file as executable
         return False
     if _has_known_name(source.name) and not _is_example(source.name):
         return True
     if source.size_bytes > _KEY_BYTES_MAX:
         return False
     data = source.read()
+    if source.name.endswith((".pem", ".key", ".crt")) and _has_pem_key(data):
+        return True
     return bool(_is_key(data) or _has_json_key(data))
 
 
@@ -103,21 +115,27 @@ def is_in_environment(path: str, root: str) -> bool:
     return any(_is_one_of(parent, _ENVIRONMENTS) for parent in parents)
 
 
-def walk(root: str) -> Iterator[Source]:
-    """Yield the entries of a directory tree that are not ignored. Raises InvalidArgument and OSError."""
-    pending, settings = [(root, _outer_rules(root))], os.path.realpath(config_dir())
+def walk(root: str, ignored: list[str] | None = None) -> Iterator[Source]:
+    """Yield the entries of a directory tree that are not ignored. Raises InvalidArgument and OSError.
+
+    The names of the ignored files and directories are appended to `ignored`. Those directories are not entered.
+    """
+    pending = [(root, _outer_rules(root))]
     while pending:
         directory, rules = pending.pop()
         rules += _rules_in(directory)
         for found in sorted(os.scandir(directory), key=lambda one: one.name):
             is_directory = found.is_dir(follow_symlinks=False)
-            if found.name in _NEVER or is_ignored(found.path, rules, is_directory=is_directory):
+            name = with_slashes(found.path[len(root) :]).lstrip("/")
+            if found.name in _NEVER:
                 continue
-            if found.path == settings or (
-                os.path.isdir(found.path) and _is_one_of(found.path, _ENVIRONMENTS + _DATA_DIRS)
-            ):
+            if is_ignored(found.path, rules, is_directory=is_directory):
+                if ignored is not None:
+                    ignored.append(name)
                 continue
-            name, status = with_slashes(found.path[len(root) :]).lstrip("/"), found.stat(follow_symlinks=False)
+            if os.path.isdir(found.path) and is_never_sent(found.path):
+                continue
+            status = found.stat(follow_symlinks=False)
             if stat.S_ISLNK(status.st_mode) and _is_stored(os.readlink(found.path)):
                 status = found.stat()
             if is_directory:
@@ -127,6 +145,43 @@ def walk(root: str) -> Iterator[Source]:
                 yield Source(packs.LINK, name, _link_target(found.path, root))
             elif stat.S_ISREG(status.st_mode):
                 yield file_source(name, found.path, status)
+
+
+def is_never_sent(directory: str) -> bool:
+    """Whether a directory is a virtual environment, or holds the data or the settings of tiflow."""
+    if _is_one_of(directory, _ENVIRONMENTS + _DATA_DIRS):
+        return True
+    try:
+        return os.path.samefile(directory, config_dir())
+    except OSError:  # there are no settings
+        return False
+
+
+def tiflowignore_of(root: str) -> Callable[[str], bool]:
+    """Return a function that says whether a .tiflowignore lists a name below `root`, or one of its parents.
+
+    The name of a directory must end with a slash.
+    """
+
+    @cache
+    def rules_for(directory: Path) -> tuple[Rule, ...]:
+        if directory == Path(root):
+            inherited = tuple(rule for rule in _outer_rules(root) if rule.is_own)
+        else:
+            inherited = rules_for(directory.parent)
+        with suppress(OSError):  # an ignored directory may belong to another user
+            return inherited + _rules_in(str(directory), (_OWN_IGNORE_FILE,))
+        return inherited
+
+    @cache
+    def is_listed(name: str) -> bool:
+        path = Path(root, name)
+        parent = name.removesuffix("/").rpartition("/")[0]
+        if parent and is_listed(f"{parent}/"):
+            return True
+        return is_ignored(str(path), rules_for(path.parent), is_directory=name.endswith("/"))
+
+    return is_listed
 
 
 def _link_target(link: str, root: str) -> str:
@@ -165,13 +220,14 @@ def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[R
     paths = filter(os.path.isfile, (f"{directory}/{name}" for name in names))
     rules = []
     for path in paths:
+        is_own = path.endswith(_OWN_IGNORE_FILE)
         for line in re.split("\r?\n|\r$", Path(path).read_bytes().removeprefix(b"\xef\xbb\xbf").decode(_BYTES)):
             whole = line.rstrip(" ") if not line.endswith("\\ ") else line
             text = re.sub(r"/\*\*$", "/**/*", whole.removesuffix("/"))  # so that a match ends with a name
             with suppress(ValueError, re.error):  # git skips invalid patterns, too
                 pattern = GitIgnoreSpecPattern(text)
                 if pattern.include is not None:
-                    rules.append(Rule(os.path.join(directory, ""), pattern, whole.endswith("/")))
+                    rules.append(Rule(os.path.join(directory, ""), pattern, whole.endswith("/"), is_own))
     return tuple(rules)
 
 

@@ -277,9 +277,11 @@ def _wait(job_id: str, started: Check) -> Check:
         nonlocal found
         while found.state != "done":
             info = job.info()
-            if info.state == "succeeded" and "cutover" in (result := job.result()):
-                found = msgspec.convert(result["cutover"], Check)
-                return
+            if info.state == "succeeded":
+                result = next(job.results(pickles=False))
+                if "cutover" in result:
+                    found = msgspec.convert(result["cutover"], Check)
+                    return
             yield _running_job(job_id, info, may_be_paused=True)
             time.sleep(POLL_S)
             with suppress(FailedPrecondition):  # the job master restarts, and continues the check

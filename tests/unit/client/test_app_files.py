@@ -1,0 +1,103 @@
+"""Which files a deploy leaves out, what it says about them, and whether its advice works."""
+
+import os
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.support.apps import write_app
+from tests.unit.client.test_sent_files import write
+from tiflow.client.apps.files import list_files
+from tiflow.client.apps.settings import read_settings
+from tiflow.spec.data import packs
+
+KEY = "-----BEGIN PRIVATE KEY-----\n"
+CODE = {"tasks.py", "pyproject.toml", ".gitignore"}
+
+
+@pytest.fixture
+def deploy(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+    def deploy(*inputs: str) -> tuple[set[str], str]:
+        """Return the names of the deployed files, and the warnings."""
+        caplog.clear()
+        write_app(tmp_path, "", settings=f"inputs = {list(inputs)}")
+        sources = list_files(read_settings(tmp_path))
+        return {one.name for one in sources if one.kind != packs.DIRECTORY}, "\n".join(caplog.messages)
+
+    return deploy
+
+
+def advised(warnings: str) -> list[str]:
+    return [name for line in re.findall(r'inputs = \[".*?"\]', warnings) for name in tomllib.loads(line)["inputs"]]
+
+
+@pytest.mark.parametrize(
+    ("ignored", "names", "patterns"),
+    [
+        ("*.mo\nlocal_settings.py", ["locale/de/LC_MESSAGES/shop.mo", "local_settings.py"], None),
+        (".env*", [".env", "shop/.env.production"], None),
+        (".flaskenv\n.secrets.toml\n*.ini", [".flaskenv", ".secrets.toml", "mail.ini"], None),
+        ("*.so\n_version.py", ["shop/_version.py", "shop/fast.cpython-311-x86_64-linux-gnu.so"], None),
+        ("instance/", ["instance/.env", "instance/deep/config.yaml"], None),
+        ("*_pb2.py", [f"shop/api{number}_pb2.py" for number in range(5)], None),
+        ("*.json", ["shop/[id] ü.json"], ["shop/?id] ü.json"]),
+        ("*.mo", [f"locale/{number}/shop.mo" for number in range(50)], ["locale/**/*.mo"]),
+        ("*.csv", [f"{number}.csv" for number in range(5)], ["*.csv"]),
+        ("/static/", [f"static/{number}.css" for number in range(50)], ["static/"]),
+        ("", ["db.sqlite3", "shop/.env"], None),
+    ],
+)
+def test_missing_files_are_named_and_both_remedies_work(tmp_path: Path, deploy, ignored, names, patterns):
+    own = ["shop/models.py", "shop/static/shop.css"]
+    write(tmp_path, {".gitignore": ignored} | dict.fromkeys([*own, *names], ""))
+    code = {*CODE, *own}
+
+    deployed, warnings = deploy()
+
+    assert deployed == code
+    assert sorted(advised(warnings)) == sorted(patterns or names)
+    assert deploy(*advised(warnings)) == ({*code, *names}, "")
+    assert f".tiflowignore, as in /{advised(warnings)[0]}" in warnings
+    write(tmp_path, {".tiflowignore": "".join(f"/{pattern}\n" for pattern in advised(warnings))})
+    assert deploy() == ({*code, ".tiflowignore"}, "")
+
+
+def test_the_leftovers_of_tools_are_neither_named_nor_searched(tmp_path: Path, deploy, monkeypatch):
+    directories = [".venv", "env", "web/node_modules", "__pycache__", ".mypy_cache", "build", "dist", "a.egg-info"]
+    files = ["env/pyvenv.cfg", ".vscode/settings.json", ".DS_Store", ".coverage", "a.py~", ".a.py.swp", "a.pyc"]
+    files += ["app.log", "db.sqlite3", "old/__pycache__/a.pyc"]
+    ignored = "\n".join([*directories, *files, "old/"])
+    write(tmp_path, {".gitignore": ignored} | dict.fromkeys([*files, *(f"{one}/a.json" for one in directories)], ""))
+    searched, scandir = [], os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: searched.append(Path(path)) or scandir(path))
+
+    assert deploy() == (CODE, "")
+    assert not {tmp_path / one for one in directories} & set(searched)
+
+
+def test_thousands_of_files_make_a_short_warning_that_begins_with_the_rare_ones(tmp_path: Path, deploy):
+    names = [f"app{number % 100}/{number}.mo" for number in range(2_000)]
+    write(tmp_path, {".gitignore": "*.mo\nzz.py", "zz.py": ""} | dict.fromkeys(names, ""))
+
+    _, warnings = deploy()
+
+    assert "not deployed: zz.py, app0/**/*.mo" in warnings
+    assert "and 91 more" in warnings
+    assert len(warnings) < 600
+
+
+@pytest.mark.parametrize("inputs", [[], ["conf"], ["."], ["conf/*", "conf/.*"], ["**/*"]])
+def test_credentials_are_deployed_only_by_their_exact_names(tmp_path: Path, deploy, inputs: list[str]):
+    credentials = {"conf/.env": "A=b", "conf/id_rsa": KEY, "conf/tls.pem": f"certificate\n{KEY}", "conf/a.p12": ""}
+    write(tmp_path, {".gitignore": "", "conf/mail.toml": ""} | credentials)
+    (tmp_path / "conf/.env").chmod(0o755)
+
+    deployed, warnings = deploy(*inputs)
+
+    assert deployed == {*CODE, "conf/mail.toml"}
+    assert "tiflow secret put" in warnings
+    assert deploy(*inputs, *advised(warnings)) == ({*deployed, *credentials}, "")
+    write(tmp_path, {".tiflowignore": "\n".join(credentials)})
+    assert deploy(*inputs) == ({*deployed, ".tiflowignore"}, "")

@@ -1,0 +1,207 @@
+"""Chooses the files of an app, and names the files that are left out although the app may read them.
+
+A file that git ignores is not deployed. Many apps read such files, and silently use a default if a file is missing.
+So the deploy names every ignored file, except for the leftovers of tools. A warning ends when the user decides:
+`inputs` deploys the file, and .tiflowignore confirms that tasks do not need it.
+"""
+
+import json
+import logging
+import os
+import posixpath
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import islice
+from pathlib import PurePosixPath
+
+from tiflow.base import terminal
+from tiflow.base.paths import with_slashes
+from tiflow.client.apps.settings import AppSettings
+from tiflow.client.shipping import inputs, working_dir
+from tiflow.client.shipping.packing import Source, file_source
+from tiflow.errors import InvalidArgument
+from tiflow.spec import placeholders
+from tiflow.spec.data import packs
+from tiflow.spec.model import Files
+
+LARGE_BYTES = 5 << 20  #: a larger file causes a warning, unless it is listed in `inputs`
+_NAMED_MAX = 10  #: per warning
+_ALIKE_MAX = 3  #: more files of one kind, or in one ignored directory, are named by a single pattern
+_SEARCHED_MAX = 2_000  #: how many entries of an ignored directory are examined, besides those in `inputs`
+_is_runtime_data = re.compile(r"\.((sqlite3?|db|duckdb)([-.](wal|shm|journal))?|log(\.\d+)?|pid|rdb|swp)\Z").search
+#: matches a path in a directory of a tool. The path of the directory itself must end with a slash
+_is_in_tool_directory = re.compile(
+    r"(^|/)(\.[^/]+|__pycache__|node_modules|venv|_?build|dist|target|htmlcov|cache|tmp|logs|[^/]+\.egg-info)/"
+).search
+#: matches the name of a file that an editor or a tool has written. Hidden files count, unless they hold settings
+_is_tool_file = re.compile(
+    r"\.(?!env[._-]|.*(env|toml|json|ya?ml|ini)\Z).*|.*(~|#|\.(py[co]|o|bak|orig|rej|tmp|iml|prof))"
+    r"|coverage\.xml|junit\.xml|Thumbs\.db|desktop\.ini|nohup\.out|tags"
+).fullmatch
+
+log = logging.getLogger(__name__)
+
+
+@contextmanager
+def explaining_errors() -> Iterator[None]:
+    """Convert an error about one of the app's files to InvalidArgument."""
+    try:
+        yield
+    except OSError as error:
+        raise InvalidArgument(f"{error.filename}: cannot be deployed: {error.strerror or error}") from None
+
+
+@explaining_errors()
+def list_files(settings: AppSettings) -> list[Source]:
+    """Return the files to deploy, ordered by name, and warn about the others. Raises InvalidArgument."""
+    root = str(settings.root)
+    patterns = tuple(settings.options.get("inputs", ()))
+    added = _inputs(root, patterns)
+    ignored: list[str] = []
+    found = working_dir.scan(root, ignored)
+    own = {one.name: one for one in found if one.kind != packs.DIRECTORY and one.name not in added}
+    files = own | added
+
+    # A directory or a wildcard in `inputs` does not ask for the credentials that it happens to match.
+    asked = {posixpath.normpath(with_slashes(pattern)) for pattern in patterns}
+    unasked = (one for one in files.values() if _pattern_for(one.name) not in asked)
+    credentials = {one.name for one in unasked if working_dir.has_credentials(one)}
+    runtime_data = set(filter(_is_runtime_data, own)) - credentials
+    for name in credentials | runtime_data:
+        del files[name]
+
+    is_unwanted = working_dir.tiflowignore_of(root)
+    missing = set(_missing(root, ignored, added, is_unwanted))
+    credentials |= {name for name in missing if _has_credentials(root, name)}
+    _warn(
+        "credentials",
+        [_pattern_for(name) for name in sorted(credentials) if not is_unwanted(name)],
+        'store each value with `tiflow secret put PROJECT/NAME` and add secrets = {{ VARIABLE = "PROJECT/NAME" }} to '
+        "[tool.tiflow], or deploy the files themselves with {inputs}",
+    )
+    _warn("files that git ignores", _as_patterns(missing - credentials, files), "add {inputs} to [tool.tiflow]")
+    _warn("databases and logs", _as_patterns(runtime_data, files), "add {inputs} to [tool.tiflow]")
+    _warn_of_large(one for one in files.values() if one.name in own)
+
+    # Empty directories are left out, as in git. Otherwise the caches of tools would change the version.
+    directories = {str(parent) for name in files for parent in PurePosixPath(name).parents[:-1]}
+    files |= {name: Source(packs.DIRECTORY, name) for name in directories}
+    return [files[name] for name in sorted(files)]
+
+
+def _inputs(root: str, patterns: tuple[str, ...]) -> dict[str, Source]:
+    for pattern in patterns:
+        if placeholders.has_any(pattern):
+            raise InvalidArgument(
+                f"inputs = {pattern}: all calls of an app get the same files; remove the placeholder"
+            )
+    return {source.name: source for source in inputs.shared_inputs(Files(root, root, patterns), "")}
+
+
+def _missing(
+    root: str, ignored: Iterable[str], added: Collection[str], is_unwanted: Callable[[str], bool]
+) -> Iterator[str]:
+    """Yield the ignored files that the app may read. A directory with many of them is yielded as `NAME/`."""
+
+    def may_be_read(name: str) -> bool:
+        is_noise = _is_in_tool_directory(name) or _is_tool_file(posixpath.basename(name)) or _is_runtime_data(name)
+        return not (is_noise or name in added or is_unwanted(name))
+
+    def below(name: str) -> Iterator[str]:
+        """Yield a file, or a directory and its content, level by level. Directories end with a slash."""
+        pending = [name]
+        for one in pending:
+            path = f"{root}/{one}"
+            if os.path.isfile(path):
+                yield one
+            elif os.path.isdir(path) and may_be_read(f"{one}/") and not working_dir.is_never_sent(path):
+                yield f"{one}/"
+                with suppress(OSError), os.scandir(path) as entries:  # it may belong to another user
+                    pending += [f"{one}/{entry.name}" for entry in islice(entries, searched_max)]
+
+    searched_max = _SEARCHED_MAX + len(added)
+    for name in ignored:
+        searched = islice(below(name), searched_max)
+        needed = (one for one in searched if not one.endswith("/") and may_be_read(one))
+        first = list(islice(needed, _ALIKE_MAX + 1))
+        if len(first) > _ALIKE_MAX:
+            yield f"{name}/"
+        else:
+            yield from first
+
+
+def _has_credentials(root: str, name: str) -> bool:
+    path = f"{root}/{name}"
+    try:
+        return os.path.isfile(path) and working_dir.has_credentials(file_source(name, path, os.stat(path)))
+    except OSError:  # an ignored file that cannot be read must not prevent the deploy
+        return False
+
+
+def _as_patterns(names: Iterable[str], deployed: Collection[str]) -> list[str]:
+    """Return patterns that match the files both in `inputs` and in .tiflowignore.
+
+    Rare kinds of files come first, so that a hundred translations do not hide one module.
+    """
+    alike = defaultdict(list)
+    counts: Counter[str] = Counter()
+    for name in sorted(names):
+        suffix = posixpath.splitext(name)[1]
+        top = name.partition("/")[0] if "/" in name else ""
+        alike[suffix, top].append(name)
+        counts[suffix] += 1
+    patterns = []
+    for suffix, top in sorted(alike, key=lambda key: (counts[key[0]], key)):
+        group = alike[suffix, top]
+        # In .tiflowignore, a wildcard that also matches deployed files would remove them from the app.
+        if suffix and len(group) > _ALIKE_MAX and not any(_is_alike(name, suffix, top) for name in deployed):
+            directory = f"{_pattern_for(top)}/**/" if top else ""
+            patterns.append(f"{directory}*{_pattern_for(suffix)}")
+        else:
+            patterns += map(_pattern_for, group)
+    return patterns
+
+
+def _pattern_for(name: str) -> str:
+    """Return a pattern for a name. Globs and ignore files have different escapes, but both know `?`."""
+    return re.sub(r"[*\[\\]", "?", name)
+
+
+def _is_alike(name: str, suffix: str, top: str) -> bool:
+    """Whether a file has this suffix, and is below the directory `top`, or in the root if `top` is empty."""
+    if not name.endswith(suffix):
+        return False
+    if top:
+        return name.startswith(f"{top}/")
+    return "/" not in name
+
+
+def _warn(kind: str, patterns: Sequence[str], remedy: str) -> None:
+    """Warn that files are not deployed. In `remedy`, {inputs} stands for the setting that deploys them."""
+    if not patterns:
+        return
+    shown = patterns[:_NAMED_MAX]
+    listed = ", ".join(shown)
+    if len(patterns) > len(shown):
+        listed += f" and {len(patterns) - len(shown)} more"
+    log.warning(
+        "warning: %s are not deployed: %s\n"
+        "  If tasks need them, %s.\n"
+        "  Otherwise, list them in .tiflowignore, as in %s",
+        kind,
+        listed,
+        remedy.format(inputs=f"inputs = {json.dumps(shown, ensure_ascii=False)}"),
+        f"/{shown[0]}",
+    )
+
+
+def _warn_of_large(sources: Iterable[Source]) -> None:
+    large = sorted((one for one in sources if one.size_bytes > LARGE_BYTES), key=lambda one: -one.size_bytes)
+    if large:
+        log.warning(
+            "warning: large files are deployed: %s; list them in .tiflowignore if tasks do not need them, or else in "
+            "inputs",
+            ", ".join(f"{one.name} ({terminal.size(one.size_bytes)})" for one in large[:_NAMED_MAX]),
+        )
