@@ -257,11 +257,17 @@ class RemoteError(Exception):
 class TaskStopped(SystemExit):
     """Raised inside a task's function when the task must stop.
 
-    This happens if the task is canceled or exceeds its timeout, or if its executor is being drained.
+    This happens if the task is canceled or exceeds its timeout, or if its executor is being drained or shut down.
+    The attribute `stop_reason` has the same value as `tiflow.current().stop_reason`.
 
-    The function's `finally` blocks run; after the grace period the process is killed. This is a `SystemExit` because
-    libraries such as asyncio do not swallow `SystemExit`.
+    The function's `finally` blocks run; after the grace period the process is killed. The attempt does not succeed,
+    even if the function catches this exception and returns. This is a `SystemExit` because libraries such as asyncio
+    do not swallow `SystemExit`.
     """
+
+    def __init__(self, stop_reason: str | None = None) -> None:
+        super().__init__()
+        self.stop_reason = stop_reason
 
 
 #: class name → class, of the errors that are sent between processes

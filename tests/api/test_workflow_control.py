@@ -1,6 +1,7 @@
 """Canceling workflows and their futures, timers, `start` and `continue_as_new`, on a cluster and in eager mode."""
 
 import os
+import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError
@@ -360,3 +361,36 @@ def test_a_signal_is_reported_if_another_input_of_its_call_has_failed():
     job.signal("go")
 
     assert job.wait(LONG_S).warnings == ("the workflow ended without receiving these signals: news (1)",)
+
+
+@only_on_a_cluster
+@pytest.mark.parametrize("raises", [False, True])
+def test_a_step_that_handles_sigterm_in_the_process_of_its_workflow_has_no_outcome(log: Path, raises: bool):
+    @tiflow.task
+    def train():
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        with open(log, "a") as file:
+            print("training", 1, file=file, flush=True)
+            while not tiflow.current().stop_reason:
+                time.sleep(0.01)
+            print(tiflow.current().stop_reason, 1, file=file)
+        if raises:
+            raise OSError("in the cleanup")
+        return "partial"
+
+    def flow():
+        try:
+            note(log, train())
+        except OSError:
+            note(log, "failed")
+        finally:
+            note(log, "cleaned")
+
+    job = run.start(flow)
+    noted(log, "training")
+    job.cancel()
+
+    with pytest.raises(Exception, match="was canceled"):
+        job.result(LONG_S)
+    assert names(log) == ["training", "canceled", "cleaned"]
+    assert steps_of(job).steps[0].state == "canceled"

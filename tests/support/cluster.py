@@ -50,7 +50,7 @@ IN_TEST = "PYTEST_VERSION" in os.environ
 
 LOG_LINES = 30  #: number of lines per log that are shown on failure
 ASK_S = 0.5  #: time limit for an answer; a paused master never answers
-STOP_S = 15.0  #: time limit for a process to end after SIGTERM
+STOP_S = 20.0  #: time limit for a process to end after SIGTERM; covers the default `drain-timeout` and `grace`
 RUN = "import sys; from tiflow.cli.main import main; sys.exit(main(sys.argv[1:]))"
 TOKEN = "TIFLOW_TEST_CLUSTER"  #: environment variable that identifies the processes of a cluster
 

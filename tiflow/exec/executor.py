@@ -59,7 +59,7 @@ if TYPE_CHECKING:  # only executors that join with a token need the libraries th
 
 OTHER_THREADS = 8  #: threads for periodic checks and connections
 RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
-HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after `drain-timeout`
+HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after the tasks were stopped
 LEADER_WAIT_S_MAX = 300.0  #: the same wait before `drain-timeout`; limited because the masters may never return
 
 log = structlog.get_logger()
@@ -106,7 +106,7 @@ class Executor:
         self._disk = DiskMonitor(
             context.data_dir, config.retention, running=context.agent.jobs, on_change=self._runner.set_health
         )
-        self._stop = asyncio.Event()
+        self._signals = asyncio.Semaphore(0)  #: counts SIGTERM and SIGINT; each ends one phase of the executor
 
     async def run(self) -> None:
         context = self._context
@@ -143,7 +143,7 @@ class Executor:
         # a thread for each task that may need one, so that no task waits for the file work of others
         loop.set_default_executor(ThreadPoolExecutor(self._context.agent.slots + BLOCKED_MAX + OTHER_THREADS))
         for signum in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(signum, self._stop.set)
+            loop.add_signal_handler(signum, self._signals.release)
 
     @contextlib.asynccontextmanager
     async def _serve_grpc(self) -> AsyncIterator[None]:
@@ -198,7 +198,7 @@ class Executor:
         """Run the tasks that the leader assigns until a signal arrives, and then drain."""
         tasks = self._context.tasks
         connected = tasks.spawn(self._session.run(), expected=(TiflowError, OSError))
-        await asyncio.wait([connected, tasks.spawn(self._stop.wait())], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([connected, tasks.spawn(self._signals.acquire())], return_when=asyncio.FIRST_COMPLETED)
         if connected.done():
             connected.result()  # raises: the leader rejects this executor, or the data directory is unusable
         await self._drain()
@@ -209,7 +209,9 @@ class Executor:
     # ---- stop
 
     async def _drain(self) -> None:
-        """Accept no new tasks, wait for the running tasks until `drain-timeout`, and release the rest."""
+        """Accept no new tasks, wait for the running tasks until `drain-timeout`, and stop and release the rest.
+
+        The session stays open, so the lease lasts while the stopped tasks use their grace periods."""
         agent, runner, session = self._context.agent, self._runner, self._session
         timeout_s = self._context.config.drain_timeout.seconds
         deadline_s = now() + timeout_s
@@ -219,9 +221,16 @@ class Executor:
 
         log.info("executor_draining", running=agent.busy_slots)
         runner.perform(agent.drain(now()))
-        async with _at_most(timeout_s):
-            await self._until_idle()
+        await self._wait_for_tasks(timeout_s)
+        if runner.busy:  # after a further signal, the later waits are short, too
+            deadline_s = now()
+        runner.poll()
         runner.perform(agent.release(now()))
+        grace_s = agent.grace_left_s(now())
+        if grace_s:
+            log.info("executor_stopping_tasks", running=agent.busy_slots, grace_s=round(grace_s))
+            await self._wait_for_tasks(grace_s)
+        runner.perform(agent.release(now(), at_once=True))
         async with _at_most(HANDOVER_S_MAX):
             await self._until_idle()
         if not await session.drained(min(left_s(), LEADER_WAIT_S_MAX)):
@@ -230,6 +239,13 @@ class Executor:
             await runner.workers.end_idle()
         async with _at_most(left_s()):
             await self._blobs.holder.hand_over(lambda: session.is_open)
+
+    async def _wait_for_tasks(self, timeout_s: float) -> None:
+        """Wait until no task runs, the time is up, or a further signal arrives."""
+        waits = [self._context.tasks.spawn(wait) for wait in (self._until_idle(), self._signals.acquire())]
+        await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        for wait in waits:
+            wait.cancel()
 
     async def _until_idle(self) -> None:
         while self._runner.busy or self._context.agent.killing:  # noqa: ASYNC110  once, at the end

@@ -30,10 +30,13 @@ class Continuing(BaseException):
 class Process(Protocol):
     """What a worker process does for the tasks of workflows."""
 
-    stopped: bool  #: whether the task was told to stop
     is_leaving: bool  #: whether `leave` was called; then the function must not begin another step
     #: whether a stop raises TaskStopped. Otherwise the process exits, so that no `finally` block takes steps
     unwinds: bool
+
+    @property
+    def stopped(self) -> bool:
+        """Whether the executor has stopped the task, even if the task has handled the signal itself."""
 
     def ask(self, request: bytes) -> bytes:
         """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader."""
@@ -94,6 +97,16 @@ class CurrentAttempt(NamedTuple):
     rank: int = 0  #: the rank of the task in its gang, which is its index; 0 outside a gang
     world_size: int = 1  #: the number of tasks in the gang; 1 outside a gang
 
+    @property
+    def stop_reason(self) -> str | None:
+        """Why tiflow is stopping this attempt, or None if the attempt may continue.
+
+        The reason is `"timeout"`, `"canceled"`, `"preempted"`, `"drained"`, `"shutdown"` or `"gang"`.
+        It is set before the attempt receives SIGTERM or is canceled, and it is cheap to read in a loop and in any
+        thread. A stopped attempt never succeeds, whatever it returns.
+        """
+        return stop_reason_of((self.fence, self.task_index))
+
     def report(self, done: float, total: float | None = None, message: str = "") -> None:
         """Report the progress of this attempt.
 
@@ -135,6 +148,8 @@ _current: CurrentAttempt | None = None  #: see `current`
 _importer: SharedCall | None = None  #: the call for which modules are being imported
 #: the function that `run` called most recently, until that call has passed its limit check
 callee: ContextVar[object] = ContextVar("callee", default=None)
+#: set by a worker process: returns why the task with this fence and index is being stopped, or None
+stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: the group of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start

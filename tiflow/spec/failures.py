@@ -7,9 +7,17 @@ from contextlib import suppress
 from tiflow.errors import redact
 from tiflow.spec.model import ERROR_CHARS_MAX, RetryPolicy
 
+#: what a stopped function or command can be told; see `CurrentAttempt.stop_reason`
+STOP_REASONS = ("canceled", "timeout", "preempted", "drained", "shutdown", "gang")
+
 
 class CannotRun(Exception):
     """A task failed in a way that a retry cannot fix."""
+
+
+def stop_reason_for_task(reason: str) -> str:
+    """Return one of STOP_REASONS. The leader has further reasons, which only the members of job types know."""
+    return reason if reason in STOP_REASONS else "canceled"
 
 
 def cause_of(error: BaseException) -> BaseException:

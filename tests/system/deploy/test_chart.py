@@ -67,6 +67,7 @@ INVALID = {
     "serviceMonitor.interval=often": "interval",
     "executor.config=[security]": "executor.config: the chart sets security; remove it",
     "executor.config=slots = 8": "use the value executor.slots",
+    f"{GROUP}.taskGraceSeconds=3600": f"raise {GROUP}.terminationGracePeriodSeconds to at least 3605",
     f"{GROUP}.config=drain-timeout = '1h'": f"use the value {GROUP}.terminationGracePeriodSeconds",
     "serverMaster.config=data-dir = '/x'": "serverMaster.config: the chart sets data-dir",
     "serverMaster.config=http.cluster-name = 'x'": "in an [http] section",

@@ -287,7 +287,7 @@ def test_a_function_that_times_out_is_killed_and_the_rest_of_its_batch_runs():
     agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
 
-    assert agent.tick({0: (run.number, 1, 0.1)}, now=0.6) == [Kill(0)]
+    assert agent.tick({0: (run.number, 1, 0.1)}, now=0.6) == [Skip(0, run.number), Kill(0)]
     (again,) = agent.worker_died(0, run.number, 1, "worker was killed by SIGKILL", now=0.7)
 
     assert (again.start, again.stop) == (2, 9)
@@ -303,7 +303,7 @@ def test_the_timeout_of_a_task_begins_when_its_worker_is_ready():
     assert 0.6 < agent.next_tick() < 0.7  # the agent checks whether to report it as started
     assert agent.tick({0: (run.number, 0, 0.62)}, now=0.65) == []
     assert agent.tick({0: (run.number, 0, 0.62)}, now=1.11) == []
-    assert agent.tick({0: (run.number, 0, 0.62)}, now=1.12) == [Kill(0)]
+    assert agent.tick({0: (run.number, 0, 0.62)}, now=1.12) == [Skip(0, run.number), Kill(0)]
 
 
 def test_a_function_is_terminated_before_it_is_killed():
@@ -320,6 +320,51 @@ def test_a_function_is_terminated_before_it_is_killed():
     assert [r for r in reports(agent) if r[0] == "failed"] == [("failed", 1, 1, 2)]
 
 
+STOPS = {
+    "timeout": (lambda agent, run: agent.tick({0: (run.number, 3, 0.1)}, 0.6), "failed"),
+    "canceled": (lambda agent, run: agent.revoke([1], 0.6), "canceled"),
+    "drained": (lambda agent, run: agent.revoke([1], 0.6, "drained"), "canceled"),
+    "preempted": (lambda agent, run: agent.revoke_tasks(1, [3], 0.6, "preempted"), "canceled"),
+    "shutdown": (lambda agent, run: agent.release(0.6), "released"),
+}
+
+
+@pytest.mark.parametrize("raises", [False, True])
+@pytest.mark.parametrize("reason", STOPS)
+def test_a_stop_decides_the_outcome_of_the_running_task_but_not_of_those_that_had_ended(reason, raises):
+    stop, kind = STOPS[reason]
+    agent = leased()
+    (run,) = agent.assign([assignment(1, 9, timeout_ms=500, grace_ms=1_000)], now=0.0)
+    agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
+    (run,) = agent.batch_ended(0, run.number, now=0.1)
+    agent.count_ended = lambda *_: 2  # the outcomes of tasks 1 and 2 are on their way
+
+    assert stop(agent, run)[-1] == Terminate(0, reason)
+    assert agent.grace_left_s(0.6) == pytest.approx(1.0)
+    if raises:
+        agent.succeeded(0, run.number, [b"x", b"x"], 1, now=0.7)
+        agent.failed(0, run.number, "OSError: in the cleanup", True, 1, now=0.7)
+    else:
+        agent.succeeded(0, run.number, [b"x", b"x", b"partial"], 1, now=0.7)
+
+    ends = [(r.kind, r.start, r.stop, r.error, r.final) for r in agent.outbox.unacknowledged()]
+    error = "timed out after 0.5 s" if reason == "timeout" else ""
+    assert ends[0] == ("succeeded", 0, 3, "", False)
+    assert ends[-1] == (kind, 3, 4, error, False)
+
+
+@pytest.mark.parametrize(("has_exited", "kind"), [(True, "succeeded"), (False, "released")])
+def test_exit_code_0_counts_only_if_the_command_had_exited_before_its_stop(has_exited, kind):
+    agent = leased()
+    (run,) = agent.assign([assignment(1, 1, work=COMMAND, grace_ms=1_000)], now=0.0)
+    agent.count_ended = lambda *_: int(has_exited)
+
+    agent.release(now=1.0)
+    agent.command_ended(0, run.number, 0, "", False, 1, now=1.1)
+
+    assert reports(agent) == [(kind, 1, 0, 1)]
+
+
 def test_a_command_is_terminated_before_it_is_killed():
     agent = leased()
     agent.assign([assignment(1, 1, work=COMMAND, grace_ms=1_000)], now=0.0)
@@ -334,7 +379,7 @@ def test_a_command_is_terminated_before_it_is_killed():
 def test_a_revoked_placement_does_not_continue_after_a_timeout():
     agent = leased()
     (run,) = agent.assign([assignment(1, 200, timeout_ms=500)], now=0.0)
-    assert agent.tick({0: (run.number, 0, 0.0)}, now=0.5) == [Kill(0)]
+    assert agent.tick({0: (run.number, 0, 0.0)}, now=0.5) == [Skip(0, run.number), Kill(0)]
     agent.revoke([1], now=0.6)
 
     assert agent.worker_died(0, run.number, 0, "killed", now=0.7) == []
@@ -454,7 +499,7 @@ def test_a_task_that_waits_for_room_has_no_time_limit_and_the_backlog_of_its_pro
     assert agent.tick(position, now=50.0) == []
     agent.block([], now=50.0)
     assert agent.tick(position, now=50.9) == []
-    assert agent.tick(position, now=51.0) == [Kill(0)]
+    assert agent.tick(position, now=51.0) == [Skip(0, run.number), Kill(0)]
 
 
 def test_a_blocked_task_lets_another_batch_run_and_gives_up_the_rest_of_its_own():
@@ -493,6 +538,9 @@ class World:
     skipped: set[int] = field(default_factory=set)
     killed: set[int] = field(default_factory=set)
     terminated: set[int] = field(default_factory=set)  #: numbers of batches whose running task was terminated
+    #: (placement, task) of the tasks that have returned in a batch that had been sent a signal
+    stopped: set[tuple[int, int]] = field(default_factory=set)
+    signaled: set[int] = field(default_factory=set)  #: numbers of batches that were terminated or killed
     all_dying: bool = False
     reported: dict[tuple[int, int, int], str] = field(default_factory=dict)
     incarnation: int = 0
@@ -504,6 +552,13 @@ class World:
 
     def stop(self, run):
         return self.last.get(run.number, run.stop)
+
+    def note_returns(self, run, count):
+        """Let the next tasks of a batch return, even if they were stopped."""
+        start = self.progress[run.slot]
+        self.progress[run.slot] += count
+        if run.number in self.signaled:
+            self.stopped |= {(run.assignment.placement, index) for index in range(start, start + count)}
 
     def active(self):
         """Return the slots whose batches are not blocked."""
@@ -522,6 +577,8 @@ class World:
 
     def do(self, actions):
         for action in actions:
+            if isinstance(action, Terminate | Kill) and action.slot in self.running:
+                self.signaled.add(self.running[action.slot].number)
             match action:
                 case Run(slot, _, _, start, stop, _):
                     assert self.now < self.agent.lease_until, "started without a lease"
@@ -559,6 +616,7 @@ class World:
             key = (self.incarnation, r.placement, index)
             assert key not in self.reported, f"{key} ended twice"
             self.reported[key] = r.kind
+            assert r.kind != "succeeded" or (r.placement, index) not in self.stopped, f"{key} succeeded after a stop"
         if r.results is not None:
             assert r.kind == "succeeded"
             assert len(r.results) == r.stop - r.start
@@ -579,7 +637,7 @@ EVENTS = st.lists(
 
 
 @pytest.mark.parametrize("examples", [80, pytest.param(400, marks=pytest.mark.tier(2))])
-def test_in_any_order_nothing_outlives_the_lease_and_each_end_is_reported_once(examples: int):
+def test_in_any_order_nothing_outlives_the_lease_or_survives_a_stop_and_each_end_is_reported_once(examples: int):
     check = given(EVENTS, st.integers(1, 3))(check_events)
     settings(max_examples=examples)(check)()
 
@@ -610,7 +668,7 @@ def check_events(events, slots):
                 world.do(agent.grant(now - 0.05 + amount / 20, now))
             case "succeed" if run and isinstance(run.assignment.spec.work, Python):
                 count = min(amount, world.stop(run) - world.progress[slot])
-                world.progress[slot] += count
+                world.note_returns(run, count)
                 world.do(agent.succeeded(slot, run.number, [b"x"] * count, count * 10, now))
             case "fail" if (
                 run and isinstance(run.assignment.spec.work, Python) and world.progress[slot] < world.stop(run)
@@ -620,6 +678,7 @@ def check_events(events, slots):
             case "end" if run:
                 del world.running[slot]
                 if isinstance(run.assignment.spec.work, Command):
+                    world.note_returns(run, 1)
                     world.do(agent.command_ended(slot, run.number, amount % 2, "E" * (amount % 2), False, 1, now))
                 elif world.progress[slot] == run.stop or run.number in world.skipped:
                     world.do(agent.batch_ended(slot, run.number, now))
@@ -711,9 +770,9 @@ def check_events(events, slots):
             if isinstance(run.assignment.spec.work, Command):
                 world.do(agent.command_ended(slot, run.number, 0, "", False, 1, world.now))
             else:
-                world.do(
-                    agent.succeeded(slot, run.number, [b"x"] * (world.stop(run) - world.progress[slot]), 1, world.now)
-                )
+                count = world.stop(run) - world.progress[slot]
+                world.note_returns(run, count)
+                world.do(agent.succeeded(slot, run.number, [b"x"] * count, 1, world.now))
                 world.do(agent.batch_ended(slot, run.number, world.now))
         world.take()
         agent.acknowledge(1 << 60)

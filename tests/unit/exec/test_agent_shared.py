@@ -30,7 +30,7 @@ def test_a_call_that_times_out_while_another_blocks_the_loop_is_not_charged():
     agent = leased(1)
     victim, blocker, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1), calls(3, 1)], now=0.0)
 
-    assert agent.tick({}, now=1.0) == [Cancel(victim.slot, call_id(victim.number, 0))]
+    assert agent.tick({}, now=1.0) == [Cancel(victim.slot, call_id(victim.number, 0), "timeout")]
     assert agent.tick({}, now=2.0) == [Kill(victim.slot)]
     agent.shared_worker_died(victim.slot, Death("killed", call_id(blocker.number, 0), 0.1), now=2.1)
 
@@ -66,9 +66,12 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
     agent, now = leased(2), 0.0
     sizes: dict[int, int] = {}
     running: dict[int, list[int]] = {}
+    stopped: set[int] = set()
 
     def perform(actions):
         for action in actions:
+            if isinstance(action, Cancel):
+                stopped.add(action.call)
             if isinstance(action, Run):
                 ids = [call_id(action.number, index) for index in range(action.start, action.stop)]
                 running.setdefault(action.slot, []).extend(ids)
@@ -83,7 +86,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
 
     def end(number):
         slot, call = take(number)
-        perform(agent.calls_ended(slot, [CallEnd(call, b"x", 1)], now))
+        perform(agent.calls_ended(slot, [CallEnd(call, b"partial" if call in stopped else b"x", 1)], now))
 
     for event, number in events:
         now += 0.3
@@ -113,6 +116,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
     reported = Counter((one.placement, index) for one in reports for index in range(one.start, one.stop))
     assert reported == {(placement, index): 1 for placement, size in sizes.items() for index in range(size)}
     assert not agent.assignments()
+    assert not any(b"partial" in (one.results or ()) for one in reports), "a call has succeeded after its stop"
 
 
 def test_the_leftovers_of_a_stopped_call_get_a_minute_beside_other_calls():
@@ -140,11 +144,22 @@ def test_a_process_whose_calls_all_linger_is_killed_after_the_grace_period():
     assert ends(agent)[1] == ("failed", 0), "a released call would run more often than its retries allow"
 
 
+def test_a_call_that_had_failed_before_its_stop_keeps_its_failure():
+    agent = leased(1)
+    early, late = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
+    agent.calls_ended(early.slot, [], now=0.5, lingering=[call_id(early.number, 0)])
+
+    agent.release(now=1.0)
+    agent.calls_ended(early.slot, [CallEnd(call_id(run.number, 0), None, 1, "E") for run in (early, late)], now=1.1)
+
+    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
+
+
 def test_the_timeout_of_a_call_also_limits_its_wait_for_its_leftovers():
     agent = leased(1)
     failed, _ = agent.assign([calls(1, 1, timeout_ms=5_000), calls(2, 1)], now=0.0)
     agent.calls_ended(failed.slot, [], now=0.5, lingering=[call_id(failed.number, 0)])
 
-    assert agent.tick({}, now=5.0) == [Cancel(failed.slot, call_id(failed.number, 0))]
+    assert agent.tick({}, now=5.0) == [Cancel(failed.slot, call_id(failed.number, 0), "timeout")]
     assert agent.tick({}, now=64.0) == []
     assert agent.tick({}, now=65.1) == [Kill(failed.slot)]

@@ -48,6 +48,9 @@ from tiflow.cli.common.command import Group, only_on_linux
 def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> int:
     """Run an executor until SIGTERM or Ctrl-C. With a subcommand, inspect or drain executors.
 
+    After the signal, running tasks have `drain-timeout` to finish. The remaining tasks are then stopped, get their
+    grace period, and run again elsewhere. Each further signal skips one of these two waits.
+
     \b
     Example, on the machine of a master:
       tiflow executor --join 127.0.0.1:10240

@@ -134,7 +134,7 @@ class Terminate(Struct, frozen=True):
     """Ask the process in the slot to stop. A member receives a message with the reason, other processes SIGTERM."""
 
     slot: int
-    reason: str = ""  #: canceled, paused, drained, timeout
+    reason: str  #: one of `STOP_REASONS`; for a member, a `StopReason`
 
 
 class Cancel(Struct, frozen=True):
@@ -142,6 +142,7 @@ class Cancel(Struct, frozen=True):
 
     slot: int
     call: int  #: see `call_id`
+    reason: str  #: one of `STOP_REASONS`
 
 
 class Kill(Struct, frozen=True):

@@ -16,6 +16,9 @@ A claim counts like a running batch, so nothing can keep a member from starting 
 
 A task whose result must be durable leaves its slot, but is reported only when that result is on two machines.
 
+A task that the agent has decided to stop has the outcome of that stop, whatever it returns or raises afterwards. Only
+the tasks that had ended before the decision keep their own outcomes; see `_Batch.stopped_from`.
+
 Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
 task is blocked, waiting for other jobs; each task of a placement is reported as ended once.
 
@@ -84,7 +87,7 @@ class _Placement(Struct):
     waiting: deque[tuple[int, int]]  #: ranges of tasks that are in no slot, ascending
     assigned_at: float
     ending: str = ""  #: canceled, released or forgotten: no further task starts; "": active
-    stop_reason: str = ""  #: the reason for `ending` that is sent to members: canceled, paused or drained
+    stop_reason: str = ""  #: the reason for `ending` that its tasks are told; see `Terminate`
     revoked: frozenset[int] = frozenset()  #: individually canceled tasks; the others continue
     unreported: "_Unreported | None" = None  #: the task whose result or exception is being replicated
     is_outdated: bool = False  #: whether its app has a new version, so that only its running tasks stay here
@@ -116,6 +119,11 @@ class _Batch(Struct):
     reported_index: int = -1  #: last task that was reported as started; -1: none
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
     timed_out: int = -1  #: the task that has exceeded its time limit
+    #: The first task that had not ended when the agent decided to stop the batch; infinite without a stop. A signal
+    #: reaches whichever task runs when it arrives, and that task may handle the signal and return half a result. So
+    #: the outcomes of this task and all later ones do not count. Earlier tasks cannot have noticed the stop, and
+    #: must not run again, even if their outcomes arrive later.
+    stopped_from: float = math.inf
     kill_at: float | None = None
     run_us: int = 0  #: total run time of the ended tasks
     truncate_at: float | None = None  #: when the tasks after `current` can no longer start, and can be taken back
@@ -145,6 +153,8 @@ class Agent:
         self.unhealthy = ""  #: why no task may start now, for example a full disk; "": healthy
         self.shortages: dict[int, Shortage] = {}  #: the placements whose next task has a slot but no GPU
         self.warm_for: Callable[[Assignment], Warm] = lambda _: Warm()  #: asks the pool of worker processes
+        #: Asks how many tasks of a batch (slot, number) have ended, including those whose outcomes are on their way.
+        self.count_ended: Callable[[int, int], int] = lambda _slot, _number: 0
         self._devices = devices
         self._killing = False  #: whether a KillAll is in progress
         self._slots = slots
@@ -190,14 +200,14 @@ class Agent:
     def revoke(self, placement_ids: Iterable[int], now: float, why: str = "canceled") -> list[Action]:
         """Cancel the waiting tasks and stop the running ones.
 
-        `why` is the reason that is sent to members: canceled, paused, drained or restarted."""
+        `why` is the reason that the tasks are told."""
         actions = self._check_lease(now)
         for placement_id in placement_ids:
             placement = self._placements.get(placement_id)
             if placement is not None:
                 placement.ending, placement.stop_reason = placement.ending or "canceled", placement.stop_reason or why
                 self._end_waiting(placement, "canceled")
-                actions += self._stop(placement, placement.assignment.spec.grace_ms / 1_000, now)
+                actions += self._stop(placement, now)
         return actions + self._fill(now)
 
     def release_outdated(self, placement_ids: Iterable[int], now: float) -> list[Action]:
@@ -235,7 +245,7 @@ class Agent:
         grace_s = placement.assignment.spec.grace_ms / 1_000
         for process in self._processes_of(placement):
             calls = [call for call in process.calls_of(placement_id) if call.index in placement.revoked]
-            actions += process.stop(calls, "canceled", now)
+            actions += process.stop(calls, "canceled", why, now)
         for slot, batch in enumerate(self._batches):
             if (
                 batch is None
@@ -243,7 +253,8 @@ class Agent:
                 or placement.revoked.isdisjoint(range(batch.next, batch.stop))
             ):
                 continue
-            if batch.current in placement.revoked:
+            running = max(batch.current, self._first_unended(slot, batch))
+            if min(running, batch.stop - 1) in placement.revoked:
                 actions += self._stop_slot(slot, batch, "canceled", grace_s, now, why)
             else:
                 actions.append(Skip(slot, batch.number))  # revoked tasks are canceled when the batch has ended
@@ -258,7 +269,7 @@ class Agent:
             if placement is not None:
                 placement.ending = "forgotten"
                 placement.waiting.clear()
-                actions += self._stop(placement, 0, now, at_once=True)
+                actions += self._stop(placement, now, at_once=True)
         return actions + self._fill(now)
 
     def block(self, tasks: Iterable[tuple[int, int]], now: float, stalled: Container[int] = ()) -> list[Action]:
@@ -358,10 +369,20 @@ class Agent:
         """Record that the next `len(results)` tasks of the batch succeeded, in `run_us` together."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
-        if batch is not None and results:
+        if batch is None:
+            return actions
+        stopped = 0
+        if batch.next + len(results) > batch.stopped_from:
+            count = max(0, int(batch.stopped_from) - batch.next)
+            results, stopped = results[:count], len(results) - count
+        if results:
             actions += self._report_success(batch, results, run_us, used)
             self._record(batch, len(results), "succeeded", run_us, used)
             self._advance(batch, len(results), run_us, now)
+            run_us, used = 0, Used()
+        for _ in range(stopped):
+            actions += self.stopped(slot, number, run_us, now, **used)
+            run_us, used = 0, Used()  # the totals are counted once
         return actions
 
     def failed(
@@ -382,6 +403,8 @@ class Agent:
         batch = self._batch_in(slot, number)
         if batch is None:
             return actions
+        if batch.next >= batch.stopped_from:
+            return actions + self.stopped(slot, number, run_us, now, **used)
         actions += self._report_failure(batch, _Unreported(run_us, used, error, final), exception, exit_code)
         self._record(batch, 1, "failed", run_us, used, error)
         self._advance(batch, 1, run_us, now)
@@ -487,7 +510,9 @@ class Agent:
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
-            kind, text = _outcome(batch, error) if error or batch.reason else ("succeeded", "")
+            kind, text = "succeeded", ""
+            if error or batch.next >= batch.stopped_from:
+                kind, text = _outcome(batch, error)
             text = cut(f"{text}: {last_line}") if text and last_line else text
             has_code = exit_code < NOT_STARTED and isinstance(batch.placement.assignment.spec.work, Command)
             self._record(batch, 1, kind, run_us, used, text, exit_code if has_code else None)
@@ -691,16 +716,23 @@ class Agent:
                     placement.ending or "released",
                     placement.stop_reason or "drained",
                 )
-                actions += self._stop(placement, placement.assignment.spec.grace_ms / 1_000, now)
+                actions += self._stop(placement, now)
         return actions
 
-    def release(self, now: float) -> list[Action]:
-        """Drain, then stop and release the running tasks, too."""
+    def release(self, now: float, *, at_once: bool = False) -> list[Action]:
+        """Drain, then stop and release the running tasks, too. With `at_once`, they get no grace period."""
         actions = self.drain(now)
         for placement in list(self._placements.values()):
             placement.ending = placement.ending or "released"
-            actions += self._stop(placement, 0, now, at_once=True)
+            placement.stop_reason = placement.stop_reason or "shutdown"
+            actions += self._stop(placement, now, at_once=at_once)
         return actions
+
+    def grace_left_s(self, now: float) -> float:
+        """Return the time until the grace periods of all stopped tasks are over."""
+        times = [batch.kill_at for batch in self._batches if batch is not None and batch.kill_at is not None]
+        times += [call.kill_at for process in self._shared.values() for call in process.calls.values() if call.reason]
+        return max([now, *times]) - now
 
     # ---- state
 
@@ -994,29 +1026,33 @@ class Agent:
         placement.waiting.clear()
         self._drop_if_done(placement.assignment.placement)
 
-    def _stop(self, placement: _Placement, grace_s: float, now: float, *, at_once: bool = False) -> list[Action]:
+    def _stop(self, placement: _Placement, now: float, *, at_once: bool = False) -> list[Action]:
         """Stop the running tasks of a placement, and kill them after the grace period.
 
         With `at_once`, even a shared process is killed without a grace period."""
         actions: list[Action] = []
+        grace_s = 0.0 if at_once else placement.assignment.spec.grace_ms / 1_000
         for process in self._processes_of(placement):
             calls = process.calls_of(placement.assignment.placement)
-            actions += process.stop(calls, placement.ending, now, at_once=at_once)
+            actions += process.stop(calls, placement.ending, placement.stop_reason, now, at_once=at_once)
         for slot, batch in enumerate(self._batches):
             if batch is not None and batch.placement is placement:
-                actions += self._stop_slot(slot, batch, placement.ending, grace_s, now)
+                actions += self._stop_slot(slot, batch, placement.ending, grace_s, now, placement.stop_reason)
         return actions
 
-    def _stop_slot(
-        self, slot: int, batch: _Batch, reason: str, grace_s: float, now: float, why: str = ""
-    ) -> list[Action]:
-        if batch.reason and grace_s > 0:
+    def _stop_slot(self, slot: int, batch: _Batch, reason: str, grace_s: float, now: float, why: str) -> list[Action]:
+        """Stop a batch. Every stop passes through here. `reason` decides the outcome, and the task is told `why`."""
+        if not batch.reason:
+            batch.reason, batch.stopped_from = reason, self._first_unended(slot, batch)
+        elif grace_s > 0:
             return []  # already being stopped
-        batch.reason = batch.reason or reason
         if grace_s <= 0:
             return [Skip(slot, batch.number), Kill(slot)]
         batch.kill_at = now + grace_s
-        return [Skip(slot, batch.number), Terminate(slot, why or batch.placement.stop_reason or batch.reason)]
+        return [Skip(slot, batch.number), Terminate(slot, why)]
+
+    def _first_unended(self, slot: int, batch: _Batch) -> int:
+        return max(batch.next, batch.start + self.count_ended(slot, batch.number))
 
     def _cancel_revoked(self, placement: _Placement) -> None:
         """Report the waiting tasks that were revoked as canceled."""
@@ -1047,12 +1083,9 @@ class Agent:
                 batch.check_at = (batch.since if batch.seen else now) + STARTED_AFTER_S
         # the time limit counts from the start of the task, not of its worker process
         if batch.timeout_s and batch.seen and now >= batch.timeout_at:
-            batch.reason, batch.timed_out = "timeout", batch.current
+            batch.timed_out = batch.current
             grace_s = batch.placement.assignment.spec.grace_ms / 1_000
-            if grace_s > 0:
-                batch.kill_at = now + grace_s
-                return [Skip(slot, batch.number), Terminate(slot, batch.reason)]
-            return [Kill(slot)]
+            return self._stop_slot(slot, batch, "timeout", grace_s, now, "timeout")
         return []
 
     def _record(

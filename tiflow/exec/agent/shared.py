@@ -38,6 +38,7 @@ class Call(Struct):
     stopped_at: float = math.inf
     kill_at: float = math.inf
     lingers: bool = False  #: whether its function has ended, and it only waits for its leftovers
+    has_failed_before_stop: bool = False  #: whether it was lingering already when the agent decided to stop it
 
     @property
     def due_at(self) -> float:
@@ -94,15 +95,20 @@ class SharedProcess:
     def calls_of(self, placement: int) -> list[Call]:
         return [call for call in self.calls.values() if call.assignment.placement == placement]
 
-    def stop(self, calls: Iterable[Call], reason: str, now: float, *, at_once: bool = False) -> list[Action]:
-        """Cancel calls. With `at_once`, kill the process instead, because they must not run any longer."""
+    def stop(
+        self, calls: Iterable[Call], reason: str, why: str, now: float, *, at_once: bool = False
+    ) -> list[Action]:
+        """Cancel calls. `reason` decides their outcome, and they are told `why`.
+
+        With `at_once`, kill the process instead, because the calls must not run any longer."""
         actions: list[Action] = []
         for call in calls:
             if not call.reason:
                 call.reason, call.stopped_at = reason, now
+                call.has_failed_before_stop = call.lingers
                 call.kill_at = min(call.kill_at, now + call.grace_s)
                 self.tick_at = min(self.tick_at, call.kill_at)
-                actions.append(Cancel(self.slot, call.id))
+                actions.append(Cancel(self.slot, call.id, why))
             if at_once:
                 actions += self._kill()
         return actions
@@ -145,7 +151,7 @@ class SharedProcess:
             outbox.started(placement, start, stop)
         for call in due:
             call.is_reported = True
-        actions = self.stop([call for call in due if call.timeout_at <= now], "timeout", now)
+        actions = self.stop([call for call in due if call.timeout_at <= now], "timeout", "timeout", now)
         self.tick_at = max(now + TICK_S, min(call.due_at for call in self.calls.values()))
         return actions
 
@@ -183,14 +189,14 @@ class SharedProcess:
 
 
 def verdict_of(call: Call, end: CallEnd) -> Verdict | None:
-    """Decide how to report a call that has ended. Return None if its own result or exception applies."""
+    """Decide how to report a call that has ended. Return None if its own result or exception applies.
+
+    As in a batch, an outcome counts only if the agent knew of it before it decided to stop the call."""
+    is_earlier_failure = call.has_failed_before_stop and end.result is None
+    if not end.stopped and (not call.reason or is_earlier_failure):
+        return None
     if call.reason != "timeout":
-        if end.stopped:
-            return Verdict(call.reason or "released")
-        return None
-    was_in_time = end.run_us <= call.assignment.spec.timeout_ms * 1_000
-    if not end.stopped and (was_in_time or end.was_held_up):
-        return None
+        return Verdict(call.reason or "released")
     if end.was_held_up:
         return _run_alone("its time ran out while other calls blocked the event loop")
     return _timed_out(call)

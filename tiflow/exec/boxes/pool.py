@@ -86,6 +86,16 @@ class Box:
         with suppress(OSError):
             os.pwrite(self._token_fd, self.token_of(run).encode(), 0)
 
+    def write_stop_reason(self, reason: str) -> None:
+        """Tell a command why it is stopped. The file makes the box unclean, so no later task can find it."""
+        with suppress(OSError):  # the disk is full, or the task has put something there, such as a link
+            fd = os.open(layout.stop_path(self.path), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400)
+            try:
+                os.write(fd, f"{reason}\n".encode())
+                task_user.give(fd, self.uid)
+            finally:
+                os.close(fd)
+
     def token_of(self, run: Run) -> str:
         return task_token(self._key, run.assignment.placement, run.start, run.stop)
 

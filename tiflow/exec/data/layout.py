@@ -11,6 +11,7 @@
     work/<box>/                                          the only directory that a task's process can use; see `boxes`
     work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
     work/<box>/progress                                  see `tiflow.python.progress`
+    work/<box>/stop                                      why its command is being stopped
     work/<box>/stack.…                                   see `tiflow.exec.worker.stacks`
     work/<box>/<process>.unpacked, .tick                 see `unpacking`
     work/<box>/result.…, files.…                         its result and output files, until they are moved; see
@@ -87,6 +88,10 @@ def probe_path(data_dir: str) -> str:
 
 def progress_path(box: str) -> str:
     return f"{box}/progress"
+
+
+def stop_path(box: str) -> str:
+    return f"{box}/stop"
 
 
 def stack_paths(box: str) -> tuple[str, str]:

@@ -83,6 +83,7 @@ def limit(*, memory_bytes: int, open_files: int, nice: int) -> None:
 boot_ns: Callable[[], int] = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
 #: `signal.signal` and `signal.pthread_sigmask` without their conversions to enums, which are slow in a new process
 set_handler: Callable[[int, object], object] = _signal.signal
+get_handler: Callable[[int], object] = _signal.getsignal
 set_mask: Callable[[int, Iterable[int]], object] = _signal.pthread_sigmask
 DEFAULT_HANDLER: object = _signal.SIG_DFL
 

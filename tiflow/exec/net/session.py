@@ -534,6 +534,7 @@ class Session:
             case "revoke":
                 self._check_term(message.revoke.term)
                 why = message.revoke.reason or "canceled"
+                self._runner.poll()
                 self._runner.perform(self._agent.revoke(list(message.revoke.placements), now(), why))
                 for tasks in message.revoke.tasks:
                     indexes = [i for part in tasks.ranges for i in range(part.start, part.stop)]

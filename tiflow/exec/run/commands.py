@@ -25,10 +25,11 @@ from tiflow.exec.run.programs import Outcome, ProgramDriver, ProgramProcess
 from tiflow.exec.worker import task_paths
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import item_text
-from tiflow.spec.failures import cut
+from tiflow.spec.failures import cut, stop_reason_for_task
 from tiflow.spec.model import EXECUTOR_FAULT, Command, Result
 
 COMMAND_CHARS_MAX = 6 << 20  #: limit of Linux on arguments and environment together
+STOP_FILE_VARIABLE = "TIFLOW_STOP_FILE"  #: names the file that appears, with the reason, when a command is stopped
 _IN_MEMORY_BYTES = 1 << 20  #: a larger result is buffered in a file
 _HEADER = struct.Struct(">BI")
 _TEXT, _BYTES = 0xDB, 0xC6  #: msgpack types str 32 and bin 32
@@ -128,6 +129,7 @@ class CommandDriver(ProgramDriver[CommandProcess]):
         command = CommandProcess(self._context, self._new_token("c"), run, has_result=bool(spec.work.result))
         env = self._environment(command, own_env)
         env |= task_paths.completed(spec, command.work_dir, env, assignment.variables)
+        env[STOP_FILE_VARIABLE] = layout.stop_path(command.box.path)
         if cwd:
             cwd = os.path.join(spec.directory or command.start_dir, cwd)  # an item may be a relative path
             if assignment.start_in_copy is not None and argv[0].startswith("./"):
@@ -137,6 +139,11 @@ class CommandDriver(ProgramDriver[CommandProcess]):
             task = (assignment.placement, run.start)
         self._launch(command, argv, env, cwd=cwd, grace_ms=spec.grace_ms, task=task)
         return []
+
+    def terminate(self, slot: int, reason: str) -> None:
+        if slot in self.busy:
+            self.busy[slot].box.write_stop_reason(stop_reason_for_task(reason))
+        super().terminate(slot, reason)
 
     async def _finish(self, command: CommandProcess, end: ChildEnded, kill_reason: str) -> None:
         ended = now()

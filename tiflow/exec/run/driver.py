@@ -94,6 +94,10 @@ class Driver(ABC, Generic[P]):
         these tasks are stored. By default, a task ends only with its process."""
         return []
 
+    def count_ended(self, slot: int, number: int) -> int:
+        """Return how many tasks of a batch have ended, even if their results or files are still being stored."""
+        return 0
+
     @abstractmethod
     def positions(self) -> dict[int, Position]:
         """Return the running task of each slot."""

@@ -133,6 +133,10 @@ class ProgramDriver(Driver[P]):
     def positions(self) -> dict[int, Position]:
         return {slot: (one.run.number, one.run.start, one.started) for slot, one in self.busy.items()}
 
+    def count_ended(self, slot: int, number: int) -> int:
+        process = self.busy.get(slot)
+        return int(process is not None and process.run.number == number and process.token not in self._running)
+
     def owns(self, token: str) -> bool:
         return token in self._running
 

@@ -44,8 +44,13 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def terminate(self, slot: int, reason: str) -> None:
         if slot in self.busy:
-            self.busy[slot].stop()
+            self.busy[slot].stop(reason)
         super().terminate(slot, reason)
+
+    def signal(self, slot: int, signum: int) -> None:
+        if slot in self.busy:
+            self.busy[slot].stopping = True
+        super().signal(slot, signum)
 
     def warm_up(self) -> None:
         self.workers.refill()
@@ -57,6 +62,12 @@ class PythonDriver(Driver[WorkerProcess]):
         for slot in list(self.busy):
             actions += self._read_ends(slot, blocks=blocks)
         return actions
+
+    def count_ended(self, slot: int, number: int) -> int:
+        worker = self.busy.get(slot)
+        if worker is None or worker.run is None or worker.run.number != number:
+            return 0
+        return worker.ends_written
 
     def positions(self) -> dict[int, Position]:
         positions = {}

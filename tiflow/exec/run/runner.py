@@ -60,6 +60,7 @@ class Runner:
         self.members = self._member_driver.members
         self.workers = self._python_driver.workers
         self._agent.warm_for = self.workers.warm_for
+        self._agent.count_ended = self._count_ended
         self._gpu_gate = DeviceGate(context, self.workers, self._started_slots)
         self.shortages = ShortageReporter(context, self.perform, self._gpu_gate)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
@@ -113,8 +114,8 @@ class Runner:
                     self._slot_drivers[slot].skip(slot, number)
                 case Terminate(slot, reason):
                     self._slot_drivers[slot].terminate(slot, reason)
-                case Cancel(slot, call):
-                    self._shared_driver.cancel(slot, call)
+                case Cancel(slot, call, reason):
+                    self._shared_driver.cancel(slot, call, reason)
                 case Kill(slot):
                     self._slot_drivers.get(slot, self._shared_driver).signal(slot, signal.SIGKILL)
                 case KillAll():
@@ -142,6 +143,13 @@ class Runner:
                 return self._shared_driver
             case _:
                 return self._python_driver
+
+    def poll(self) -> None:
+        """Report the tasks that have ended. Call this before stopping tasks, so that finished work is kept."""
+        self.perform([action for driver in self._drivers for action in driver.poll()])
+
+    def _count_ended(self, slot: int, number: int) -> int:
+        return sum(driver.count_ended(slot, number) for driver in self._drivers)
 
     def _started_slots(self) -> set[int]:
         return {slot for driver in self._drivers for slot in driver.busy}

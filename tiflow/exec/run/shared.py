@@ -26,7 +26,7 @@ from tiflow.exec.run.worker_process import WorkerProcess, batch_of
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.exec.worker.streams import NAMES
-from tiflow.spec.failures import cut
+from tiflow.spec.failures import cut, stop_reason_for_task
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, Python
 from tiflow.spec.steps import REQUEST_BYTES_MAX
 
@@ -70,10 +70,10 @@ class SharedDriver(Driver[WorkerProcess]):
         self._channels[run.slot].begin(run, common | {"TIFLOW_PROJECT": own["TIFLOW_PROJECT"]}, own)
         return []
 
-    def cancel(self, slot: int, call: int) -> None:
+    def cancel(self, slot: int, call: int, reason: str) -> None:
         """Cancel the coroutine of a call."""
         if slot in self._channels:
-            self._channels[slot].send(protocol.Stop(call))
+            self._channels[slot].send(protocol.Stop(call, stop_reason_for_task(reason)))
 
     def signal(self, slot: int, signum: int) -> None:
         if slot in self.busy:
@@ -87,8 +87,6 @@ class SharedDriver(Driver[WorkerProcess]):
     # ---- progress of calls
 
     def poll(self, *, blocks: bool = False) -> list[Action]:
-        if not blocks:
-            return []
         return [action for slot in list(self.busy) for action in self._read(slot)]
 
     def positions(self) -> dict[int, Position]:

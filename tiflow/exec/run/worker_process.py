@@ -27,7 +27,7 @@ from tiflow.exec.run.pipes import OutputPipes, open_log
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
-from tiflow.spec.failures import cut
+from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
 from tiflow.spec.model import Python
 from tiflow.spec.steps import REQUEST_BYTES_MAX
 
@@ -82,7 +82,9 @@ class WorkerProcess:
         self.assignment: Assignment | None = None  #: the assignment of its first batch
         self.gpus = Share((), 0)  #: the devices of its first batch, which it has until it exits
         self.run: Run | None = None  #: current batch; None: idle or clean
-        self.stopping = False  #: whether its task was asked to stop; then the process exits, too
+        #: Whether the process was sent a signal, or is exiting. It then gets no further batch, even if its task has
+        #: ended in time: the signal may still be on its way, and would hit a task that nobody has stopped.
+        self.stopping = False
         self.bound_job = 0  #: uid of the only job that it may serve; 0: all jobs of its program
         self.has_job_ended = False  #: whether the job of its current batch has ended
         self.has_old_secret = False  #: whether one of its secrets was deleted or changed
@@ -178,11 +180,9 @@ class WorkerProcess:
     def skip(self, number: int) -> None:
         self._words[worker.SKIP] = number
 
-    def stop(self) -> None:
-        """Mark the running task as stopped. The caller must send SIGTERM afterwards."""
-        if self.run is not None:
-            self.stopping = True
-            self._words[worker.STOP] = self.run.number
+    def stop(self, reason: str) -> None:
+        """Tell the running task why it must stop. The caller must send SIGTERM afterwards."""
+        self._words[worker.STOP] = 1 + STOP_REASONS.index(stop_reason_for_task(reason))
 
     def note_exit(self) -> None:
         """Record that the process and its descendants are gone, so that `ends` returns a last End."""
@@ -194,6 +194,11 @@ class WorkerProcess:
     def done(self) -> bool:
         """Whether the batch is completed."""
         return self.run is not None and self._words[worker.DONE] == self.run.number and not self._damaged
+
+    @property
+    def ends_written(self) -> int:
+        """The number of tasks of the batch whose Ends are in the shared memory, whether or not they were read."""
+        return max(self._words[worker.FILLED], self._words[worker.FILLED_AT_EXIT]) >> 32
 
     @property
     def holds_back_end(self) -> bool:
@@ -208,7 +213,7 @@ class WorkerProcess:
     @property
     def must_recycle(self) -> bool:
         """Whether the process must be replaced after its batch."""
-        return self.has_old_secret or (self._is_shared and self.stopping) or bool(self._words[worker.RECYCLE])
+        return self.has_old_secret or self.stopping or bool(self._words[worker.RECYCLE])
 
     @property
     def resident_bytes(self) -> int:

@@ -34,7 +34,7 @@ from tiflow.exec.worker.streams import Streams
 from tiflow.python import handlers, loop_state, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
-from tiflow.spec.failures import CannotRun, cut, is_retried
+from tiflow.spec.failures import STOP_REASONS, CannotRun, cut, is_retried
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
     DURABLE_INLINE_BYTES_MAX,
@@ -68,7 +68,9 @@ STARTED_NS = 1  #: start time of that task, CLOCK_BOOTTIME
 FILLED = 2  #: number of the Ends << 32 | their size; updated by the worker after the data, reset to 0 by the agent
 DONE = 3  #: number of the last completed batch
 SKIP = 4  #: set by the agent: batches up to this number start no further tasks
-STOP = 5  #: set by the agent before SIGTERM: the running task of batches up to this number must stop
+#: Set by the agent before SIGTERM: 1 + the position of the reason in STOP_REASONS. This word, not the signal, tells
+#: whether the task was stopped, because the task may handle the signal itself. It is never reset: the process exits.
+STOP = 5
 RECYCLE = 6  #: set by the worker before DONE: the process must be replaced
 PLACEMENT = 7  #: placement of the batch; set by the agent after FILLED; `salvage` checks it
 START = 8  #: first task of the batch; set like PLACEMENT
@@ -235,17 +237,29 @@ class Worker:
         self.functions = Functions()
         self._streams = Streams(self.words)
         self._files = unfinished.Files()
-        #: whether a task was stopped; then the process exits, with the task's threads and children
-        self.stopped = False
+        self._is_interrupted = False  #: whether SIGTERM has interrupted the task, which happens only once
         self.unwinds = True  #: see `running.Process`
         self._pid = os.getpid()
         self._number = 0  #: number of the current batch
         self._stoppable = False  #: whether a task is running
-        procs.set_handler(signal.SIGTERM, self._on_sigterm)
+        self._handler = self._on_sigterm
+        procs.set_handler(signal.SIGTERM, self._handler)
+        running.stop_reason_of = lambda _: self.stop_reason
         self._masks = threading.local()  #: signal masks of forking threads
         os.register_at_fork(
             before=self._block_sigterm, after_in_child=self._detach_child, after_in_parent=self._restore_sigterm
         )
+
+    @property
+    def stopped(self) -> bool:
+        """Whether a task was stopped. Then the process exits, with the task's threads and children."""
+        return self.words[STOP] != 0
+
+    @property
+    def stop_reason(self) -> str | None:
+        if not self.stopped:
+            return None
+        return STOP_REASONS[(self.words[STOP] - 1) % len(STOP_REASONS)]  # a task may have overwritten the word
 
     def _block_sigterm(self) -> None:
         """Block SIGTERM during a fork: the child would run our handler and lose the signal."""
@@ -286,7 +300,7 @@ class Worker:
         """See `running.Process`."""
         if self.fd < 0:
             raise RuntimeError("a child process of a workflow cannot take steps")
-        if self.is_leaving:
+        if self.is_leaving or self.stopped:  # the leader must not record what a stopped task has made of its stop
             self.leave()
         self._streams.flush()  # the process may not get any further
         data = memoryview(ASK + LENGTH.pack(len(request)) + request)
@@ -301,6 +315,13 @@ class Worker:
     def mark_step(self, number: int) -> None:
         """See `running.Process`."""
         self.words[STEP] = number
+        if not number and threading.current_thread() is threading.main_thread():
+            self._restore_handler()
+
+    def _restore_handler(self) -> None:
+        """Take SIGTERM back from a task or step that has ended, so that the next one can be interrupted."""
+        if procs.get_handler(signal.SIGTERM) is not self._handler:
+            procs.set_handler(signal.SIGTERM, self._handler)
 
     def end_leftovers(self) -> None:
         """See `running.Process`."""
@@ -329,7 +350,6 @@ class Worker:
 
     def is_success(self, error: SystemExit) -> bool:
         """See `running.Process`."""
-        self.stopped = self.words[STOP] >= self._number  # the task's own handler of SIGTERM may exit
         return not (self.stopped or exit_code(error) or isinstance(error, TaskStopped))
 
     def retire(self) -> None:
@@ -388,6 +408,8 @@ class Worker:
                 break  # a new process runs the rest
             if self._left_threads:
                 self._check_left_threads()
+            if count > 1:
+                self._restore_handler()
             words[STARTED_NS] = boot_ns()
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
@@ -423,7 +445,7 @@ class Worker:
             if not is_intact:  # the agent reads the End when this process has exited
                 self._exit_within(batch.spec.grace_ms / 1_000, join_threads=True)
             streams.prepare_next()
-            if self.stopped:
+            if result.stopped and self.stopped:
                 return  # the batch is not completed: the agent takes the rest back when this process has exited
             if notify:
                 notify_ns = boot_ns() + NOTIFY_NS
@@ -483,7 +505,7 @@ class Worker:
         self._number, running.group = batch.number, batch.spec
         self._mask = batch.mask
         texts.mask_secrets = batch.mask if batch.spec.secrets else None
-        procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
+        procs.set_handler(signal.SIGTERM, self._handler)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
             self.words[STARTED_NS] = boot_ns()
@@ -533,12 +555,12 @@ class Worker:
         if os.getpid() != self._pid:  # a child process of the task: use the default action
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGTERM)
-        elif self._stoppable and not self.stopped and self.words[STOP] >= self._number:
-            self.stopped = True
+        elif self._stoppable and self.stopped and not self._is_interrupted:
+            self._is_interrupted = True
             if not self.unwinds:
                 self.leave()
-            raise TaskStopped
-        elif not self.words[STOP]:  # a supervisor may have ended the task's children, so the task must not go on
+            raise TaskStopped(self.stop_reason)
+        elif not self.stopped:  # a supervisor may have ended the task's children, so the task must not go on
             time.sleep(FOREIGN_SIGTERM_S)
 
     def _run_traced_task(self, batch: Batch, index: int) -> End:
@@ -553,8 +575,8 @@ class Worker:
         run_us, trace = 0, ""
         try:
             self._stoppable = True
-            if self.words[STOP] >= batch.number:  # SIGTERM arrived just before
-                self.stopped = True
+            if self.words[STOP]:  # SIGTERM arrived just before
+                self._is_interrupted = True
                 raise TaskStopped
             end = self._run_task(batch, index)
             self._stoppable = False
@@ -566,8 +588,8 @@ class Worker:
             self._leaving.join()
             self._leaving, self._leaves, self.is_leaving = None, 0, False
             return self._left
-        # this also applies if the function has ignored the exception: its return value does not count
-        return End(None, run_us, stopped=True, trace=trace) if self.stopped else end
+        # The agent ignores the outcome of a stopped task, but the agent may die, and `salvage` then trusts the End.
+        return End(None, run_us, stopped=True, trace=trace) if self.words[STOP] else end
 
     def load(
         self, batch: Batch, index: int, process: running.Process

@@ -62,6 +62,7 @@ class SharedWorker:
         self.threads = _Threads(2 * CALLS_PER_WORKER_MAX, thread_name_prefix="asyncio")
         self.calls: dict[int, _Call] = {}  #: by id
         self.calls_total = 0
+        self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by placement and index
         self._received = bytearray(worker.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
@@ -76,6 +77,7 @@ class SharedWorker:
     def serve(self) -> Never:
         """Run calls until the agent closes the socket, and exit."""
         running.is_shared = True
+        running.stop_reason_of = self.stop_reasons.get
         stacks.coroutine_of = self._coroutine_of
         script.separate_calls()
         for number, name in enumerate(streams.NAMES):
@@ -117,7 +119,7 @@ class SharedWorker:
         elif (call := self.calls.get(message.call)) is None:
             return
         elif isinstance(message, protocol.Stop):
-            call.stop()
+            call.stop(message.reason)
         else:
             call.replies.put(message.data)
 
@@ -292,6 +294,7 @@ class _Call:
         if main.is_stopped_or_retried(self._batch, self.outcome):
             await self._end_leftovers()
         progress.writer.free((self._batch.placement, self._index))
+        self._shared.stop_reasons.pop((self._batch.placement, self._index), None)
         self.flush()
         self._has_ended = True
         self._variables.pop(CALL_TOKEN, None)
@@ -445,7 +448,8 @@ class _Call:
         had_neighbors = self._shared.calls_total > self._calls_before
         return had_neighbors and lost_ns > HELD_UP_SHARE * self._batch.spec.timeout_ms * 1e6
 
-    def stop(self) -> None:
+    def stop(self, reason: str) -> None:
+        self._shared.stop_reasons[self._batch.placement, self._index] = reason
         self.stopped = True
         self.replies.put(None)
         if self._cancelable is not None:

@@ -32,6 +32,7 @@ class Begin(Message):
 
 class Stop(Message):
     call: int
+    reason: str  #: one of `STOP_REASONS`
 
 
 class Reply(Message):

@@ -149,8 +149,11 @@ executor:
     limits: {memory: 4Gi}
   antiAffinity: soft
   topologyKey: kubernetes.io/hostname
-  # When a pod is deleted, its running tasks have this long, minus 10 s, to finish. After that, they restart elsewhere.
+  # When a pod is deleted, its running tasks have this long, minus taskGraceSeconds and 5 s, to finish. After that,
+  # they are stopped and restart elsewhere.
   terminationGracePeriodSeconds: 60
+  # Time that is reserved for stopped tasks to clean up. Set it to the longest `grace` of your tasks.
+  taskGraceSeconds: 5
   # Maximum number of executors that are down for maintenance at the same time.
   maxUnavailable: 1
   podDisruptionBudget: {enabled: true}

@@ -47,7 +47,7 @@ The enabled executor groups, by name. Each group's values are merged over the va
 {{- $_ := set $values "slots" ($values.slots | default (max 1 (floor $cores))) }}
 {{- end }}
 {{- with $limits.memory }}{{ $_ := set $offered "memory" (include "tiflow.quantity" . | float64 | printf "%.0fB") }}{{ end }}
-{{- $_ := set $values "terminationGracePeriodSeconds" (add $values.autoscaling.drainSeconds 10) }}
+{{- $_ := set $values "terminationGracePeriodSeconds" (add $values.autoscaling.drainSeconds $values.taskGraceSeconds 5) }}
 {{- end }}
 {{- $_ := set $values "offered" (mergeOverwrite $offered ($values.taskResources | default dict)) }}
 {{- $_ := set $groups $group $values }}

@@ -56,6 +56,10 @@
   "security" "security"
   "slots" (printf "%s.slots" .key)
   "drain-timeout" (printf "%s.%s" .key (.autoscaling.enabled | ternary "autoscaling.drainSeconds" "terminationGracePeriodSeconds")))) }}
+{{- $needed := add .taskGraceSeconds 5 }}
+{{- if lt (int .terminationGracePeriodSeconds) $needed }}
+{{- fail (printf "%s.taskGraceSeconds = %d: does not fit into the pod's grace period; raise %s.terminationGracePeriodSeconds to at least %d" $key (int .taskGraceSeconds) $key $needed) }}
+{{- end }}
 
 {{- range $name, $value := .labels }}
 {{- if not (regexMatch `^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$` $name) }}

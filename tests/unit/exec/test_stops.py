@@ -1,0 +1,198 @@
+"""A real executor with a fake leader: tasks that handle their stop, and the shutdown of an executor."""
+
+import os
+import signal
+from unittest.mock import Mock
+
+import pytest
+
+from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, context_in
+from tests.unit.exec.fake_leader import command, eventually, python
+from tiflow.exec.agent.actions import Run
+from tiflow.exec.linux.gpus import Gpus
+from tiflow.exec.reports import convert
+from tiflow.exec.run.python import PythonDriver
+from tiflow.rpc import tiflow_pb2 as pb
+
+HOUR_MS = 3_600_000
+STUBBORN = """
+import asyncio, os, pathlib, signal, time
+import tiflow
+
+HERE = pathlib.Path(__file__).parent
+
+def note(name, text=""):
+    (HERE / "draft").write_text(str(text))
+    (HERE / "draft").rename(HERE / name)
+
+def wait_for(name):
+    while not (HERE / name).exists(): time.sleep(0.01)
+
+def handles(i):
+    seen = []
+    signal.signal(signal.SIGTERM, lambda *_: seen.append(tiflow.current().stop_reason))
+    note("up", os.getpid())
+    while not seen: time.sleep(0.01)
+    note("reason", seen[0])
+    return "partial"
+
+def raises(i):
+    handles(i)
+    raise OSError("in the cleanup")
+
+def swallows(i):
+    try:
+        note("up")
+        time.sleep(600)
+    except tiflow.errors.TaskStopped as stop:
+        note("reason", stop.stop_reason)
+    return "partial"
+
+async def swallows_async(i):
+    assert tiflow.current().stop_reason is None
+    try:
+        note("up")
+        await asyncio.sleep(600)
+    except (asyncio.CancelledError, tiflow.errors.TaskStopped):
+        note("reason", tiflow.current().stop_reason)
+    return "partial"
+
+def replaces_the_handler_until_5(i):
+    if i == 5: return swallows(i)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    return i
+
+def saves(i):
+    handles(i)
+    wait_for("go")
+    note("saved")
+    return "partial"
+
+def pid(i): return os.getpid()
+"""
+TRAP = 'cd "$0"; trap \'cp "$TIFLOW_STOP_FILE" reason; exit 0\' TERM; touch up; while :; do sleep 0.05; done'
+
+
+@pytest.fixture
+def stubborn(tasks):
+    """Return a function that builds an assignment of the module above, or of a command that traps SIGTERM."""
+    (tasks / "stubborn.py").write_text(STUBBORN)
+
+    def build(name, stop=1, placement=1, **fields):
+        fields = {"grace_ms": HOUR_MS, "job_uid": 1} | fields
+        if name == "command":
+            return command(placement, "sh", "-c", TRAP, str(tasks), **fields)
+        if name == "shared":
+            name, fields = "swallows_async", fields | {"calls_per_worker": 2, "worker": "w"}
+        return python(placement, f"stubborn:{name}", stop, path=[tasks], **fields)
+
+    return build
+
+
+@pytest.mark.parametrize("name", ["handles", "raises", "swallows", "swallows_async", "shared", "command"])
+async def test_a_task_that_handles_its_stop_learns_the_reason_and_does_not_succeed(
+    start, leader, tasks, stubborn, name
+):
+    await start(leader)
+    leader.assign(stubborn(name))
+    await eventually((tasks / "up").exists)
+
+    leader.send(revoke=pb.Revoke(term=leader.term, placements=[1], reason="preempted"))
+    await leader.until(leader.ends)
+
+    assert leader.ends()[1, 0].kind == "canceled"
+    assert (tasks / "reason").read_text().strip() == "preempted"
+
+
+@pytest.mark.parametrize("name", ["handles", "raises"])
+async def test_a_timeout_stays_a_timeout_and_the_process_runs_no_further_task(start, leader, tasks, stubborn, name):
+    await start(leader)
+    leader.assign(stubborn("pid", placement=2))  # the imports must not use up the time limit
+    leader.assign(stubborn(name, timeout_ms=TASK_TIMEOUT_MS), stubborn("pid", placement=3))
+    await leader.until(lambda: len(leader.ends()) == 3)
+
+    assert (leader.ends()[1, 0].kind, leader.ends()[1, 0].error) == ("failed", TIMED_OUT)
+    assert (tasks / "reason").read_text() == "timeout"
+    assert leader.results(3)[0] != int((tasks / "up").read_text())
+
+
+async def test_a_task_is_interrupted_although_earlier_tasks_of_its_batch_ignored_sigterm(
+    start, leader, tasks, stubborn
+):
+    await start(leader)
+    leader.assign(stubborn("replaces_the_handler_until_5", 9))
+    await eventually((tasks / "up").exists)
+
+    leader.revoke(1)
+    await leader.until(lambda: len(leader.ends()) == 9)
+
+    assert leader.results(1) == {index: index for index in range(5)}
+    assert (tasks / "reason").read_text() == "canceled"
+
+
+@pytest.mark.parametrize("signum", [None, signal.SIGTERM, signal.SIGKILL])
+async def test_a_signal_that_comes_too_late_for_its_task_cannot_hit_the_next_batch(tmp_path, signum):
+    driver = PythonDriver(context_in(tmp_path, gpus=Gpus()), Mock())
+    assignment = convert.assignment(python(1, "tasks:same", 2, keep_warm_ms=HOUR_MS))
+    driver.start(Run(0, 1, assignment, 0, 1, ()))
+    first = driver.busy[0]
+
+    if signum:
+        driver.signal(0, signum)
+    driver.workers.batch_ended(0)
+    driver.start(Run(0, 2, assignment, 1, 2, ()))
+
+    assert (driver.busy[0] is first) == (signum is None)
+    driver.forget_all()
+
+
+async def test_the_result_of_a_stopped_task_is_not_salvaged_after_the_agent_has_died(start, leader, tasks, stubborn):
+    executor = await start(leader)
+    leader.assign(stubborn("saves"))
+    await eventually((tasks / "up").exists)
+    leader.revoke(1)
+    await eventually((tasks / "reason").exists)
+
+    executor.signal(signal.SIGSTOP)
+    (tasks / "go").touch()
+    await eventually(lambda: not alive(int((tasks / "up").read_text())))
+    os.kill(executor.process.pid, signal.SIGKILL)
+    await leader.until(lambda: leader.death_reports)
+    await eventually(lambda: not any(map(alive, executor.seen)))
+
+    assert "succeeded" not in [event.kind for event in (*leader.events, *leader.late_events)]
+
+
+async def test_an_executor_that_shuts_down_keeps_its_lease_while_a_task_uses_its_grace(
+    start, leader, tasks, stubborn
+):
+    executor = await start(leader, **{"drain-timeout": "0s"})
+    leader.assign(stubborn("saves"))
+    await eventually((tasks / "up").exists)
+
+    executor.signal(signal.SIGTERM)
+    await eventually((tasks / "reason").exists)
+    beats = len(leader.beats)
+    await leader.until(lambda: len(leader.beats) > beats + 2)
+    assert not leader.ends()
+    (tasks / "go").touch()
+
+    assert await executor.wait() == 0
+    assert (tasks / "reason").read_text() == "shutdown"
+    assert (tasks / "saved").exists()
+    assert leader.ends()[1, 0].kind == "released"
+
+
+async def test_each_further_signal_skips_one_wait_of_a_shutdown(start, leader, tasks, stubborn):
+    executor = await start(leader, **{"drain-timeout": "1h"})
+    leader.assign(stubborn("saves"))
+    await eventually((tasks / "up").exists)
+
+    executor.signal(signal.SIGTERM)
+    await leader.until(lambda: leader.drainings)
+    executor.signal(signal.SIGINT)
+    await eventually((tasks / "reason").exists)
+    executor.signal(signal.SIGTERM)
+
+    assert await executor.wait() == 0
+    assert leader.ends()[1, 0].kind == "released"
