@@ -38,7 +38,7 @@ from tiflow.security.tokens import read_token, saved_token_path
 from tiflow.views.records import MasterInfo
 
 READY_S_MAX = 180.0  #: five processes need over a minute to start on a busy machine that emulates its CPU
-STOP_S_MAX = 15.0
+STOP_S_MAX = 25.0  #: enough for an executor's default `drain-timeout`, and then for the default `grace`
 POLL_S = 0.2
 HOST = "127.0.0.1"
 #: default ports of the first master; each further master adds PORT_STEP, as in docker-compose
