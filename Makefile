@@ -18,7 +18,7 @@ N ?= 2000
 .PHONY: engine
 engine: bin/tiflow  ## Install everything needed to run tiflow; creates bin/tiflow
 	@# with PYTHONDONTWRITEBYTECODE, each command would otherwise compile its modules again
-	@$(PY) -m compileall -qq tiflow packages/*/src || true
+	@$(PY) -m compileall -qq tiflow || true
 	$(if $(filter engine,$(MAKECMDGOALS)),@echo "tiflow is installed. Next: . .venv/bin/activate && tiflow dev")
 
 .PHONY: demo
@@ -43,7 +43,7 @@ check: dev-setup  ## Check style, formatting, types and import layers
 
 # Templates are not formatted: in htm, a line break next to a tag or a value removes a space.
 PRETTIER = npx --yes prettier@3.6.2 --print-width 118 --embedded-language-formatting off \
-	'tiflow/web/static/**/*.{js,css}' 'packages/*/src/**/*.js' '!tiflow/web/static/vendor/**'
+	'tiflow/web/static/**/*.{js,css}' '!tiflow/web/static/vendor/**'
 
 # Format the JavaScript and CSS of the dashboard (npm).
 .PHONY: web-fmt
@@ -69,7 +69,7 @@ docs: dev-setup  ## Build the documentation in site/
 .PHONY: clean
 clean:  ## Remove all generated files, including .venv
 	rm -rf .venv bin dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
-	find tiflow packages tests bench -name __pycache__ -prune -exec rm -rf {} +
+	find tiflow tests bench -name __pycache__ -prune -exec rm -rf {} +
 
 ##@ Test
 
@@ -104,9 +104,9 @@ engine_image:  ## Build the Docker image dataflow:test
 	deployments/engine/run-engine.sh build
 
 .PHONY: wheel
-wheel: dev-setup  ## Build the wheels of tiflow, tiflow-client and tiflow-replicate in dist/
-	rm -f dist/tiflow-*.whl dist/tiflow_client-*.whl dist/tiflow_replicate-*.whl
-	$(PY) -m pip --disable-pip-version-check --quiet wheel --no-deps --no-build-isolation -w dist . packaging/client packages/replicate
+wheel: dev-setup  ## Build the wheels of tiflow and tiflow-client in dist/
+	rm -f dist/tiflow-*.whl dist/tiflow_client-*.whl
+	$(PY) -m pip --disable-pip-version-check --quiet wheel --no-deps --no-build-isolation -w dist . packaging/client
 
 IMAGE = tiflow
 BASE = docker.io/library/python:3.11-slim
@@ -129,16 +129,15 @@ proto: dev-setup
 web-vendor:
 	$(PYTHON) scripts/web-vendor.py
 
-# Pin all dependencies, with hashes. The image and the bundles include tiflow-replicate, so the first two files cover it.
+# Pin all dependencies, with hashes.
 .PHONY: lock
 lock: dev-setup
-	.venv/bin/uv pip compile $(LOCK_ARGS) $(PROJECTS) -o requirements.lock
-	.venv/bin/uv pip compile $(LOCK_ARGS) --extra dev --extra otel $(PROJECTS) -o requirements-dev.lock
+	.venv/bin/uv pip compile $(LOCK_ARGS) pyproject.toml -o requirements.lock
+	.venv/bin/uv pip compile $(LOCK_ARGS) --extra dev --extra otel pyproject.toml -o requirements-dev.lock
 	.venv/bin/uv pip compile $(LOCK_ARGS) -c requirements.lock pyproject.toml tests/system/integrations/requirements.in \
 	    -o tests/system/integrations/requirements.lock
 	grep -o 'hatchling==[0-9.]*' pyproject.toml | head -n 1 | \
 	    .venv/bin/uv pip compile $(LOCK_ARGS) - -o deployments/engine/docker/requirements-build.lock
-PROJECTS := pyproject.toml packages/replicate/pyproject.toml --excludes <(echo tiflow)
 LOCK_ARGS := --quiet --generate-hashes --no-header --no-annotate --no-emit-index-url --python-version 3.11 --python-platform linux
 
 .PHONY: help
@@ -174,5 +173,5 @@ $(INTEGRATIONS)/.installed: tests/system/integrations/requirements.lock | dev-se
 	pwd >"$$($(@D)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/tiflow-checkout.pth"
 	touch $@
 
-bin/tiflow: scripts/install.sh scripts/register-checkout.py pyproject.toml $(wildcard packages/*/pyproject.toml) .venv/.engine
+bin/tiflow: scripts/install.sh scripts/register-checkout.py pyproject.toml .venv/.engine
 	scripts/install.sh

@@ -29,5 +29,3 @@ def register(directory: Path, sources: Path) -> None:
 
 
 register(ROOT, ROOT)
-for pyproject in ROOT.glob("packages/*/pyproject.toml"):
-    register(pyproject.parent, pyproject.parent / "src")

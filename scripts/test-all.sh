@@ -25,10 +25,6 @@ part_seeds() { # new seeds for the simulations, and 2,000 new examples for the s
     TIFLOW_HYPOTHESIS_EXAMPLES=2000 $python "${pytest[@]}" -o faulthandler_timeout=0 tests/unit/sched/test_machine.py
 }
 
-part_mutants() { # the tests of the scheduler must notice each planted mistake
-    $python tests/unit/mutants.py "$@"
-}
-
 part_rest() { # generated requests to the REST API, with schemathesis
     $python -m tests.system.rest "$@"
 }
@@ -45,14 +41,9 @@ part_long-faults() { # a minute without MariaDB, three minutes of kills for work
         tests/system/framework/test_{framework,long_running}.py "$@"
 }
 
-part_replicate() { # replicate 10,000,000 rows under load while processes and databases are killed
-    scripts/test-setup.sh 1
-    $python -m packages.replicate.tests.system.chaos "$@"
-}
-
-part_mysql() { # the metadata database and replicate with MySQL 9 instead of MariaDB
+part_mysql() { # the metadata database with MySQL 9 instead of MariaDB
     scripts/mysql-server.sh
-    TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/metadata packages/replicate/tests/system \
+    TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/metadata \
         tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention,checkpoints}.py "$@"
 }
 

@@ -31,7 +31,6 @@ os.environ["XDG_DATA_HOME"] = os.path.join(os.environ["XDG_CONFIG_HOME"], "data"
 
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
 SLOW = (
-    "packages/replicate/tests/system/",
     "tests/system/",
     "tests/api/",
     "tests/unit/exec/",
@@ -76,9 +75,9 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(scope="session")
 def collected_packages() -> set[str]:
-    """The packages of the checkout that tests import: plug-ins, benchmarks, examples, and the tests."""
+    """The packages of the checkout that tests import: benchmarks, examples, and the tests."""
     imported = {name.partition(".")[0] for name in code.own_modules(program.import_path())}
-    return imported | {"tests", "packages", "tiflow_replicate", "bench"}
+    return imported | {"tests", "bench"}
 
 
 @pytest.fixture(autouse=True)

@@ -527,7 +527,7 @@ class Cluster:
     def _check_place(self) -> None:
         """Refuse a private cluster outside tests/system. Starting clusters is what makes a test suite slow."""
         test = os.environ.get("PYTEST_CURRENT_TEST", "")
-        if test.startswith(("tests/", "packages/")) and "tests/system/" not in test and not self._shared:
+        if test.startswith("tests/") and "tests/system/" not in test and not self._shared:
             raise RuntimeError(
                 "only tests in tests/system may start their own cluster; "
                 "move the test there, or use the fixture `cluster` in tests/api"

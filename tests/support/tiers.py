@@ -1,6 +1,6 @@
 """A pytest plugin that selects tests by tier. docs/contributing/tests.md describes what belongs in each tier.
 
-The directory of a test gives its tier: 2 in tests/system, also in that of a package, and 1 everywhere else.
+The directory of a test gives its tier: 2 in tests/system, and 1 everywhere else.
 `@pytest.mark.tier(n)` on a test, a parameter or a module overrides that. `--tiers` selects the tiers to run, but a
 file or test that is named on the command line always runs.
 
@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 ROOT = Path(__file__).parents[2]
-SYSTEM = [ROOT / "tests/system", *ROOT.glob("packages/*/tests/system")]
+SYSTEM = ROOT / "tests/system"
 TIERS = {1, 2, 3}
 #: Start the reason of a skip with this if installing something cannot help, such as a MySQL-only test on MariaDB.
 NOT_APPLICABLE = "not applicable:"
@@ -42,7 +42,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def is_system_test(path: Path) -> bool:
-    return any(path.is_relative_to(directory) for directory in SYSTEM)
+    return path.is_relative_to(SYSTEM)
 
 
 def tier_of(item: pytest.Item) -> int:

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tests.unit.golden.test_sched_log import HERE
 from tests.unit.sched.support import Cluster
+from tests.unit.sched.test_every_command import recorded
 from tests.unit.sched.test_prune import finished, prune_all
 from tiflow.base.ids import submission_token
 from tiflow.errors import FailedPrecondition, NotFound
@@ -72,7 +72,7 @@ def test_the_result_table_behaves_like_a_dict(steps: list[tuple[str, str, int]])
 def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(unarchive, "PART_RECORDS", 20)
     cluster, changes = Cluster(), []
-    cluster.machine.restore((HERE / f"sched-format-{commands.FORMAT}.snapshot").read_bytes())
+    cluster.machine.restore(b"".join(recorded().machine.snapshot()))
     cluster.replies(*(commands.CancelJob(id, force=True) for id in cluster.state.jobs))
     cluster.replies(*(commands.ExpireExecutor(one.uid, one.incarnation) for one in cluster.state.executors.values()))
     cluster.machine.on_archived = lambda _, change: changes.append(change)

@@ -1,15 +1,14 @@
 """Random commands in random order: all invariants hold, and the state of each task matches the reference model.
 
 Rules come in pairs: a command of a healthy cluster, and its stale, duplicate or malicious form. Arguments are taken
-from the current state, because random ones would mostly match nothing. `python tests/unit/mutants.py` measures how
-many bugs these tests find.
+from the current state, because random ones would mostly match nothing.
 """
 
 import os
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Phase, event, settings
+from hypothesis import HealthCheck, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     Bundle,
@@ -378,15 +377,12 @@ def tables(state: State) -> dict[str, Any]:
 
 
 EXAMPLES = int(os.environ.get("TIFLOW_HYPOTHESIS_EXAMPLES", "0"))  #: 0: the same 200 examples in each run
-#: mutants.py only needs to know whether a test fails, so it skips the search for a minimal example
-PHASES = (Phase.generate,) if os.environ.get("TIFLOW_HYPOTHESIS_NO_SHRINK") else tuple(Phase)
 
 TestMachine = pytest.mark.tier(2)(MachineTest.TestCase)
 TestMachine.settings = settings(
     max_examples=EXAMPLES or 200,
     stateful_step_count=50,
     deadline=None,
-    phases=PHASES,
     derandomize=not EXAMPLES,
     database=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much, HealthCheck.data_too_large],

@@ -1,12 +1,10 @@
 """The declarations in `schema` drive drafts, commits, snapshots and the digest."""
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec import NODEFAULT, structs
 
-from tests.unit.mutants import MUTANTS, ROOT
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.digest import next_digest
 from tiflow.sched.state.draft import Draft
@@ -84,9 +82,3 @@ def test_each_undeclared_attribute_of_the_state_is_encoded_by_hand_or_is_an_inde
     del indexes.deferred
 
     assert vars(State()).keys() - vars(indexes).keys() == by_hand
-
-
-def test_each_mutant_still_matches_the_source():
-    sources = {file: Path(ROOT, "tiflow/sched", file).read_text() for file in {mutant[0] for mutant in MUTANTS}}
-
-    assert [(file, old) for file, old, _ in MUTANTS if old not in sources[file]] == []

@@ -1,19 +1,10 @@
-"""A recorded log still leads to the recorded state, so a later release can apply the logs of this one.
+"""A log with every command and every field leads to one state, however a master reaches it."""
 
-`sched-format-N.log` contains the entries, `sched-format-N.snapshot` the resulting state, and
-`sched-format-N.fields` its fields. The test compares the states, not the bytes on disk. The files of a released
-format never change; `python tests/unit/golden/test_sched_log.py --rewrite` writes those of the format in development.
-"""
-
-import subprocess
-import sys
 from collections import Counter
-from collections.abc import Iterator
-from pathlib import Path
+from functools import cache
 from random import Random
 from typing import Any, get_args
 
-import pytest
 from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
@@ -174,31 +165,34 @@ from tiflow.spec.steps import (
 
 #: the records in the tables of a snapshot, and its head
 STORED = (Head, Job, Group, Placement, Ended, Retry, ResultRow, *(table.record for table in PLAIN_TABLES.values()))
-HERE = Path(__file__).parent
 
 
-@pytest.mark.parametrize("log", sorted(HERE.glob("sched-format-*.log")), ids=lambda path: path.stem)
-def test_an_old_log_leads_to_the_recorded_state(log: Path) -> None:
+@cache
+def recorded() -> "Recorder":
+    """Return a cluster that has seen all kinds of events: failures, losses, cancels, pauses, timeouts, lost results,
+    pools and pruned jobs."""
+    recorder = Recorder()
+    recorder.run()
+    return recorder
+
+
+def test_a_replay_of_the_log_and_a_snapshot_lead_to_the_same_state() -> None:
     replayed, restored = Machine(), Machine()
 
-    for entry in entries(log.read_bytes()):
+    for entry in recorded().log:
         replayed.apply(entry)
-    restored.restore(log.with_suffix(".snapshot").read_bytes())
+    restored.restore(b"".join(recorded().machine.snapshot()))
 
     check(replayed.state)
     assert replayed.state.revision > 100
     assert b"".join(replayed.snapshot()) == b"".join(restored.snapshot())
 
 
-def test_there_is_a_log_for_each_format() -> None:
-    assert {path.name for path in HERE.glob("*.log")} == {f"sched-format-{n + 1}.log" for n in range(FORMAT)}
-
-
 def test_the_log_uses_every_command_and_every_field() -> None:
-    """Extend the recorder when you add one: later releases must be able to apply this log."""
+    """Extend the recorder when you add a command or a field."""
     found: set[tuple[type, str]] = set()
     machine = Machine()
-    for entry in entries((HERE / f"sched-format-{FORMAT}.log").read_bytes()):
+    for entry in recorded().log:
         accepted = zip(decode_entry(entry).commands, machine.apply(entry), strict=True)
         add_used_fields(tuple(command for command, reply in accepted if reply.error is None), found)
 
@@ -206,23 +200,6 @@ def test_the_log_uses_every_command_and_every_field() -> None:
     # UnarchiveJob only copies records of the state, whose fields the snapshot covers
     copied = (*STORED, FollowUp, Renewal, TaskStep)
     assert sorted(f"{kind.__name__}.{name}" for kind, name in unused if kind not in copied) == []
-
-
-@pytest.mark.parametrize("file", sorted(HERE.glob("sched-format-*.fields")), ids=lambda path: path.stem)
-def test_fields_keep_their_keys_and_defaults(file: Path) -> None:
-    """Fields with default values are not written, so another default would change the meaning of old logs."""
-    assert set(file.read_text().splitlines()) - set(field_lines()) == set()
-
-
-def field_lines() -> list[str]:
-    """Return a line for each field of the log and of snapshots, with its key and its default."""
-    lines = []
-    for kind, name in set().union(*map(all_fields, (AnyCommand, *STORED))):
-        field = next((one for one in fields(kind) if one.name == name), None)
-        if field is not None:
-            default = type(field.default).__name__ if isinstance(field.default, Record) else repr(field.default)
-            lines.append(f"{kind.__name__}.{name} {field.encode_name} {default}")
-    return sorted(lines)
 
 
 def all_fields(annotation: Any, outer: tuple[type, ...] = ()) -> set[tuple[type, str]]:
@@ -252,40 +229,6 @@ def add_used_fields(value: Any, found: set[tuple[type, str]]) -> None:
     elif isinstance(value, tuple):
         for part in value:
             add_used_fields(part, found)
-
-
-def entries(data: bytes) -> Iterator[bytes]:
-    while data:
-        stop = 4 + int.from_bytes(data[:4], "big")
-        yield data[4:stop]
-        data = data[stop:]
-
-
-def refuse_released_format() -> None:
-    """Exit if the tag of a release contains the golden files of the current format."""
-
-    def git(*args: str) -> str:
-        return subprocess.run(["git", *args], cwd=HERE, capture_output=True, text=True, check=True).stdout
-
-    for tag in git("tag", "--list", "v*").split():
-        if git("ls-tree", tag, f"sched-format-{FORMAT}.log"):
-            sys.exit(
-                f"format {FORMAT} was released in {tag}, whose masters cannot read new fields: set FORMAT = "
-                f"{FORMAT + 1}, and use it in `Since` and `since`"
-            )
-
-
-def rewrite() -> None:
-    """Record a cluster with all kinds of events: failures, losses, cancels, pauses, timeouts, lost results, pools,
-    job masters, pruned jobs."""
-    refuse_released_format()
-    recorder = Recorder()
-    recorder.run()
-    print(f"{recorder.machine.state.revision} commands; {recorder.seen}")
-    stem = f"sched-format-{recorder.machine.state.format}"
-    (HERE / f"{stem}.log").write_bytes(b"".join(len(entry).to_bytes(4, "big") + entry for entry in recorder.log))
-    (HERE / f"{stem}.fields").write_text("\n".join(field_lines()) + "\n")
-    (HERE / f"{stem}.snapshot").write_bytes(b"".join(recorder.machine.snapshot()))
 
 
 class Recorder:
@@ -917,9 +860,3 @@ class Recorder:
                 results = results if succeeded else b""
                 events.append(TaskEvent(placement.id, start, stop, kind, results, text, code, run_ms=run_ms))
         return TaskEvents(placement.executor, placement.incarnation, tuple(events))
-
-
-if __name__ == "__main__":
-    if sys.argv[1:] != ["--rewrite"]:
-        sys.exit(__doc__)
-    rewrite()

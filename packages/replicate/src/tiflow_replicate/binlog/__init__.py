@@ -1,1 +1,0 @@
-"""Reads the binary log of MySQL and MariaDB."""
