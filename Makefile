@@ -80,7 +80,7 @@ engine_unit_test:  ## Install, check, and run the first tier of tests; .ci/run a
 	@scripts/test-tier-1.sh $(ARGS)
 
 .PHONY: test-all
-test-all: dev-setup  ## Run all three tiers of tests (takes hours); ONLY=help lists the parts
+test-all: dev-setup  ## Run the long tests that a release needs; ONLY=help lists all parts
 	@scripts/test-all.sh $(ONLY) $(if $(ONLY),$(ARGS))
 
 .PHONY: sim

@@ -29,5 +29,5 @@ while read -r version python; do
     "$directory/bin/python" scripts/register-checkout.py
     echo "---- Python $version"
     "$directory/bin/python" -m pytest -q --tiers=1,2,3 -n 4 --dist loadfile --no-loadscope-reorder \
-        tests/unit packages/*/tests/unit "$@" </dev/null
+        tests/unit "$@" </dev/null
 done <<<"$found"

@@ -1,6 +1,6 @@
-"""Makes the distributions of this checkout usable in the environment that runs this script.
+"""Makes this checkout usable in the environment that runs this script.
 
-It adds their directories to `sys.path` and registers their entry points. `pip install -e` would do the same, but
+It adds the checkout to `sys.path` and registers its entry points. `pip install -e` would do the same, but
 needs hatchling, which is otherwise only needed to build a wheel.
 """
 
@@ -11,21 +11,15 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 SITE = Path(sysconfig.get_path("purelib"))
 
+project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+(SITE / "tiflow-checkout.pth").write_text(f"{ROOT}\n")
 
-def register(directory: Path, sources: Path) -> None:
-    project = tomllib.loads((directory / "pyproject.toml").read_text())["project"]
-    name = f"{project['name']}-checkout"
-    (SITE / f"{name}.pth").write_text(f"{sources}\n")
-
-    info = SITE / f"{name.replace('-', '_')}-0.dist-info"
-    info.mkdir(exist_ok=True)
-    metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: 0\nSummary: {project['description']}\n"
-    (info / "METADATA").write_text(metadata)
-    lines = []
-    for group, entries in project["entry-points"].items():
-        lines.append(f"[{group}]\n")
-        lines += [f"{key} = {value}\n" for key, value in entries.items()]
-    (info / "entry_points.txt").write_text("".join(lines))
-
-
-register(ROOT, ROOT)
+info = SITE / "tiflow_checkout-0.dist-info"
+info.mkdir(exist_ok=True)
+metadata = f"Metadata-Version: 2.1\nName: tiflow-checkout\nVersion: 0\nSummary: {project['description']}\n"
+(info / "METADATA").write_text(metadata)
+lines = []
+for group, entries in project["entry-points"].items():
+    lines.append(f"[{group}]\n")
+    lines += [f"{key} = {value}\n" for key, value in entries.items()]
+(info / "entry_points.txt").write_text("".join(lines))

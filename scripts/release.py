@@ -38,7 +38,6 @@ BUNDLED: Final = {
     "install.sh": f"{ENGINE}/install.sh",
     "systemd": f"{ENGINE}/systemd",
     **{name: name for name in ("conf", "docs", "examples", "CHANGELOG.md", "LICENSE", "README.md")},
-    "packages/replicate/MANUAL.md": "packages/replicate/MANUAL.md",
     **{f"{ENGINE}/{name}": f"{ENGINE}/{name}" for name in ("docker-compose", "monitoring", "run-engine.sh")},
 }
 MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
@@ -62,10 +61,6 @@ class Release:
     @property
     def image(self) -> str:
         return f"{self.repository}:{self.version}"
-
-    @property
-    def replicate_wheel(self) -> Path:
-        return self.out / f"tiflow_replicate-{self.version}-py3-none-any.whl"
 
     def file(self, suffix: str) -> Path:
         return self.out / f"tiflow-{self.version}{suffix}"
@@ -160,9 +155,8 @@ def check_programs() -> None:
 
 def build_packages(release: Release) -> None:
     run(sys.executable, "-m", "hatchling", "build", "--directory", release.out, cwd=release.source)
-    for name in ("packaging/client", "packages/replicate"):
-        project = release.source / name
-        run(sys.executable, "-m", "hatchling", "build", "--target=wheel", "--directory", release.out, cwd=project)
+    client = release.source / "packaging/client"
+    run(sys.executable, "-m", "hatchling", "build", "--target=wheel", "--directory", release.out, cwd=client)
     shutil.copy(release.source / "requirements.lock", release.out)
 
 
@@ -201,7 +195,6 @@ def collect_wheels(release: Release, arch: str) -> Path:
     )
     (directory / "requirements.lock").write_text("\n".join(pins) + "\n")
     shutil.copy(release.file("-py3-none-any.whl"), wheels)
-    shutil.copy(release.replicate_wheel, wheels)
     return directory
 
 
@@ -261,7 +254,6 @@ def build_image(release: Release, arch: str, bundle: Path, bases: Mapping[str, s
     shutil.copy(bundle / "requirements.lock", context)
     (context / "dist").mkdir()
     wheel = Path(shutil.copy(release.file("-py3-none-any.whl"), context / "dist"))
-    shutil.copy(release.replicate_wheel, context / "dist")
     target = f"--target=/opt/tiflow/lib/python{PYTHONS[0]}/site-packages"
     arguments = {
         "BASE": bases[arch],

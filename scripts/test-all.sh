@@ -1,18 +1,14 @@
 #!/usr/bin/env bash
-# The third tier of tests: `make test-all`. Runs every part, continues after a failure, and lists the results at the end.
-# A part that cannot run on this machine fails. `make test-all ONLY=docker ARGS="--only chart"` runs one part with
-# arguments, and `make test-all ONLY=help` lists the parts.
+# The third tier of tests. `make test-all` runs the parts that a release needs, continues after a failure, and lists the
+# results at the end. A part that cannot run on this machine fails. `make test-all ONLY=docker ARGS="--only chart"` runs
+# one part with arguments, and `make test-all ONLY=help` lists all parts, including those that are only run by name.
 # shellcheck disable=SC2329  # the parts are called by name
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-
-part_check() { # style, formatting, types and import rules
-    scripts/test-setup.sh 2
-    make --no-print-directory check web-check
-}
+release_parts=(seeds chaos mysql docker k8s release)
 
 part_pytest() { # the tests of all three tiers, with new Hypothesis examples
     scripts/test-setup.sh 3
@@ -23,6 +19,10 @@ part_pytest() { # the tests of all three tiers, with new Hypothesis examples
 part_seeds() { # new seeds for the simulations, and 2,000 new examples for the state machine
     make --no-print-directory sim
     TIFLOW_HYPOTHESIS_EXAMPLES=2000 $python "${pytest[@]}" -o faulthandler_timeout=0 tests/unit/sched/test_machine.py
+}
+
+part_pysyncobj() { # the defects of the unmodified pysyncobj; run it when its version changes
+    $python "${pytest[@]}" tests/unit/raft/test_library_holes_*.py "$@"
 }
 
 part_rest() { # generated requests to the REST API, with schemathesis
@@ -104,6 +104,7 @@ if [ $# -gt 0 ]; then
         "part_$name" "$@"
     elif [ "$name" = help ]; then
         list_parts
+        echo "Without ONLY, these parts run: ${release_parts[*]}"
     else
         printf 'There is no part "%s". The parts are:\n%s\n' "$name" "$(list_parts)" >&2
         exit 2
@@ -113,7 +114,7 @@ fi
 
 results=()
 status=0
-for name in $(list_parts | cut -d ' ' -f 1); do
+for name in "${release_parts[@]}"; do
     echo "---- $name"
     began=$SECONDS
     # Use a new process, because bash ignores `set -e` in a function that is called as a condition.

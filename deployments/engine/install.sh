@@ -20,7 +20,7 @@ Usage: install.sh [OPTION...] [COMMAND]
 
   (no command)      install the release in wheels/ beside this script, without a network, and make it current
   WHEEL             install this file and make it current; download the dependencies in requirements.lock, which must
-                    be in the directory of the wheel or in its parent. A wheel of tiflow-replicate beside it is installed, too
+                    be in the directory of the wheel or in its parent
   rollback          make the previous version current
   use VERSION       make an installed version current
   list              list the installed versions, and the processes that run them
@@ -115,20 +115,14 @@ LAUNCHER
 }
 
 # build DIRECTORY WHEEL LOCK_FILE [OPTION OF PIP...]
-# A virtual environment cannot be moved, so it is built in its final place. It includes tiflow-replicate if the wheel
-# of the same version is beside WHEEL, as it is in a bundle.
+# A virtual environment cannot be moved, so it is built in its final place.
 build() {
     local directory=$1 wheel=$2 pinned=$3 extra=$PREFIX/extra-requirements.txt
-    local replicate
-    replicate=$(dirname "$wheel")/tiflow_replicate-${wheel##*tiflow-}
     local pip=("$directory/bin/python" -I -m pip --disable-pip-version-check --no-input --no-cache-dir)
     "$PYTHON" -I -m venv "$directory" || fail "$PYTHON cannot create $directory; see its error above"
     "${pip[@]}" install --quiet "${@:4}" --require-hashes -r "$pinned" ||
         fail "cannot install the dependencies in $pinned for $("$PYTHON" -V) on $(uname -m); see the error above. A bundle supports only one architecture and certain Python versions (--python)"
     "${pip[@]}" install --quiet --no-index --no-deps "$wheel" || fail "cannot install $wheel; see the error above"
-    if [ -e "$replicate" ]; then
-        "${pip[@]}" install --quiet --no-index --no-deps "$replicate" || fail "cannot install $replicate; see the error above"
-    fi
     if [ -e "$extra" ]; then
         "${pip[@]}" install --quiet -r "$extra" || fail "cannot install the packages in $extra; see the error above"
     fi

@@ -13,20 +13,19 @@ RUN python3 -m venv /opt/tiflow && \
     /opt/tiflow/bin/python -m pip install --no-cache-dir --no-compile --disable-pip-version-check --require-hashes $PIP_OPTIONS -r requirements.lock
 COPY pyproject.toml README.md ./
 COPY tiflow tiflow
-COPY packages/replicate packages/replicate
 # dist exists only if a wheel was built on the host (run-engine.sh build-local); COPY needs at least one file: LICENSE
 COPY LICENSE dist* dist/
 COPY LICENSE ./
-# the file name of tiflow's wheel in dist; the wheel of tiflow-replicate must be beside it
+# the file name of tiflow's wheel in dist
 ARG WHEEL=
 RUN set -eu; \
     if [ -z "$WHEEL" ]; then \
         python3 -m venv /build && \
         /build/bin/python -m pip install --no-cache-dir --disable-pip-version-check --require-hashes -r requirements-build.lock && \
-        /build/bin/python -m pip wheel --no-cache-dir --disable-pip-version-check --no-deps --no-build-isolation -w dist . packages/replicate && \
+        /build/bin/python -m pip wheel --no-cache-dir --disable-pip-version-check --no-deps --no-build-isolation -w dist . && \
         WHEEL=$(cd dist && echo tiflow-*.whl); \
     fi; \
-    /opt/tiflow/bin/python -m pip install --no-cache-dir --disable-pip-version-check --no-deps "dist/$WHEEL" "dist/tiflow_replicate-${WHEEL#tiflow-}"; \
+    /opt/tiflow/bin/python -m pip install --no-cache-dir --disable-pip-version-check --no-deps "dist/$WHEEL"; \
     /opt/tiflow/bin/python -m pip uninstall --yes --quiet pip setuptools; \
     /opt/tiflow/bin/python -m compileall -q /opt/tiflow/lib
 
@@ -47,7 +46,7 @@ RUN if ! { command -v curl && command -v tini; }; then \
     install -d -o tiflow -g tiflow -m 0700 /tmp/df/master /tmp/df/executor /var/lib/tiflow/executor
 COPY --from=build /opt/tiflow /opt/tiflow
 # fails if the wheels are incompatible with the base image
-RUN /opt/tiflow/bin/python -B -c 'import tiflow.exec.main, tiflow.master.main, tiflow_replicate.job' && /opt/tiflow/bin/tiflow --version
+RUN /opt/tiflow/bin/python -B -c 'import tiflow.exec.main, tiflow.master.main' && /opt/tiflow/bin/tiflow --version
 COPY conf /etc/tiflow
 COPY examples /opt/tiflow/examples
 COPY deployments/engine/docker/tiflow /tiflow

@@ -1,4 +1,4 @@
-"""Installs tiflow, tiflow-client and tiflow-replicate with pip, and resolves them for other systems."""
+"""Installs tiflow and tiflow-client with pip, and resolves them for other systems."""
 
 import subprocess
 import sys
@@ -51,25 +51,3 @@ def test_either_distribution_can_be_removed_without_harm_to_the_other(tmp_path: 
     assert used_after("uninstall", "--yes", "tiflow") == "tiflow_client"
     assert used_after("install", "--no-deps", full) == "site-packages"
     assert used_after("uninstall", "--yes", "tiflow-client") == "site-packages"
-
-
-def test_replicate_is_available_only_with_its_distribution(tmp_path: Path):
-    replicate = REPOSITORY / "packages/replicate"
-    call(*PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", tmp_path, REPOSITORY, replicate)
-    uv, python = Path(sys.executable).with_name("uv"), tmp_path / "venv/bin/python"
-    call(uv, "venv", "--quiet", "--python", sys.executable, tmp_path / "venv")
-    code = """
-from tiflow.cli.main import cli
-from tiflow.framework.types import is_installed
-from tiflow.web.panels import read_panels
-has_command = cli.get_command(None, "replicate") is not None
-print(has_command, is_installed("replicate"), "replicate" in read_panels())
-"""
-
-    def parts_after_installing(pattern: str) -> list[str]:
-        call(uv, "pip", "install", "--quiet", "--python", python, *tmp_path.glob(pattern))
-        return call(python, "-I", "-c", code).split()
-
-    assert parts_after_installing("tiflow-*.whl") == ["False"] * 3
-    assert parts_after_installing("tiflow_replicate-*.whl") == ["True"] * 3
-    call(python, "-I", "-c", "import tiflow_replicate.job")

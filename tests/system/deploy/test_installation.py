@@ -41,16 +41,13 @@ def build_wheel(version: str, directory: Path) -> None:
     """Build this checkout as `version`, which also appears in a file of the dashboard."""
     source = directory.parent / "source"
     shutil.copytree(REPOSITORY / "tiflow", source / "tiflow", ignore=shutil.ignore_patterns("__pycache__"))
-    replicate = shutil.copytree(REPOSITORY / "packages/replicate", source / "packages/replicate")
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(REPOSITORY / name, source)
     for path in (source / "pyproject.toml", source / "tiflow/__init__.py"):
         path.write_text(re.sub(r'(?m)^(_*version_* = )"\d.*"', rf'\1"{version}"', path.read_text()))
     with (source / "tiflow/web/static/index.html").open("a") as page:
         page.write(f"<!-- {version} -->")
-    call(
-        sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "-w", directory, source, replicate
-    )
+    call(sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "-w", directory, source)
 
 
 @pytest.fixture(scope="module")
@@ -120,10 +117,6 @@ def running(*argv: str | Path, env: dict[str, str] | None = None) -> Iterator[su
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
-
-
-def test_a_bundle_includes_replicate(installation):
-    assert "precheck" in call(installation.tiflow, "replicate", "--help")
 
 
 def test_installing_the_current_version_again_changes_nothing(installation, bundles):

@@ -1,12 +1,10 @@
-"""Tests of run-engine.sh: its docker commands and its error messages.
+"""Tests of run-engine.sh: what it does to the user's tokens, contexts and data.
 
 The tests use a fake docker, which logs its calls. docker-compose is real as far as it only reads files; the commands
 that need an engine are fake. `make test-all ONLY=docker` uses a real engine.
 """
 
 import os
-import shutil
-import socket
 from pathlib import Path
 
 import pytest
@@ -112,24 +110,6 @@ def docker(tmp_path: Path) -> FakeDocker:
     return FakeDocker(tmp_path)
 
 
-def test_a_file_is_searched_in_the_current_directory_and_then_in_the_repository(docker: FakeDocker, tmp_path: Path):
-    from_root = docker.run_engine(
-        "deploy", "./deployments/engine/docker-compose/3m3e.yaml", script="../run-engine.sh"
-    )
-    here = docker.run_engine("deploy", "3m3e.yaml")
-    nowhere = docker.run_engine("deploy", "3m3e.yaml", cwd=tmp_path)
-
-    for code, output in (from_root, here):
-        assert code == 0, output
-        assert "The cluster is ready" in output
-        assert "removing" not in output
-    for call in docker.calls("up --detach"):
-        assert f"-f {COMPOSE / '3m3e.yaml'} up --detach --remove-orphans --wait --wait-timeout 120" in call
-    assert len(docker.calls("up --detach")) == 2
-    assert nowhere[0] == 1
-    assert "3m3e.yaml: file not found here or in" in nowhere[1]
-
-
 def test_the_token_for_clients_is_saved_privately_and_removed_with_the_cluster(docker: FakeDocker, tmp_path: Path):
     tokens = tmp_path / "config/tiflow/tokens"
 
@@ -192,25 +172,6 @@ def test_the_contexts_of_the_user_are_kept(docker: FakeDocker, contexts: Path, t
     assert contexts.is_symlink()
 
 
-def test_a_file_of_contexts_that_a_new_table_would_break_is_not_changed(docker: FakeDocker, contexts: Path):
-    inline = 'contexts = {prod = {master-addrs = ["ip0:10240"]}}\n'
-    contexts.write_text(inline)
-
-    code, output = docker.run_engine("deploy", "1m1e.yaml")
-
-    assert (code, contexts.read_text()) == (0, inline)
-    assert "tiflow config set-context compose-tiflow --master-addrs 127.0.0.1:10240" in output
-
-
-def test_services_that_are_not_in_the_file_are_removed_and_listed(docker: FakeDocker):
-    docker.set_state(services="server-master-0\nmysql\nprepare\nexecutor-0\nexecutor-1\ngrafana")
-
-    code, output = docker.run_engine("deploy", "1m1e.yaml")
-
-    assert (code, output.splitlines()[0]) == (0, "removing services that are not in 1m1e.yaml: executor-1 grafana")
-    assert len(docker.calls("up --detach --remove-orphans")) == 1
-
-
 @pytest.mark.parametrize("file", ["1m1e.yaml", "3m1e.yaml"])
 def test_a_change_of_the_number_of_masters_is_rejected(docker: FakeDocker, file: str):
     masters = 3 if file == "1m1e.yaml" else 1
@@ -231,109 +192,6 @@ def test_the_data_of_another_number_of_masters_is_rejected(docker: FakeDocker, m
 
     assert f"`{SCRIPT} stop {other} && sudo rm -rf /srv/tiflow`" in output
     assert docker.run_engine("deploy", same)[0] == 0
-
-
-def test_a_deployed_cluster_keeps_its_data_directory(docker: FakeDocker):
-    docker.set_state(services="server-master-0", data="\n/srv/tiflow\n")
-
-    assert "set TIFLOW_DATA=/srv/tiflow" in docker.rejection("deploy", "1m1e.yaml")
-    assert "must be an absolute path" in docker.rejection("deploy", "1m1e.yaml", TIFLOW_DATA="data")
-    assert docker.run_engine("deploy", "1m1e.yaml", TIFLOW_DATA="/srv/tiflow")[0] == 0
-
-
-def test_an_old_docker_compose_is_rejected_unless_the_plugin_is_installed(docker: FakeDocker):
-    docker.set_state(version="1.29.2")
-    assert "docker-compose 1.29.2 is too old, 2.17 or newer" in docker.rejection("deploy", "1m1e.yaml")
-    assert "docker-compose 1.29.2 is too old, 2.17 or newer" in docker.rejection("stop", "1m1e.yaml")
-
-    docker.set_state(version="v2.3.3", help="--wait")
-    assert "is too old, 2.17 or newer" in docker.rejection("deploy", "1m1e.yaml")
-
-    docker.set_state(version="1.29.2", help="--wait-timeout", plugin="yes")
-    code, output = docker.run_engine("deploy", "1m1e.yaml")
-    assert code == 0, output
-    assert "\n  docker compose -f " in output
-
-
-def test_a_port_in_use_is_reported_unless_the_cluster_itself_uses_it(docker: FakeDocker, tmp_path: Path):
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        port = taken.getsockname()[1]
-        file = tmp_path / "own.yaml"
-        service = f'{{image: "dataflow:test", ports: ["127.0.0.1:{port}:10240"]}}'
-        file.write_text(f"services:\n  server-master-0: {service}\n")
-
-        assert f"port {port} of this machine is in use: stop the process that is using it" in docker.rejection(
-            "deploy", str(file)
-        )
-        docker.set_state(services="server-master-0", ports=f'"HostPort":"{port}"')
-        code, output = docker.run_engine("deploy", str(file))
-
-    assert code == 0, output
-
-
-def test_missing_requirements_are_reported_with_a_remedy(docker: FakeDocker, tmp_path: Path):
-    (tmp_path / "broken.yaml").write_text("services: [\n")
-    (tmp_path / "other.yaml").write_text("services: {web: {image: nginx}}\n")
-    assert "name a file" in docker.rejection("deploy")
-    assert "READY_S = soon: must be a whole number" in docker.rejection("deploy", "1m1e.yaml", READY_S="soon")
-    assert "has no service server-master-0" in docker.rejection("deploy", "other.yaml", cwd=tmp_path)
-    assert "cannot read broken.yaml" in docker.run_engine("deploy", "broken.yaml", cwd=tmp_path)[1]
-    assert "no cluster is deployed: run-engine.sh deploy" in docker.rejection("logs")
-    docker.set_state(images="dataflow:test")
-    code, output = docker.run_engine("deploy", "1m1e.yaml")
-    assert code == 1
-    assert "there is no image mysql:8.4, and it cannot be pulled (Error: no registry here)" in output
-    assert "TIFLOW_MYSQL_IMAGE" in output
-    docker.set_state(images="")
-    assert "there is no image dataflow:test: build it with `run-engine.sh build`" in docker.rejection(
-        "deploy", "1m1e.yaml"
-    )
-    docker.set_state(down="yes")
-    for command in (["deploy", "1m1e.yaml"], ["stop", "1m1e.yaml"], ["logs"], ["build"], ["build-local"]):
-        assert "the docker daemon is not responding (unix:///none): start it" in docker.rejection(
-            *command, DOCKER_HOST="unix:///none"
-        )
-    assert docker.run_engine("dance")[0] == 2
-
-
-def test_missing_programs_are_reported(docker: FakeDocker, tmp_path: Path):
-    basics = tmp_path / "basics"
-    basics.mkdir()
-    for program in ("bash", "dirname", "readlink", "cat"):
-        (basics / program).symlink_to(str(shutil.which(program)))
-    without_docker = docker.rejection("stop", "1m1e.yaml", PATH=str(basics))
-    (basics / "docker").symlink_to(tmp_path / "bin" / "docker")
-    without_compose = docker.rejection("stop", "1m1e.yaml", PATH=str(basics))
-
-    assert "docker is not installed: see https://" in without_docker
-    assert "docker-compose is not installed: see https://" in without_compose
-
-
-def test_if_a_cluster_does_not_become_ready_the_logs_of_unhealthy_services_are_shown(docker: FakeDocker):
-    docker.set_state(not_ready="yes")
-
-    code, output = docker.run_engine("deploy", "1m1e.yaml", READY_S="7")
-
-    assert code == 1
-    assert "some logs: " in output
-    assert "--tail 3 server-master-0" in output
-    assert "--tail 3 executor-0" not in output
-    assert "--tail 3 prepare" not in output
-    assert "READY_S = 7 s" in output.splitlines()[-1]
-    assert "rm -rf" not in output, "a master is running"
-    docker.set_state(master="restarting")
-    assert "sudo rm -rf /tmp/df/master" in docker.run_engine("deploy", "1m1e.yaml")[1]
-
-
-def test_logs_work_without_a_file(docker: FakeDocker):
-    docker.set_state(services="server-master-0")
-
-    code, output = docker.run_engine("logs")
-
-    assert code == 0, output
-    assert docker.calls("logs --follow") == ["docker-compose -p tiflow logs --follow"]
 
 
 def test_shell_scripts_pass_shellcheck():

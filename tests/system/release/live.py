@@ -32,7 +32,6 @@ from tiflow import __version__
 VERSION: Final = __version__.partition(".dev")[0]  #: a development version cannot be released
 NAME: Final = f"tiflow-{VERSION}"
 CLIENT_WHEEL: Final = f"tiflow_client-{VERSION}-py3-none-any.whl"
-REPLICATE_WHEEL: Final = f"tiflow_replicate-{VERSION}-py3-none-any.whl"
 IMAGE: Final = f"tiflow:{VERSION}"
 EMPTY: Final = "empty:test"  #: an image with Debian and Python, and nothing else
 HOST: Final = "192.0.2.1"  #: address of the registry in the namespace; helm 3 uses no TLS with 127.0.0.1
@@ -119,7 +118,7 @@ def only_the_signed_files_are_accepted(site: Site) -> None:
         assert code != 0, output
         assert words in output, output
 
-    for name in (NAME, "tiflow_client", "tiflow_replicate"):
+    for name in (NAME, "tiflow_client"):
         (unsigned := download / f"{name}-1-py3-none-any.whl").touch()
         refused(unsigned.name)
         unsigned.unlink()
@@ -149,7 +148,6 @@ with checked_out({VERSION!r}, "tiflow") as release:
     run(sys.executable, "-c", script, cwd=site.checkout)
     for name in (
         CLIENT_WHEEL,
-        REPLICATE_WHEEL,
         *(NAME + end for end in ("-py3-none-any.whl", ".tar.gz", ".tgz", "-chart.oci.tar")),
     ):
         assert sha256(again / name) == sha256(site.dist / name), name
@@ -198,7 +196,7 @@ def bundles_have_the_wheels_for_each_python(site: Site) -> None:
                     "--find-links",
                     bundle / "wheels",
                 ),
-                *("--requirement", bundle / "requirements.lock", "tiflow", "tiflow-replicate"),
+                *("--requirement", bundle / "requirements.lock", "tiflow"),
             )
 
 

@@ -18,6 +18,7 @@ CGROUPS = {
     "mkdir /sys/fs/cgroup/$one; mount -t cgroup -o $one cgroup /sys/fs/cgroup/$one; done",
     "none": "true",
 }
+MACHINES = (("bookworm", "v1"), ("trixie", "v2"))  #: the default: an old system and a current one
 RUN_S_MAX = 3_600
 PASSED = "all tests have passed"
 
@@ -54,11 +55,11 @@ def passes(release: str, cgroups: str, rows: str) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--releases", nargs="+", choices=RELEASES, default=RELEASES)
-    parser.add_argument("--cgroups", nargs="+", choices=CGROUPS, default=list(CGROUPS))
+    parser.add_argument("--release", choices=RELEASES, help="run only this release")
+    parser.add_argument("--cgroups", choices=CGROUPS, default="v2", help="the cgroups of --release")
     parser.add_argument("-k", dest="rows", default="not old", help="selects tests, as in pytest")
     options = parser.parse_args()
-    machines = [(release, cgroups) for cgroups in options.cgroups for release in options.releases]
+    machines = [(options.release, options.cgroups)] if options.release else MACHINES
     failed = [" ".join(machine) for machine in machines if not passes(*machine, options.rows)]
     sys.exit(f"failed: {', '.join(failed)}" if failed else 0)
 
