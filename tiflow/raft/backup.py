@@ -27,8 +27,7 @@ from tiflow.raft.storage.journal import JournalFile, initial_records
 from tiflow.raft.storage.snapshot import read_snapshot, write_snapshot
 from tiflow.raft.wire.codec import REGULAR
 
-MAGIC: Final = b"TIFBAK02"
-DEVELOPMENT_MAGIC: Final = b"TIFBAK01"  #: used by versions before 0.1.0.dev0, whose state would be misread
+MAGIC: Final = b"TIFBAK03"
 HEAD: Final = b"TIFHEAD1"  #: prefix of the first part of a streamed backup
 _CRC_BYTES: Final = 4
 
@@ -157,10 +156,6 @@ def load(path: Path) -> Backup:
 
 def decode(data: bytes, path: Path) -> Backup:
     """Decode the backup from `path`. Raises InvalidArgument, like `load`."""
-    if data.startswith(DEVELOPMENT_MAGIC):
-        raise InvalidArgument(
-            f"{path}: was written by a development version of tiflow and cannot be read; start a new cluster"
-        )
     if data[: len(MAGIC)] != MAGIC:
         raise InvalidArgument(f"{path}: not a backup file, or written by an incompatible version of tiflow")
     if zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):

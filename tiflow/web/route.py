@@ -323,7 +323,7 @@ def _choices(kind: Any, path: str) -> list[str]:
 
 def json_object(data: bytes, name: str = "body") -> dict[str, Any]:
     if has_too_many_values(data):
-        raise TooLarge(f"{name}: must have at most {VALUES_MAX} values; use `tiflow job run` for larger jobs")
+        raise TooLarge(f"{name}: must have at most {VALUES_MAX} values; send large input as a URL or a file name")
     if is_too_deep(data):
         raise InvalidArgument(f"{name}: {TOO_DEEP}")
     try:

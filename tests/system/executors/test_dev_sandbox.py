@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -13,6 +14,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_map
+from tests.support.cluster import eventually
 from tiflow.errors import NotFound
 from tiflow.exec.sandbox.policy import Kernel, Requirements, decide
 
@@ -68,3 +70,23 @@ def test_at_level_user_tasks_run_and_their_errors_name_the_sandbox(popen: Callab
         assert ("has its own /tmp)" in missing_end.error) == has_own_tmp
         assert readable <= {"dev.json", "plan.json", "lock"}
         assert Path(top).stat().st_mode & 0o077 == 0
+
+
+def test_ctrl_c_gives_tasks_their_grace_period_and_a_second_one_kills_them(popen, tmp_path: Path):
+    options = ["--temporary", "--masters=1", "--executors=1", "--port-base=0", "--json"]
+    argv = [sys.executable, "-m", "tiflow", "dev", *options]
+    dev = popen(argv, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    address = json.loads(dev.stdout.readline())["master_addrs"]
+    script = f"trap '' TERM; touch {tmp_path}/ready; while :; do sleep 0.1; done"
+    with tiflow.connect(address) as client:
+        job = client.command(["sh", "-c", script], grace="1h")
+        eventually((tmp_path / "ready").exists)
+
+    dev.send_signal(signal.SIGINT)
+
+    assert any("press Ctrl-C again" in line for line in dev.stderr)
+    with tiflow.connect(address) as client:  # the token is still there
+        assert client.job(job.id).info().running
+    dev.send_signal(signal.SIGINT)
+    assert dev.wait(timeout=120) == 0
+    assert "killing" not in dev.stderr.read()

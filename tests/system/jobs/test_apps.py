@@ -84,9 +84,9 @@ def server(): return HOST, os.environ.get("VARIABLE") == "correct horse"
 
     (warning,) = warnings  # the last deploy has found the version unchanged
     assert client.function("mail/server").start().result() == ("localhost", False)
-    warning = warning.replace("PROJECT/NAME", "default/mail")
     cluster.cli(*re.findall("`tiflow (.*?)`", warning)[0].split(), input="correct horse", check=True)
-    write_app(root, code, app="mail", settings="\n".join(re.findall(r"add (.*?) to \[tool.tiflow]", warning)))
+    secrets, inputs = re.findall("secrets = {.*?}", warning)[0], re.findall("add (.*?) to the list", warning)[1]
+    write_app(root, code, app="mail", settings=f"{secrets}\ninputs = [{inputs}]")
     (root / ".tiflowignore").write_text(re.findall("as in (.*)", warning)[0])
     assert cluster.cli("deploy", str(root), check=True).stderr == ""
     assert client.function("mail/server").start().result() == ("smtp", True)

@@ -1,8 +1,8 @@
 """Which files a deploy leaves out, what it says about them, and whether its advice works."""
 
+import json
 import os
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -23,14 +23,14 @@ def deploy(tmp_path: Path, caplog: pytest.LogCaptureFixture):
         """Return the names of the deployed files, and the warnings."""
         caplog.clear()
         write_app(tmp_path, "", settings=f"inputs = {list(inputs)}")
-        sources = list_files(read_settings(tmp_path))
+        sources = list_files(read_settings(tmp_path), "default")
         return {one.name for one in sources if one.kind != packs.DIRECTORY}, "\n".join(caplog.messages)
 
     return deploy
 
 
 def advised(warnings: str) -> list[str]:
-    return [name for line in re.findall(r'inputs = \[".*?"\]', warnings) for name in tomllib.loads(line)["inputs"]]
+    return [name for names in re.findall("add (.*?) to the list", warnings) for name in json.loads(f"[{names}]")]
 
 
 @pytest.mark.parametrize(

@@ -170,7 +170,7 @@ async def cluster(make_cluster):
     return cluster
 
 
-@pytest.fixture(params=[PlainGroup, OurGroup], ids=["plain", "ours"])
+@pytest.fixture(params=[pytest.param(PlainGroup, marks=pytest.mark.tier(3)), OurGroup], ids=["plain", "ours"])
 def make_group(request, tmp_path, monkeypatch):
     """Create groups of the plain library in the first run of a test, and of our subclass in the second."""
     logging.getLogger("pysyncobj").setLevel(logging.CRITICAL + 1)

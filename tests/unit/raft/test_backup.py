@@ -137,13 +137,13 @@ async def test_invalid_backup_files_are_refused_with_their_path(tmp_path):
         load(tmp_path / "none")
 
 
-async def test_a_backup_of_a_development_version_is_refused(tmp_path):
+async def test_a_backup_of_another_format_is_refused(tmp_path):
     path = tmp_path / "file"
     path.write_bytes(encode(backup()))
     data = b"TIFBAK01" + path.read_bytes()[len(MAGIC) : -4]
     path.write_bytes(data + zlib.crc32(data).to_bytes(4, "little"))
 
-    with pytest.raises(InvalidArgument, match="file: was written by a development version"):
+    with pytest.raises(InvalidArgument, match=r"file: .* written by an incompatible version"):
         load(path)
 
 

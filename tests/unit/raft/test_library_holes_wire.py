@@ -188,6 +188,7 @@ class _Evil:
 # --- received data
 
 
+@pytest.mark.tier(3)
 def test_plain_executes_code_from_unknown_clients(plain, tmp_path):
     member = plain()
     marker = tmp_path / "ran"
@@ -214,6 +215,7 @@ async def test_code_from_unknown_clients_is_not_executed(ours, tmp_path):
         assert (await call.read()).hello.name == "m2"  # the member still works
 
 
+@pytest.mark.tier(3)
 def test_plain_decompresses_messages_without_a_limit():
     bomb = _frame(pickle.dumps(bytes(64 << 20), 2))
     assert len(bomb) < 1 << 19
@@ -224,6 +226,7 @@ def test_plain_decompresses_messages_without_a_limit():
     assert len(connection._TcpConnection__processParseMessage()) == 64 << 20
 
 
+@pytest.mark.tier(3)
 def test_plain_receives_messages_of_any_size(plain):
     member = plain()
     with member.connect() as client:
@@ -264,6 +267,7 @@ async def test_an_oversized_message_is_refused(ours, fill, monkeypatch):
 # --- unknown clients
 
 
+@pytest.mark.tier(3)
 def test_plain_gives_unknown_clients_the_log_and_accepts_their_commands(plain):
     member = plain()
     member.core.apply(b"secret")
@@ -306,6 +310,7 @@ async def test_an_oversized_hello_is_not_stored(ours):
     assert member.node._transport.refused == {}
 
 
+@pytest.mark.tier(3)
 def test_plain_does_not_authenticate_peers(plain):
     member = plain(["127.0.0.1:2", "127.0.0.1:3"])
     (peer,) = [node for node in member.core.otherNodes if node.id == "127.0.0.1:3"]
@@ -393,6 +398,7 @@ async def test_a_peer_whose_clock_was_set_back_can_reconnect(ours):
         assert (await after.read()).hello.name == "m2"
 
 
+@pytest.mark.tier(3)
 def test_plain_listens_on_all_addresses_by_default(plain):
     member = plain(bindAddress=None)
 
@@ -402,6 +408,7 @@ def test_plain_listens_on_all_addresses_by_default(plain):
 # --- idle connections
 
 
+@pytest.mark.tier(3)
 def test_plain_closes_an_idle_connection_at_the_next_message(monkeypatch):
     clock = Clock()
     monkeypatch.setattr(pysyncobj.tcp_connection, "monotonicTime", clock)
@@ -430,6 +437,7 @@ async def test_an_idle_connection_is_kept_alive(ours, monkeypatch):
 # --- threads and queues
 
 
+@pytest.mark.tier(3)
 def test_plain_keeps_a_command_that_it_rejects(tmp_path, monkeypatch):
     group = PlainGroup(tmp_path, patch_clock(monkeypatch), conf={"appendEntriesUseBatch": False})
     try:
@@ -456,6 +464,7 @@ async def test_a_rejected_command_is_never_applied(make_cluster):
     assert not refused & set(cluster.machines["m1"].entries)
 
 
+@pytest.mark.tier(3)
 def test_plain_stops_with_the_thread_that_created_it():
     logging.getLogger("pysyncobj").setLevel(logging.CRITICAL + 1)
     made = []

@@ -57,6 +57,9 @@ def deploy(
     The files are uploaded and imported on an executor. Then the new version becomes current, and replaces the old
     version's functions, schedules and limits. --dry-run does everything except this last step.
 
+    Credentials and files that git ignores are left out with a warning. List such a file in `inputs` of [tool.tiflow]
+    to deploy it, or in .tiflowignore to end the warning.
+
     A job file must set `cron`, and may set `timezone`, `overlap` and `missed`. The options below override these keys.
     Deploying the file again replaces the job and all of its settings.
 

@@ -35,10 +35,12 @@ from tiflow.exec.linux.trees import remove_tree
 from tiflow.rpc.options import RESERVED_ADDRESS
 from tiflow.security.files import write_file
 from tiflow.security.tokens import read_token, saved_token_path
+from tiflow.spec.model import GRACE_MS_MAX
 from tiflow.views.records import MasterInfo
 
 READY_S_MAX = 180.0  #: five processes need over a minute to start on a busy machine that emulates its CPU
-STOP_S_MAX = 25.0  #: enough for an executor's default `drain-timeout`, and then for the default `grace`
+STOP_S_MAX = 20.0  #: time for a process to stop; it covers the default `grace` of tasks
+STOP_NOTE_S = 2.0  #: after this time, the user learns why executors have not stopped yet
 POLL_S = 0.2
 HOST = "127.0.0.1"
 #: default ports of the first master; each further master adds PORT_STEP, as in docker-compose
@@ -102,7 +104,8 @@ def dev(
     ones.
 
     Jobs are saved, and continue the next time you start the cluster. The number of masters and their ports stay the
-    same until you use --fresh.
+    same until you use --fresh. Ctrl-C stops the running tasks, which get their grace period and run again after the
+    next start. A second Ctrl-C kills them.
 
     If this directory or a parent contains a pyproject.toml with [tool.tiflow], its app is deployed, and redeployed
     whenever its code changes. After a broken edit, the last good version stays current.
@@ -140,14 +143,15 @@ def dev(
         if sandbox in ("user", "strict"):
             _let_tasks_pass(directory, children, stack)
         reserved = _reserve_ports(cluster.children, stack)
-        stack.callback(cluster.stop)
+        after_stop = stack.enter_context(ExitStack())  # clients need their tokens for as long as the masters answer
+        stack.callback(cluster.stop, stop, is_patient=parent is None)
         stack.callback((directory / DESCRIPTION).unlink, missing_ok=True)
         cluster.start()
         if not cluster.wait_ready(stop):
             return 0
         for one in reserved:
             one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
-        stack.callback(cluster.remove_tokens)
+        after_stop.callback(cluster.remove_tokens)
         cluster.write_tokens()
         _write_json(directory / DESCRIPTION, cluster.describe())
         if not print_data(cluster.describe()):
@@ -277,20 +281,23 @@ class Cluster:
                 if b"sandbox_incomplete" in line or b"tasks_cannot_" in line:
                     echo(line.decode(errors="replace"), err=True)
 
-    def stop(self) -> None:
-        """Stop all processes: executors first, so that they can deregister. Kill those that do not stop in time."""
-        for kind in ("executor", "master"):
-            processes = {one.name: one.process for one in self.children if one.kind == kind and one.process}
-            for process in processes.values():
-                process.terminate()
-            deadline_s = time.monotonic() + STOP_S_MAX
-            for name, process in processes.items():
-                try:
-                    process.wait(max(0, deadline_s - time.monotonic()))
-                except subprocess.TimeoutExpired:
-                    echo(f"killing {name}: it did not stop within {STOP_S_MAX:g} s", err=True)
-                    process.kill()
-                    process.wait()
+    def stop(self, signals: "_StopSignals", *, is_patient: bool) -> None:
+        """Stop all processes: executors first, so that they can deregister. Kill those that do not stop in time.
+
+        With `is_patient`, tasks get their whole grace period, unless the user sends another signal.
+        """
+        executors = [one for one in self.children if one.kind == "executor"]
+        _send(executors, signal.SIGTERM)
+        _send(executors, signal.SIGINT)  # a second signal skips `drain-timeout`; two equal signals could merge
+        signals.asked = False
+        if not _wait_for_exit(executors, STOP_NOTE_S) and is_patient:
+            echo("waiting for tasks to use their grace period; press Ctrl-C again to kill them", err=True)
+            _wait_for_exit(executors, GRACE_MS_MAX / 1_000, signals)
+            _send(executors, signal.SIGTERM)  # a third signal ends the grace period
+        _kill_late(executors)
+        masters = [one for one in self.children if one.kind == "master"]
+        _send(masters, signal.SIGTERM)
+        _kill_late(masters)
 
     @property
     def is_default(self) -> bool:
@@ -365,6 +372,31 @@ class _StopSignals:
 
     def _ask(self, number: int, frame: FrameType | None) -> None:
         self.asked = True
+
+
+def _send(children: Sequence[Child], number: int) -> None:
+    for child in children:
+        if child.process is not None:
+            child.process.send_signal(number)
+
+
+def _wait_for_exit(children: Sequence[Child], timeout_s: float, signals: _StopSignals | None = None) -> bool:
+    """Wait until the children have exited, the time is up, or a signal arrives. Return whether they have exited."""
+    deadline_s = time.monotonic() + timeout_s
+    while any(child.running for child in children):
+        if time.monotonic() >= deadline_s or (signals is not None and signals.asked):
+            return False
+        time.sleep(0.02)
+    return True
+
+
+def _kill_late(children: Sequence[Child]) -> None:
+    _wait_for_exit(children, STOP_S_MAX)
+    for child in children:
+        if child.process is not None and child.running:
+            echo(f"killing {child.name}: it did not stop within {STOP_S_MAX:g} s", err=True)
+            child.process.kill()
+            child.process.wait()
 
 
 def _directory(data_dir: str | None, temporary: bool, stack: ExitStack) -> Path:

@@ -38,7 +38,7 @@ _is_in_tool_directory = re.compile(
 #: matches the name of a file that an editor or a tool has written. Hidden files count, unless they hold settings
 _is_tool_file = re.compile(
     r"\.(?!env[._-]|.*(env|toml|json|ya?ml|ini)\Z).*|.*(~|#|\.(py[co]|o|bak|orig|rej|tmp|iml|prof))"
-    r"|coverage\.xml|junit\.xml|Thumbs\.db|desktop\.ini|nohup\.out|tags"
+    r"|.*\.pot|celerybeat-schedule|coverage\.xml|junit\.xml|Thumbs\.db|desktop\.ini|nohup\.out|tags"
 ).fullmatch
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ def explaining_errors() -> Iterator[None]:
 
 
 @explaining_errors()
-def list_files(settings: AppSettings) -> list[Source]:
+def list_files(settings: AppSettings, project: str) -> list[Source]:
     """Return the files to deploy, ordered by name, and warn about the others. Raises InvalidArgument."""
     root = str(settings.root)
     patterns = tuple(settings.options.get("inputs", ()))
@@ -78,11 +78,12 @@ def list_files(settings: AppSettings) -> list[Source]:
     _warn(
         "credentials",
         [_pattern_for(name) for name in sorted(credentials) if not is_unwanted(name)],
-        'store each value with `tiflow secret put PROJECT/NAME` and add secrets = {{ VARIABLE = "PROJECT/NAME" }} to '
-        "[tool.tiflow], or deploy the files themselves with {inputs}",
+        f"store each value with `tiflow secret put {project}/NAME`, name it in [tool.tiflow] with "
+        f'secrets = {{ VARIABLE = "{project}/NAME" }}, and list the files in .tiflowignore. '
+        "Or ",
     )
-    _warn("files that git ignores", _as_patterns(missing - credentials, files), "add {inputs} to [tool.tiflow]")
-    _warn("databases and logs", _as_patterns(runtime_data, files), "add {inputs} to [tool.tiflow]")
+    _warn("files that git ignores", _as_patterns(missing - credentials, files))
+    _warn("databases and logs", _as_patterns(runtime_data, files))
     _warn_of_large(one for one in files.values() if one.name in own)
 
     # Empty directories are left out, as in git. Otherwise the caches of tools would change the version.
@@ -178,8 +179,8 @@ def _is_alike(name: str, suffix: str, top: str) -> bool:
     return "/" not in name
 
 
-def _warn(kind: str, patterns: Sequence[str], remedy: str) -> None:
-    """Warn that files are not deployed. In `remedy`, {inputs} stands for the setting that deploys them."""
+def _warn(kind: str, patterns: Sequence[str], first_remedy: str = "") -> None:
+    """Warn that files are not deployed, and say how to deploy them. `first_remedy` precedes that advice."""
     if not patterns:
         return
     shown = patterns[:_NAMED_MAX]
@@ -188,11 +189,12 @@ def _warn(kind: str, patterns: Sequence[str], remedy: str) -> None:
         listed += f" and {len(patterns) - len(shown)} more"
     log.warning(
         "warning: %s are not deployed: %s\n"
-        "  If tasks need them, %s.\n"
+        "  If tasks need them, %sadd %s to the list `inputs` in [tool.tiflow].\n"
         "  Otherwise, list them in .tiflowignore, as in %s",
         kind,
         listed,
-        remedy.format(inputs=f"inputs = {json.dumps(shown, ensure_ascii=False)}"),
+        first_remedy,
+        json.dumps(shown, ensure_ascii=False)[1:-1],
         f"/{shown[0]}",
     )
 

@@ -67,7 +67,7 @@ class Apps:
             known = self.get(name)
         except NotFound:
             known = None
-        sources = files.list_files(app)
+        sources = files.list_files(app, project)
         with client._new_upload(project) as upload:
             version = code.ship_code(app, sources, upload)
             upload.flush()  # even if the version is current, because its files may have been lost with their machines

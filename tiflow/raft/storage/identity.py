@@ -30,8 +30,8 @@ from tiflow.raft.storage.roster import Roster, propose
 
 FILE_NAME: Final = "identity.json"
 #: Marks the directories that tiflow can read. The log's format number cannot serve this purpose, because development
-#: versions before 0.1.0.dev0 used the same numbers for different contents.
-MAGIC: Final = "tiflow-master-1"
+#: versions use the same number for different contents.
+MAGIC: Final = "tiflow-master-2"
 
 
 class IncompatibleDirectory(ValueError):
