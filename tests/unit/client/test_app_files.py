@@ -11,6 +11,9 @@ from tests.support.apps import write_app
 from tests.unit.client.test_sent_files import write
 from tiflow.client.apps.files import list_files
 from tiflow.client.apps.settings import read_settings
+from tiflow.client.shipping.local_projects import reading_only
+from tiflow.client.shipping.package_files import read_package_files
+from tiflow.errors import InvalidArgument
 from tiflow.spec.data import packs
 
 KEY = "-----BEGIN PRIVATE KEY-----\n"
@@ -46,6 +49,8 @@ def advised(warnings: str) -> list[str]:
         ("*.mo", [f"locale/{number}/shop.mo" for number in range(50)], ["locale/**/*.mo"]),
         ("*.csv", [f"{number}.csv" for number in range(5)], ["*.csv"]),
         ("/static/", [f"static/{number}.css" for number in range(50)], ["static/"]),
+        (".*/\n.netrc", [".streamlit/secrets.toml", ".envs/live/.django", ".config/app.toml", ".netrc"], None),
+        ("cache/\n*.db", ["shop/cache/__init__.py", "data/zipcodes.db"], None),
         ("", ["db.sqlite3", "shop/.env"], None),
     ],
 )
@@ -67,7 +72,7 @@ def test_missing_files_are_named_and_both_remedies_work(tmp_path: Path, deploy, 
 def test_the_leftovers_of_tools_are_neither_named_nor_searched(tmp_path: Path, deploy, monkeypatch):
     directories = [".venv", "env", "web/node_modules", "__pycache__", ".mypy_cache", "build", "dist", "a.egg-info"]
     files = ["env/pyvenv.cfg", ".vscode/settings.json", ".DS_Store", ".coverage", "a.py~", ".a.py.swp", "a.pyc"]
-    files += ["app.log", "db.sqlite3", "old/__pycache__/a.pyc"]
+    files += ["app.log", "db.sqlite3-wal", "old/__pycache__/a.pyc"]
     ignored = "\n".join([*directories, *files, "old/"])
     write(tmp_path, {".gitignore": ignored} | dict.fromkeys([*files, *(f"{one}/a.json" for one in directories)], ""))
     searched, scandir = [], os.scandir
@@ -91,6 +96,7 @@ def test_thousands_of_files_make_a_short_warning_that_begins_with_the_rare_ones(
 @pytest.mark.parametrize("inputs", [[], ["conf"], ["."], ["conf/*", "conf/.*"], ["**/*"]])
 def test_credentials_are_deployed_only_by_their_exact_names(tmp_path: Path, deploy, inputs: list[str]):
     credentials = {"conf/.env": "A=b", "conf/id_rsa": KEY, "conf/tls.pem": f"certificate\n{KEY}", "conf/a.p12": ""}
+    credentials |= {"conf/secrets.yaml": "", "conf/a.asc": "\n-----BEGIN PGP PRIVATE KEY BLOCK-----"}
     write(tmp_path, {".gitignore": "", "conf/mail.toml": ""} | credentials)
     (tmp_path / "conf/.env").chmod(0o755)
 
@@ -101,3 +107,19 @@ def test_credentials_are_deployed_only_by_their_exact_names(tmp_path: Path, depl
     assert deploy(*inputs, *advised(warnings)) == ({*deployed, *credentials}, "")
     write(tmp_path, {".tiflowignore": "\n".join(credentials)})
     assert deploy(*inputs) == ({*deployed, ".tiflowignore"}, "")
+
+
+def test_a_directory_in_inputs_does_not_include_what_tiflowignore_lists(tmp_path: Path, deploy):
+    files = {".gitignore": "conf/", ".tiflowignore": "password.txt", "conf/password.txt": "", "conf/mail.toml": ""}
+    write(tmp_path, files)
+
+    assert deploy("conf") == ({*CODE, ".tiflowignore", "conf/mail.toml"}, "")
+
+
+def test_the_packages_of_a_function_do_not_silently_lose_the_index_of_their_workspace(tmp_path: Path):
+    member = tmp_path / "shop/pyproject.toml"
+    workspace = '[tool.uv.workspace]\nmembers = ["shop"]\n[[tool.uv.index]]\nurl = "https://packages.example/simple"'
+    write(tmp_path, {"pyproject.toml": workspace, "shop/pyproject.toml": '[project]\nname = "shop"\nversion = "1"'})
+
+    with reading_only([str(member)]), pytest.raises(InvalidArgument, match=r"set packages in \[tool.tiflow]"):
+        read_package_files(str(member))

@@ -13,6 +13,7 @@ import pydantic
 import pytest
 
 from tiflow.errors import InvalidArgument
+from tiflow.master.api.calls import STEPS_MAX
 from tiflow.python.signatures import from_json, parameters_of
 from tiflow.spec.deployed import json_arguments
 from tiflow.spec.deployed.json_arguments import TooCostly, convert_arguments, parse_arguments
@@ -224,6 +225,20 @@ def test_the_steps_for_large_hints_add_to_the_steps_for_the_values(hint: Hint, v
 def test_all_repeated_work_counts_against_the_budget(hint: Hint, value: object):
     with pytest.raises(TooCostly, match="value: takes too long"):
         check(hint, value, 5_000, Wide=WIDE)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (list[list[str | int | float | None]], [[1.5] * 10] * 4_000),
+        (dict[int, float], dict.fromkeys(range(49_000), 1.5)),
+        (list[date | None], ["2026-03-01"] * 49_000),
+    ],
+    ids=["rows", "numbers as keys", "dates"],
+)
+def test_the_largest_ordinary_arguments_are_within_the_budget(hint: object, value: object):
+    arguments = parse_arguments(json.dumps([[value], {}]).encode())
+    convert_arguments(parameters_of(taking(hint)), *arguments, steps_max=STEPS_MAX)
 
 
 def test_the_errors_that_a_union_discards_are_not_formatted(monkeypatch: pytest.MonkeyPatch):

@@ -33,12 +33,14 @@ _SEARCHED_MAX = 2_000  #: how many entries of an ignored directory are examined,
 _is_runtime_data = re.compile(r"\.((sqlite3?|db|duckdb)([-.](wal|shm|journal))?|log(\.\d+)?|pid|rdb|swp)\Z").search
 #: matches a path in a directory of a tool. The path of the directory itself must end with a slash
 _is_in_tool_directory = re.compile(
-    r"(^|/)(\.[^/]+|__pycache__|node_modules|venv|_?build|dist|target|htmlcov|cache|tmp|logs|[^/]+\.egg-info)/"
+    r"(^|/)(\.(venv|tox|nox|idea|vscode|hypothesis|eggs|direnv|terraform|next|tools|ipynb_checkpoints|[^/]*cache)"
+    r"|__pycache__|node_modules|venv|_?build|dist|target|htmlcov|tmp|logs|[^/]+\.egg-info)/|^cache/"
 ).search
 #: matches the name of a file that an editor or a tool has written. Hidden files count, unless they hold settings
 _is_tool_file = re.compile(
     r"\.(?!env[._-]|.*(env|toml|json|ya?ml|ini)\Z).*|.*(~|#|\.(py[co]|o|bak|orig|rej|tmp|iml|prof))"
-    r"|.*\.pot|celerybeat-schedule|coverage\.xml|junit\.xml|Thumbs\.db|desktop\.ini|nohup\.out|tags"
+    r"|.*(\.(pot|log(\.\d+)?|pid|rdb|swp)|[-.](wal|shm|journal))"
+    r"|celerybeat-schedule|coverage\.xml|junit\.xml|Thumbs\.db|desktop\.ini|nohup\.out|tags"
 ).fullmatch
 
 log = logging.getLogger(__name__)
@@ -64,15 +66,16 @@ def list_files(settings: AppSettings, project: str) -> list[Source]:
     own = {one.name: one for one in found if one.kind != packs.DIRECTORY and one.name not in added}
     files = own | added
 
-    # A directory or a wildcard in `inputs` does not ask for the credentials that it happens to match.
+    # A directory or a wildcard in `inputs` does not ask for the credentials and unwanted files that it matches.
     asked = {posixpath.normpath(with_slashes(pattern)) for pattern in patterns}
     unasked = (one for one in files.values() if _pattern_for(one.name) not in asked)
     credentials = {one.name for one in unasked if working_dir.has_credentials(one)}
+    is_unwanted = working_dir.tiflowignore_of(root)
+    unwanted = {name for name in added if _pattern_for(name) not in asked and is_unwanted(name)}
     runtime_data = set(filter(_is_runtime_data, own)) - credentials
-    for name in credentials | runtime_data:
+    for name in credentials | runtime_data | unwanted:
         del files[name]
 
-    is_unwanted = working_dir.tiflowignore_of(root)
     missing = set(_missing(root, ignored, added, is_unwanted))
     credentials |= {name for name in missing if _has_credentials(root, name)}
     _warn(
@@ -107,8 +110,9 @@ def _missing(
     """Yield the ignored files that the app may read. A directory with many of them is yielded as `NAME/`."""
 
     def may_be_read(name: str) -> bool:
-        is_noise = _is_in_tool_directory(name) or _is_tool_file(posixpath.basename(name)) or _is_runtime_data(name)
-        return not (is_noise or name in added or is_unwanted(name))
+        if name in added or _is_in_tool_directory(name) or is_unwanted(name):
+            return False
+        return working_dir.has_name_of_credentials(name) or not _is_tool_file(posixpath.basename(name))
 
     def below(name: str) -> Iterator[str]:
         """Yield a file, or a directory and its content, level by level. Directories end with a slash."""

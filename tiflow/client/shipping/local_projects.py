@@ -105,7 +105,8 @@ def is_project(directory: str) -> bool:
 def workspace_of(directory: str) -> str:
     """Return the root of the uv workspace that contains a project, or the project itself if it is in no workspace."""
     for parent in (directory, *map(str, Path(directory).parents)):
-        with suppress(InvalidArgument):
+        # Nothing of this document is uploaded. A workspace that was overlooked would lose its private index.
+        with suppress(InvalidArgument), reading_only([f"{parent}/{PROJECT}"]):
             document = read_toml(f"{parent}/{PROJECT}")
             if "workspace" in table(document, "tool", "uv"):
                 return parent if directory in _members(parent, document) else directory

@@ -35,12 +35,13 @@ _REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send 
 #: matches the target of a link that replaces a large file in a task's copy; see `exec.data.layout`
 _is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
 _KEY_BYTES_MAX = 16 << 10
-_is_key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----|t[a-z]_[\w.-]{32,}\s*\Z").match
+_is_key = re.compile(rb"\s*-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----|t[a-z]_[\w.-]{32,}\s*\Z").match
 _has_pem_key = re.compile(rb"^-----BEGIN [A-Z ]*PRIVATE KEY-----", re.MULTILINE).search  #: after a certificate
 _has_json_key = re.compile(rb'"private_key":\s*"-----BEGIN [A-Z ]*PRIVATE KEY-----').search  #: a service account
 _has_known_name = re.compile(
     r"(^|/)([^/]*\.(env|p12|pfx)|\.env[._-][^/]+|\.envrc|\.netrc|\.pypirc|\.npmrc|\.pgpass|\.git-credentials"
-    r"|\.aws/credentials|\.docker/config\.json|\.kube/config|\.?secrets\.toml|\.git/config|local-key)\Z"
+    r"|\.aws/credentials|\.docker/config\.json|\.kube/config|\.git/config|local-key"
+    r"|\.?(secrets|credentials)\.(toml|json|ya?ml)|\.(envs|secrets)/.*[^/])\Z"
 ).search
 _is_example = re.compile(r"(\b|_)(example|sample|template|dist)(\.env)?\Z").search
 
@@ -95,11 +96,16 @@ def scan(root: str, ignored: list[str] | None = None) -> list[Source]:
     return found
 
 
+def has_name_of_credentials(name: str) -> bool:
+    """Whether files with this relative path usually contain credentials."""
+    return bool(_has_known_name(name)) and not _is_example(name)
+
+
 def has_credentials(source: Source) -> bool:
     """Whether a file looks as if it contains credentials. Raises OSError."""
     if source.kind not in (packs.FILE, packs.PROGRAM):  # some file systems mark every file as executable
         return False
-    if _has_known_name(source.name) and not _is_example(source.name):
+    if has_name_of_credentials(source.name):
         return True
     if source.size_bytes > _KEY_BYTES_MAX:
         return False

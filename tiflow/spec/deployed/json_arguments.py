@@ -49,13 +49,19 @@ SCALARS: dict[str, tuple[type, str]] = {
     "path": (Path, "a path"),
 }
 _CONTAINERS: dict[str, Callable[[Any], Any]] = {"list": list, "set": set, "frozenset": frozenset, "variadic": tuple}
-#: The JSON values that each kind of hint can accept: arrays, objects, or (for `object`) all other values. A kind that
-#: is missing here may accept any value.
-_SHAPES = (
-    dict.fromkeys(SCALARS, object) | dict.fromkeys((*_CONTAINERS, "tuple"), list) | {"dict": dict, "record": dict}
-)
+#: the types of parsed JSON that each kind of hint can accept; a kind that is missing here may accept any value
+_ACCEPTED: dict[str, tuple[type, ...]] = {
+    **dict.fromkeys(SCALARS, (str,)),
+    **dict.fromkeys(("float", "decimal", "timedelta"), (int, Decimal, str)),
+    **dict.fromkeys((*_CONTAINERS, "tuple"), (list,)),
+    **dict.fromkeys(("dict", "record"), (dict,)),
+    "none": (type(None),),
+    "bool": (bool,),
+    "int": (int, Decimal),
+}
 _REASONS_MAX = 3  #: members of a union whose errors are reported
 _MISFIT_STEPS = 2  #: what a member of a union costs in addition if it does not fit
+_SMALL_BYTES = 128  #: the memory of an ordinary string or number, which costs no further steps
 _STEP_BYTES = 32  #: a long string or number costs one step for this many bytes
 _NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: spelled as in results
 
@@ -158,8 +164,7 @@ def convert_arguments(
             raise InvalidArgument(f"{name}: is nested too deeply for its type hint; simplify one of them") from None
         except _OutOfSteps:
             raise TooCostly(
-                f"{name}: takes too long to check against its type hint; send fewer values, or use a union with "
-                "fewer members"
+                f"{name}: takes too long to check against its type hint; send fewer values, or simplify the hint"
             ) from None
     return converted[: len(args)], dict(zip(kwargs, converted[len(args) :], strict=True))
 
@@ -258,7 +263,7 @@ class _Converter:
 
     def _parse(self, text: str) -> Any:
         """Parse JSON that is inside of a string. Raises InvalidArgument."""
-        self._spend(5 + len(text) // _STEP_BYTES + sum(map(text.count, ",[{")))
+        self._spend(2 + len(text) // _STEP_BYTES + sum(map(text.count, ",[{")))
         return parse_json(text.encode(errors="surrogatepass"))
 
     def _word(self, word: str, hint: Hint, name: str) -> Any:
@@ -393,7 +398,7 @@ class _Converter:
         wanted, description = SCALARS[kind]
         if type(value) is wanted:
             return value
-        self._spend(sys.getsizeof(value) // _STEP_BYTES)
+        self._spend(max(0, sys.getsizeof(value) - _SMALL_BYTES) // _STEP_BYTES)
         try:
             return _as_type(value, wanted)
         except (ValueError, ArithmeticError, InvalidArgument):
@@ -405,9 +410,8 @@ def _members_for(members: Sequence[Hint], kind: type) -> Sequence[Hint]:
     for exact, exact_kind in ((Hint("none"), type(None)), (Hint("int"), int)):
         if kind is exact_kind and exact in members:  # an earlier float would round an integer
             return [exact]
-    shape = kind if kind in (list, dict) else object
     others = [member for member in members if member.kind != "none"] or list(members)
-    possible = [member for member in others if _SHAPES.get(member.kind, shape) is shape]
+    possible = [member for member in others if kind in _ACCEPTED.get(member.kind, (kind,))]
     return possible or others[:_REASONS_MAX]  # if no member is possible, the first few explain why
 
 
