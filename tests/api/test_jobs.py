@@ -250,6 +250,19 @@ def test_raft_status_shows_all_masters_and_one_leader(cluster: Cluster):
     assert len({master["cluster_id"] for master in shown["masters"]}) == 1
 
 
+def test_a_job_without_tasks_succeeds(cluster: Cluster, tmp_path: Path):
+    file = tmp_path / "job.toml"
+    file.write_text('argv = ["false", "{item}"]\nitems-glob = "*.csv"')
+
+    ran = cluster.cli("job", "run", str(file))
+    nothing = start_map(cluster.client(), "math:sqrt", [])
+
+    assert ran.returncode == 0, ran.stderr
+    assert f"the job has no tasks: no file matches {tmp_path}/*.csv\n" in ran.stderr
+    assert (nothing.info().state, list(nothing.results())) == ("succeeded", [])
+    assert "it had no tasks" in cluster.cli("job", "wait", nothing.id, check=True).stdout
+
+
 EXAMPLES = sorted((REPOSITORY / "examples").glob("*.toml"))
 WITH_JOB_MASTERS = [path for path in EXAMPLES if "[config]" in path.read_text()]
 

@@ -51,8 +51,7 @@ def test_an_idempotency_key_makes_only_one_clone(http: Http):
 
 
 def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
-    group = {"argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "retries": 0, "env": {"A": "hidden"}}
-    body = {"group": [group | {"name": name} for name in "ab"]}
+    body = {"argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "retries": 0, "env": {"A": "hidden"}}
     job, again = (http("POST", "jobs", body, idempotency_key="once") for _ in range(2))
     path = f"jobs/{job['id']}"
 
@@ -60,10 +59,10 @@ def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
 
     assert (again["uid"], ended["state"], ended["error"]["code"]) == (job["uid"], "failed", "JOB_FAILED")
     assert ended["spec"]["groups"][0]["env"] == {"A": "******"}
-    assert http.all(f"{path}/tasks?page_size=2", "tasks", "item") == list("xyzxyz")
-    assert http.all(f"{path}/tasks?group=a&start=1", "tasks", "item") == list("yz")
-    assert http.all(f"{path}/tasks?page_size=1&state=succeeded&group=b", "tasks", "group", "index") == ["b/0", "b/2"]
-    http("POST", f"{path}/retry", {"group": "a"})
+    assert http.all(f"{path}/tasks?page_size=2", "tasks", "item") == list("xyz")
+    assert http.all(f"{path}/tasks?group=main&start=1", "tasks", "item") == list("yz")
+    assert http.all(f"{path}/tasks?page_size=1&state=succeeded", "tasks", "group", "index") == ["main/0", "main/2"]
+    http("POST", f"{path}/retry", {"group": "main"})
     http("GET", f"{path}?wait=30s")
     assert "retried/ada" in http.all(f"{path}/events?page_size=2", "events", "kind", "by")
     assert (http("DELETE", path), http.send("GET", path)[0]) == ({}, 404)

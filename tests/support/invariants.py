@@ -5,7 +5,6 @@ from collections.abc import Iterable
 
 from msgspec import msgpack
 
-from tiflow.sched.apply.dependencies import decide
 from tiflow.sched.apply.schedules import active_runs
 from tiflow.sched.query.tasks import results, task_state
 from tiflow.sched.state import bitsets
@@ -123,8 +122,6 @@ def _check_job(state: State, job: Job) -> None:
     assert all(group.closed == job.closed for group in groups), job
     if job.spec.durable:
         _check_steps(state, job)
-    elif not job.closed:
-        assert not decide(job, groups), f"{job.id}: a group is held, but its dependencies have ended"
     assert not job.done or (not job.spec.is_pool and state.groups[job.uid, MASTER_GROUP].succeeded == 1), job
     assert not job.done or not (job.cancel_requested or job.failure), job
     if job.spec.framework and not job.closed:
@@ -197,7 +194,6 @@ def _check_group(state: State, group: Group) -> None:
             skipped += (ended.skipped & ended.revoked).bit_count()
     for placement in state.placements_of(group.uid):
         if placement.group == group.name:
-            assert group.awaits or not group.held, placement
             assert placement.attempt <= group.attempts, placement
             running = _joined(running, placement.left << placement.start)
             blocked += placement.blocked.bit_count()
@@ -219,10 +215,8 @@ def _check_group(state: State, group: Group) -> None:
     counts = (group.succeeded, group.failed, group.running, group.revoked)
     assert counts == tuple(bits.bit_count() for bits in (succeeded, failed, running, revoked)), group
     assert (group.blocked, group.skipped_steps) == (blocked, skipped), group
-    if group.was_skipped:
-        assert group.cursor == 0, group
-        assert not group.held, group
-    if group.closed or group.was_skipped:
+    assert group.awaits or not group.held, group
+    if group.closed:
         assert not retried, group
     else:
         placed, steps = bitsets.full(group.cursor), state.steps.of(group.uid).steps

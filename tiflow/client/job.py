@@ -441,8 +441,7 @@ class Job(HasFuture[R_co]):
     ) -> JobInfo:
         """Rerun the failed and canceled tasks of an ended job, or restart a long-running job.
 
-        Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The job's
-        deadline and failure counts are reset.
+        Tasks that succeeded keep their results. The job's deadline and failure counts are reset.
 
         A workflow continues from its failed step, using the current version of its app. This method first waits for
         an executor to check that this version is compatible with the kept steps. `JobInfo.repair` shows the version.

@@ -315,8 +315,6 @@ class JobReader:
         if job.long_running:
             current = {group.name for group in job.groups if not group.canceled}
             self._stopped = self._done.keys() - current - {MASTER_GROUP}
-        elif job.state == "succeeded":
-            self._stopped = {group.name for group in job.groups if group.skipped}
 
 
 class Results(Generic[T]):

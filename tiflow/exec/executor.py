@@ -190,7 +190,6 @@ class Executor:
         context.tasks.spawn(Sampler(context, self._runner).run())
         context.tasks.spawn(expiry.warn(self._startup.tls))
         context.tasks.spawn(self._blobs.holder.run())
-        context.tasks.spawn(self._runner.preparer.task_files.run())
         if context.gpus.devices:
             context.tasks.spawn(self._runner.shortages.run())
         context.tasks.spawn(context.boxes.keep_published())

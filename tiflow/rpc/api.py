@@ -1083,30 +1083,6 @@ class FindMember(Request[tuple[str, bytes]], frozen=True):
     group: Text
 
 
-class FoundOutputs(Struct, frozen=True):
-    """The locations of a group's output files. If the caller already knows `revision`, the other fields are empty."""
-
-    revision: int
-    tasks: tuple[tuple[int, int, int, str], ...] = ()  #: succeeded tasks: start, stop, attempt and executor
-    executors: dict[str, tuple[str, str, bytes]] = {}  #: by uid: name, address ("" if it is gone), and a ticket
-    #: whether tasks of the group are running again, so the caller must release its own tasks
-    runs_again: bool = False
-
-
-class FindOutputs(Request[FoundOutputs], frozen=True):
-    """Find the output files of a group, which are the inputs of the tasks of a placement."""
-
-    right = Right(also=(EXECUTOR,), uid="uid")  # only for a placement on that executor
-    reads = True
-    uid: Count
-    group: Text
-    placement: Count
-    known_revision: Count = 0
-    #: uid of an executor, and the tasks [start, stop) whose files it had lost at `known_revision`. These tasks run
-    #: again
-    lost: tuple[Text, Count, Count] | None = None
-
-
 # ---- secrets of jobs
 
 

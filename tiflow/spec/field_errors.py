@@ -10,7 +10,7 @@ class InvalidField(InvalidArgument):
     """A field has an invalid value.
 
     Args:
-        key: Name of the option or field, with its group if there are several: `groups[1].retry_on`.
+        key: Name of the option or field, such as `retry_on`.
         reason: What is wrong, or what the value must be.
         value: The invalid value; None if the reason mentions it.
     """
@@ -30,7 +30,7 @@ class InvalidField(InvalidArgument):
 
     def in_file(self, path: str) -> InvalidArgument:
         """Return the same error for the job file at `path`, whose keys have dashes."""
-        key = self.key.replace("groups[", "group[")
+        key = self.key
         if not any(table in key for table in ("labels.", "resources.", "secrets.")):  # the user chose these names
             key = key.replace("_", "-")
         return InvalidArgument(f"{path}: {InvalidField(key, self.reason, self.value)}")

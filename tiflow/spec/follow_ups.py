@@ -8,7 +8,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import GroupSpec, JobSpec
 
 DEPTH_MAX = 3  #: maximum length of a chain of follow-ups
-TOO_DEEP = f"at most {DEPTH_MAX} jobs can follow each other; use groups with `after` instead"
+TOO_DEEP = f"at most {DEPTH_MAX} jobs can follow each other; use a workflow instead"
 
 
 def follow_ups(spec: JobSpec) -> Iterator[tuple[str, JobSpec]]:

@@ -5,8 +5,7 @@
     retries = 2                          # any of `options.Options`, with dashes
     max-failures = 5
 
-A job with several groups has a [[group]] table for each, with a `name` and an optional `after`. Call options above
-the groups are defaults for all groups. Paths are relative to the file. See docs/reference/job-files.md.
+A job file describes one command or function. Paths are relative to the file. See docs/reference/job-files.md.
 """
 
 import glob
@@ -36,7 +35,6 @@ from tiflow.spec.model import (
     DEFAULT_PROJECT,
     MASTER_GROUP,
     STDLIB,
-    After,
     Command,
     Files,
     Framework,
@@ -68,17 +66,9 @@ from tiflow.spec.options import (
 from tiflow.spec.parse import master_work
 
 
-class AfterFile(Struct, frozen=True, forbid_unknown_fields=True):
-    """A table in `after`. That list may also contain plain group names."""
-
-    group: str | None = None  #: None: all groups above this one
-    on: str = "success"
-
-
 class TasksFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """The keys of a group that are not options: what it runs, and for which items."""
+    """The keys of a job file that are not options: what it runs, and for which items."""
 
-    name: str = "main"
     function: str = ""  #: module:name
     path: tuple[str, ...] | None = None
     argv: tuple[str, ...] = ()
@@ -90,7 +80,6 @@ class TasksFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     items_glob: str | None = None  #: {python-stdlib} is replaced by the directory of the standard library
     items_file: str | None = None  #: file with one item per line; `-`: stdin
     count: int | None = None
-    after: tuple[str | AfterFile, ...] | AfterFile = ()
 
 
 def _with_keys(name: str, base: type[Struct], kinds: Mapping[str, Kind], *more: Any) -> Any:
@@ -99,14 +88,12 @@ def _with_keys(name: str, base: type[Struct], kinds: Mapping[str, Kind], *more: 
     return defstruct(name, [*fields, *more], bases=(base,), module=__name__, frozen=True, kw_only=True)
 
 
-GroupFile = _with_keys("GroupFile", TasksFile, CALL_KINDS)
 JobFile = _with_keys(
     "JobFile",
-    GroupFile,
-    JOB_KINDS,
+    TasksFile,
+    {**CALL_KINDS, **JOB_KINDS},
     ("type", str, ""),
     ("config", dict[str, Any], {}),
-    ("group", tuple[GroupFile, ...], ()),  # type: ignore[valid-type]
 )
 _OWN_KEYS = [field.replace("_", "-") for field in TasksFile.__struct_fields__]
 #: maps each option that sets a single field of a job to that field
@@ -172,20 +159,11 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
     at = f"{path}: "
     if file.config and not file.type:
         raise InvalidArgument(f"{at}config: applies only to job types; remove it, or set type")
-    if file.type:
-        groups = [_job_master(file, tree, at, directory)]
-    elif file.group:
-        _refuse_keys(tree, _OWN_KEYS, at, "has no effect outside of [[group]]; move it into the groups that need it")
-        groups = []
-        for position, group in enumerate(file.group):
-            table = tree | tree["group"][position]
-            groups.append(_group(group, table, f"{at}group[{position}].", directory, file.group[:position]))
-    else:
-        groups = [_group(file, tree, at, directory, ())]
+    group = _job_master(file, tree, at, directory) if file.type else _group(file, tree, at, directory)
     given = _checked(tree, JOB_KINDS, START, at)
     if id:
         given["id"] = id
-    return with_job_options(JobSpec("", tuple(groups), open=bool(file.type)), given, directory, at, depth)
+    return with_job_options(JobSpec("", (group,), open=bool(file.type)), given, directory, at, depth)
 
 
 def with_dashes(tree: Mapping[str, Any]) -> dict[str, Any]:
@@ -196,8 +174,6 @@ def with_dashes(tree: Mapping[str, Any]) -> dict[str, Any]:
         if key in table:
             raise InvalidArgument(f"{key}: is given twice, with dashes and with underscores; remove one of them")
         table[key] = value
-    if isinstance(table.get("group"), list) and all(isinstance(group, Mapping) for group in table["group"]):
-        table["group"] = [with_dashes(group) for group in table["group"]]
     return table
 
 
@@ -207,7 +183,7 @@ def job_spec(groups: tuple[GroupSpec, ...], given: Mapping[str, Any], **fields: 
 
 
 def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
-    """Check options, and return the job with them applied. Call options apply to all of its groups.
+    """Check options, and return the job with them applied.
 
     Raises:
         TypeError: An option name is unknown.
@@ -310,15 +286,11 @@ def _place_of(work: Work) -> Place:
 
 def _check_all_keys(tree: dict[str, Any], path: str) -> None:
     _checked(tree, SCHEDULE_KINDS, START, f"{path}: ")
+    for key in ("group", "after"):
+        if key in tree:
+            remedy = "a job file describes one command or function, so write a pipeline as a workflow"
+            raise InvalidArgument(f"{path}: unknown key {key} = {show(tree[key])}; {remedy}")
     check_keys(tree, JobFile, path)
-    groups = tree.get("group", [])
-    if not isinstance(groups, list):
-        raise InvalidArgument(f"{path}: [group] is a single table; write [[group]] for each group")
-    job_keys = [name.replace("_", "-") for name in JOB_KINDS]
-    for position, group in enumerate(groups):
-        if isinstance(group, dict):
-            _refuse_keys(group, job_keys, f"{path}: ", "belongs to the job; move it above the first [[group]]")
-            check_keys(group, GroupFile, path, f"group[{position}].")
 
 
 def _refuse_keys(table: Mapping[str, Any], keys: Sequence[str], at: str, reason: str) -> None:
@@ -328,7 +300,7 @@ def _refuse_keys(table: Mapping[str, Any], keys: Sequence[str], at: str, reason:
 
 
 def _check_absolute(file: TasksFile, table: Mapping[str, Any], at: str) -> None:
-    """Raise InvalidArgument if a group needs files of the client's machine."""
+    """Raise InvalidArgument if a job needs files of the client's machine."""
     reason = "needs a client that sends the files; use `tiflow job run`"
     _refuse_keys(table, ("working-dir", "stdin", "stdin-file"), at, reason)
     if any(isinstance(entry, str) for entry in table.get("inputs") or ()):
@@ -346,19 +318,16 @@ def _import_path(entries: Sequence[str], directory: Path | None) -> tuple[str, .
     )
 
 
-def _group(
-    file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None, above: Sequence[TasksFile]
-) -> GroupSpec:
-    """Convert a [[group]], or the top level of a file without groups. `file` is `table` as a struct."""
+def _group(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
+    """Return the only group of a job that runs a command or a function. `file` is `table` as a struct."""
     if directory is None:
         _check_absolute(file, table, at)
     work = _work(file, table, at, directory)
     files = None
     if file.stdin or file.stdin_file:
         files = Files(str(directory), stdin=file.stdin, stdin_file=file.stdin_file)
-    after = _after(file, at, above)
     items = _items(file, at, directory)
-    group = GroupSpec(file.name, work, after=after, directory=str(directory or ""), files=files, **items)
+    group = GroupSpec("main", work, directory=str(directory or ""), files=files, **items)
     return _with_table(group, table, at, directory)
 
 
@@ -370,19 +339,9 @@ def _with_table(group: GroupSpec, table: Mapping[str, Any], at: str, directory: 
         raise InvalidArgument(f"{at}{error}") from None
 
 
-def _after(file: TasksFile, at: str, above: Sequence[TasksFile]) -> tuple[After, ...]:
-    entries = file.after if isinstance(file.after, tuple) else (file.after,)
-    tables = [AfterFile(one) if isinstance(one, str) else one for one in entries]
-    named = [After(one.group, one.on) for one in tables if one.group is not None]
-    others = [one.name for one in above if all(after.group != one.name for after in named)]
-    if len(named) < len(tables) and not others:
-        raise InvalidArgument(f"{at}after: without a group it means the groups above; move this [[group]] down")
-    return (*named, *(After(name, one.on) for one in tables if one.group is None for name in others))
-
-
 def _job_master(file: Any, tree: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
     """Return the group of the job master, with which a long-running job starts."""
-    others = [key for key in ("group", *_OWN_KEYS) if key != "path"]
+    others = [key for key in _OWN_KEYS if key != "path"]
     reason = f"has no effect with type = {show(file.type)}, which names a long-running job type; remove one of them"
     _refuse_keys(tree, others, at, reason)
     if directory is None:
@@ -438,7 +397,7 @@ def _items(file: TasksFile, at: str, directory: Path | None) -> dict[str, Any]:
         if re.search(r"^~/|\{(?!\])[^{},]*,[^{}]*\}", pattern):  # it would silently match nothing
             raise InvalidArgument(
                 f"{at}items-glob = {show(pattern)}: ~ and {{a,b}} are not expanded; write the full path, and one "
-                "group for each pattern; [~] and [{] match these characters"
+                "job for each pattern; [~] and [{] match these characters"
             )
         return {
             "count": 0,

@@ -15,7 +15,6 @@ from tiflow.spec.rules import Between, Id, InProject, Length, OneOf, OptionalId
 Millis: TypeAlias = int  #: milliseconds; since the Unix epoch if the name ends in `at_ms` or `now_ms`
 
 CALLER_SETTINGS_MAX = 256  #: options of a call to a deployed function; each entry of `env` counts as one
-GROUPS_PER_JOB_MAX = 100
 TASKS_PER_JOB_MAX = 10_000_000
 SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
@@ -54,7 +53,6 @@ TYPE_CHARS_MAX = 32  #: length of the name of a job type, as in the metadata dat
 SELECTORS_MAX = 32  #: selectors per group
 TOKEN_CHARS_MAX = 128  #: length of submission tokens, executor uids and boot ids
 
-AFTER_PER_JOB_MAX = 1_000  #: entries in all `GroupSpec.after` of a job together
 RETRY_ON_MAX = 100  #: exit codes or exception types in `RetryPolicy.retry_on`
 TASK_FAILED = "tiflow.errors:TaskFailed"  #: the name of `tiflow.TaskFailed` in `RetryPolicy.retry_on`
 WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
@@ -77,8 +75,7 @@ GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
 OUTPUTS_MAX = 100
 INPUTS_MAX = 10_000  #: patterns per group
-TASK_FILES_MAX = 100_000  #: inputs of one task; also the tasks of a group whose outputs are inputs
-SOURCE_FILES_MAX = 1_000_000  #: output files of such a group on one executor
+TASK_FILES_MAX = 100_000  #: inputs of one task
 SECRETS_MAX = 32  #: per group
 SECRET_BYTES_MAX = 32 << 10
 SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
@@ -300,15 +297,6 @@ class PlacementPolicy(Record, frozen=True):
     max_per_executor: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
 
 
-class After(Record, frozen=True):
-    """A dependency on another group of the job, which has to end first."""
-
-    group: str
-    #: success: all tasks of the other group have to succeed; always: they only have to end;
-    #: failure: this group or another one with "failure" has to fail, or be skipped because of a failure
-    on: Annotated[str, OneOf(("success", "failure", "always"))] = "success"
-
-
 class Ulimits(Record, frozen=True):
     """Limits of each attempt of a task. 0 means unlimited."""
 
@@ -340,13 +328,6 @@ class Attachment(Record, frozen=True, array_like=True):
         return not self.stop or (self.start < stop and start < self.stop)
 
 
-class OutputsOf(Record, frozen=True):
-    """The output files of the successful tasks of an earlier group, as inputs with the names GROUP/INDEX/NAME."""
-
-    group: Id
-    same_index: bool = False  #: whether each task gets only the files of the task with its index
-
-
 class Files(Record, frozen=True):
     """Client files that tasks receive. The client sends them as attachments when it submits the job.
 
@@ -356,7 +337,6 @@ class Files(Record, frozen=True):
     base: str  #: absolute path to which `inputs` and `stdin_file` are relative; "" if the job has no client machine
     working_dir: str = ""  #: absolute path of the project's directory
     inputs: Annotated[tuple[str, ...], Length(0, INPUTS_MAX)] = ()  #: patterns of further files
-    outputs_of: Annotated[tuple[OutputsOf, ...], Length(0, GROUPS_PER_JOB_MAX)] = ()
     stdin: str = ""
     stdin_data: bytes = b""
     stdin_file: str = ""
@@ -368,7 +348,7 @@ class Files(Record, frozen=True):
     @property
     def has_directory(self) -> bool:
         """Whether each task runs in a copy of these files."""
-        return bool(self.working_dir or self.inputs or self.outputs_of)
+        return bool(self.working_dir or self.inputs)
 
 
 class Packages(Record, frozen=True):
@@ -417,7 +397,6 @@ class GroupSpec(Record, frozen=True):
     #: resources that each task needs while it runs: cpu and gpu in thousandths, memory in bytes, others in units
     resources: dict[str, int] = {}
     placement: PlacementPolicy = PlacementPolicy()
-    after: tuple[After, ...] = ()  #: groups that have to end before tasks of this group are placed
     ulimits: Ulimits = Ulimits()
     #: The directory in which tasks start, if it exists on the executor. Otherwise, or if this is "", each task starts
     #: in its own empty directory, which `outputs` requires.
@@ -535,7 +514,8 @@ class JobSpec(Record, frozen=True):
 
     #: id of the job, which is unique in its project. If it is "", the client generates an id
     id: Annotated[str, InProject()]
-    groups: Annotated[tuple[GroupSpec, ...], Length(0, GROUPS_PER_JOB_MAX)]  #: groups of tasks
+    #: the tasks of the job, as a single group. An open job may start without one, and gets more groups while it runs
+    groups: Annotated[tuple[GroupSpec, ...], Length(0, 1)]
     priority: Annotated[int, Between(0, 100)] = 50  #: priority from 0 to 100; jobs with a higher priority run first
     #: key-value pairs by which lists of jobs can be filtered
     labels: Annotated[dict[str, str], Length(0, LABELS_MAX)] = {}
@@ -595,7 +575,7 @@ class JobSpec(Record, frozen=True):
         """Whether the result of the job is a list. A map returns a list even if it has a single item."""
         if self.is_call or self.durable or self.framework:
             return False
-        if len(self.groups) != 1:
+        if not self.groups:
             return True
         group = self.groups[0]
         return group.count != 1 or bool(group.items) or group.has_pages
@@ -603,7 +583,7 @@ class JobSpec(Record, frozen=True):
     @property
     def is_notification(self) -> bool:
         """Whether the job delivers an event to a URL. Lists and counts of jobs leave these out."""
-        if len(self.groups) != 1 or self.groups[0].cause is None:
+        if not self.groups or self.groups[0].cause is None:
             return False
         return getattr(self.groups[0].work, "function", "") == WEBHOOK
 

@@ -33,11 +33,11 @@ def as_job_file(value: Any, key: str) -> dict[str, Any]:
         return _COMMAND | {"argv": value}
     table = {"url": value} if isinstance(value, str) else dict(value)
     if "url" not in table:
-        if "group" in table or "type" in table:
+        if "type" in table:
             return table
         return _COMMAND | table
     url = table.pop("url")
-    for other in ("type", "argv", "function", "items", "items-glob", "items-file", "count", "secrets", "group"):
+    for other in ("type", "argv", "function", "items", "items-glob", "items-file", "count", "secrets"):
         if other in table:
             raise InvalidArgument(f"{key}.{other}: has no effect with url; remove one of them")
     if isinstance(url, str) and url.startswith(SECRET):
@@ -55,7 +55,7 @@ def kind_of(follow_up: JobSpec | None) -> str:
     """Describe a follow-up in one word, without revealing secrets."""
     if follow_up is None:
         return ""
-    work = follow_up.groups[0].work if len(follow_up.groups) == 1 else None
+    work = follow_up.groups[0].work if follow_up.groups else None
     if getattr(work, "function", "") == WEBHOOK:
         return "URL"
     if isinstance(work, Command):

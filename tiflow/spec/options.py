@@ -13,8 +13,6 @@ from datetime import date, datetime, timedelta
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
-import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
@@ -39,7 +37,6 @@ from tiflow.spec.model import (
     Files,
     GroupSpec,
     JobSpec,
-    OutputsOf,
     PlacementPolicy,
     Python,
     RetryPolicy,
@@ -145,7 +142,7 @@ class Options(TypedDict, total=False):
     #: existing limit, or a list of these. By default, no limits apply.
     limit: Limit | str | Sequence[Limit | str] | None
     #: The maximum number of calls of the function that run at the same time across the project. For a command, the
-    #: maximum applies to the tasks of its group in one job. By default, there is no maximum.
+    #: maximum applies to the tasks of one job. By default, there is no maximum.
     concurrency: int | None
     #: The number of calls of an ``async def`` function that run concurrently in one worker process. These calls share
     #: one event loop, one slot, and one reservation of `cpu`, `memory` and `gpu`. The default is 1, and the maximum
@@ -213,13 +210,6 @@ class Options(TypedDict, total=False):
 
 
 # ---- the values of the options
-
-
-class InputGroup(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
-    """A table in `inputs` that refers to an earlier group of a job file."""
-
-    group: str
-    same_index: bool = False
 
 
 class Kind(NamedTuple):
@@ -357,7 +347,7 @@ CALL_KINDS = {
     "env": Kind(dict[str, str]),
     "secrets": Kind(dict[str, str]),
     "working_dir": Kind(str),
-    "inputs": Kind(list[str | InputGroup]),
+    "inputs": Kind(list[str]),
     "outputs": Kind(list[str], lambda value, key: tuple(value)),
     "output": Kind(Literal["show", "log"]),
     "setup": Kind(str),
@@ -631,10 +621,7 @@ def _files(files: Files | None, given: Mapping[str, Any], directory: str | None)
             path = os.path.normpath(os.path.join(directory or "/", os.path.expanduser(path)))
         files = replace(files, working_dir=path)
     if "inputs" in given:
-        entries = msgspec.convert(given["inputs"], KINDS["inputs"].type)
-        patterns = tuple(entry for entry in entries if isinstance(entry, str))
-        groups = tuple(OutputsOf(entry.group, entry.same_index) for entry in entries if not isinstance(entry, str))
-        files = replace(files, inputs=patterns, outputs_of=groups)
+        files = replace(files, inputs=tuple(given["inputs"]))
     if files == empty:
         return None
     return files

@@ -5,11 +5,9 @@ The rules for single fields are in their annotations (`rules`). This module chec
 
 import re
 from collections.abc import Mapping, Sequence
-from graphlib import CycleError, TopologicalSorter
 
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
@@ -19,7 +17,6 @@ from tiflow.spec.gangs import check_gang
 from tiflow.spec.images import check_image
 from tiflow.spec.limits import check_keys, check_uses
 from tiflow.spec.model import (
-    AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
     DEFAULT_PROJECT,
     DEVICE,
@@ -31,8 +28,6 @@ from tiflow.spec.model import (
     SPEC_BYTES_MAX,
     STDLIB,
     TASK_FAILED,
-    TASK_FILES_MAX,
-    TASKS_PER_JOB_MAX,
     Call,
     Command,
     Files,
@@ -97,15 +92,10 @@ def _check_one(spec: JobSpec) -> None:
         check_id("labels", key)
         Length(0, LABEL_CHARS_MAX).check(f"labels.{key}", value)
     if not spec.groups and not spec.open:
-        raise InvalidField("groups", "a job needs at least one group of tasks")
+        raise InvalidField("groups", "a job needs a group of tasks")
     check_regex_count(spec.groups)
-    places = {group.name: _at(spec, position) for position, group in enumerate(spec.groups)}
-    for position, group in enumerate(spec.groups):
-        check_group(group, _at(spec, position))
-        if places[group.name] != _at(spec, position):
-            raise InvalidField(
-                f"{places[group.name]}name", "is not unique; each group needs its own name", group.name
-            )
+    for group in spec.groups:
+        check_group(group)
     if spec.call is not None:
         _check_call(spec, spec.call)
     if spec.delay_ms and spec.start_at_ms:
@@ -114,13 +104,6 @@ def _check_one(spec: JobSpec) -> None:
         check_starts_at_once(spec, "a long-running job or submitted calls", "remove it")
     _check_framework(spec)
     _check_durable(spec)
-    _check_after(spec.groups, places)
-    tasks = sum(group.count for group in spec.groups)
-    if tasks > TASKS_PER_JOB_MAX:
-        raise InvalidField("groups", f"must have at most {TASKS_PER_JOB_MAX} tasks in total, got {tasks}")
-    if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
-        reason = 'cancels the groups with on = "failure" before they can run; remove it, or notify with a follow-up'
-        raise InvalidField("max_failures", reason, 1)
 
 
 def _check_call(spec: JobSpec, call: Call) -> None:
@@ -177,10 +160,6 @@ def check_regex_count(groups: Sequence[GroupSpec]) -> None:
     if count > REGEXES_MAX:
         reason = f"must have at most {REGEXES_MAX} different regexes, got {count}; list the values with `in` instead"
         raise InvalidField("selectors", reason)
-
-
-def _at(spec: JobSpec, position: int) -> str:
-    return f"groups[{position}]." if len(spec.groups) > 1 else ""
 
 
 def check_size(spec: JobSpec | GroupSpec) -> int:
@@ -281,7 +260,6 @@ def _check_items(group: GroupSpec, at: str) -> None:
             raise InvalidField(f"{at}items_glob", "only one of items_glob, items_file and count can be set")
         if not group.items_from.startswith(("/", STDLIB)):
             raise InvalidField(f"{at}items_glob", "must be an absolute path on the executors", group.items_from)
-        check_not_after(group)
     if group.items:
         check_items(group.items, f"{at}items")
         if isinstance(group.work, Command):
@@ -303,17 +281,6 @@ def _check_attachments(group: GroupSpec, key: str) -> None:
             listed = one.stop
     if listed and (listed != group.count or group.items or not isinstance(group.work, Command | Python)):
         raise InvalidField(key, "pages must have the items of all tasks, of a command or a function")
-
-
-def check_not_after(group: GroupSpec) -> None:
-    """Raise InvalidArgument if the items of a group would be read before the groups that it waits for have run."""
-    if group.items_from and group.after:
-        key = "items-glob" if group.items_glob else "items-file"
-        raise InvalidArgument(
-            f"group {group.name}: {key} cannot be used with after, because it is read when the job is submitted, "
-            f"before group {group.after[0].group} runs; move {key} and its work to a job file of their own, and run "
-            'that in this group: argv = ["tiflow", "job", "run", "FILE"]'
-        )
 
 
 def check_selector(selector: Selector, key: str) -> None:
@@ -369,7 +336,7 @@ def _check_shared_process(group: GroupSpec, at: str) -> None:
     conflicts = {
         "isolated": group.isolated,
         "outputs": group.outputs,
-        "inputs that differ between calls": files.outputs_of or any(map(placeholders.has_any, files.inputs)),
+        "inputs that differ between calls": any(map(placeholders.has_any, files.inputs)),
         "placement.max_per_executor": group.placement.max_per_executor,
         "the initializer of an executor": work.initializer,
     }
@@ -406,10 +373,6 @@ def check_files(group: GroupSpec, at: str = "") -> None:
             raise InvalidField(f"{at}{key}", "must be an absolute path", path)
     if files.start and not packs.is_below(files.start):
         raise InvalidField(f"{at}start", "must be a relative path below the task's directory", files.start)
-    for source in files.outputs_of:
-        check_fields(source, f"{at}inputs.")
-        if all(after.group != source.group for after in group.after):
-            raise InvalidField(f"{at}inputs", "must be a group in after; add it there", source.group)
     stdins = sum(map(bool, (files.stdin, files.stdin_data, files.stdin_file)))
     if stdins > 1:
         raise InvalidField(f"{at}stdin", "cannot be both a text and a file; remove one of them")
@@ -467,50 +430,7 @@ def _check_durable(spec: JobSpec) -> None:
     if not any(isinstance(group.work, Python) and group.work.durable for group in spec.groups):
         return
     master = spec.groups[0]
-    if len(spec.groups) > 1 or (master.name, master.count, len(master.items)) != (MASTER_GROUP, 1, 1):
+    if (master.name, master.count, len(master.items)) != (MASTER_GROUP, 1, 1):
         raise InvalidField("groups", f"a workflow must have a single group, {MASTER_GROUP}, with one item")
     if not spec.open or spec.client_ttl_ms or spec.max_failures:
         raise InvalidField("open", "must be true for a workflow, and client_ttl_ms and max_failures must be 0")
-
-
-def _check_sources(group: GroupSpec, groups: Mapping[str, GroupSpec], key: str) -> None:
-    if not group.files:
-        return
-    for source in group.files.outputs_of:
-        earlier = groups[source.group]
-        if not earlier.outputs:
-            raise InvalidField(key, "this group keeps no files; set its outputs", source.group)
-        if earlier.count > TASK_FILES_MAX:
-            raise InvalidField(key, f"must have at most {TASK_FILES_MAX} tasks, got {earlier.count}", source.group)
-        if source.same_index and group.count > earlier.count and not earlier.items_from:
-            reason = f"has {earlier.count} tasks, but same-index needs {group.count}; use the same number"
-            raise InvalidField(key, reason, source.group)
-
-
-def _check_after(groups: Sequence[GroupSpec], places: Mapping[str, str]) -> None:
-    """Check the dependencies between groups. `places` maps the name of a group to the prefix of its fields."""
-    if not any(group.after for group in groups):
-        return
-    for group in groups:
-        key = f"{places[group.name]}after"
-        befores = [after.group for after in group.after]
-        for after in group.after:
-            check_fields(after, f"{key}.")
-            if after.group not in places:
-                raise InvalidField(
-                    key, f"is not a group of the job; its groups are {', '.join(sorted(places))}", after.group
-                )
-            if after.group == group.name:
-                raise InvalidField(key, "a group cannot wait for itself; remove it", after.group)
-        if len(set(befores)) < len(befores):
-            raise InvalidField(key, f"contains a group twice: {', '.join(befores)}")
-    for group in groups:
-        _check_sources(group, {one.name: one for one in groups}, f"{places[group.name]}inputs")
-    total = sum(len(group.after) for group in groups)
-    if total > AFTER_PER_JOB_MAX:
-        raise InvalidField("after", f"must have at most {AFTER_PER_JOB_MAX} entries in total, got {total}")
-    try:
-        TopologicalSorter({group.name: [after.group for after in group.after] for group in groups}).prepare()
-    except CycleError as error:
-        cycle = " before ".join(error.args[1])
-        raise InvalidField("after", f"has a cycle: {cycle}; remove one of these dependencies") from None

@@ -65,7 +65,7 @@ class GroupProgress(Struct, frozen=True):
     failed: int = 0  #: tasks that failed after their last retry
     canceled: int = 0  #: tasks that were canceled
     running: int = 0  #: tasks that are placed on an executor or running
-    waiting: int = 0  #: tasks that wait for an executor, for a retry, or for other groups
+    waiting: int = 0  #: tasks that wait for an executor, for a retry, or for a step
     #: tasks that will never run, because the groups or steps that they depend on did not end as required
     skipped: int = 0
     cpu_s: float = 0.0  #: CPU time of all attempts that have ended
@@ -151,7 +151,7 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions that an executor must meet, in the order in which they are applied
     candidates: int  #: number of executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: category of the reason. If `held` is set, this is "paused", "delay", "dependency", "quota" (the project's slot
+    #: category of the reason. If `held` is set, this is "paused", "delay", "quota" (the project's slot
     #: quota), "limit", "room" (the project has no space for more values), "backoff", "secret", "step" (of a workflow)
     #: or "job-master". Otherwise it is "executors" if no executor can run a task now, or "placement" if tasks are
     #: about to be placed
@@ -295,7 +295,7 @@ class JobInfo(Struct, frozen=True):
 
     @property
     def skipped(self) -> int:
-        """The number of tasks that were skipped because the groups or steps before them did not end as required."""
+        """The number of tasks that were skipped because a step that they need has failed."""
         return sum(group.skipped for group in self.groups)
 
     @property
@@ -456,7 +456,7 @@ class TaskInfo(Struct, frozen=True):
     attempt: int = 0  #: number of the latest or next attempt; 0 if unknown
     executor: str = ""  #: name of the executor of that attempt; "" if there is none
     address: str = ""  #: address of the executor; "" if there is none
-    reason: str = ""  #: why the task failed, was skipped, or waits for other groups; "" otherwise
+    reason: str = ""  #: why the task failed, was skipped, or is suspended; "" otherwise
     #: CPU time of the last attempt; None if unknown. Short tasks in a batch are each given a share of the batch's
     #: total
     cpu_s: float | None = None
@@ -741,13 +741,13 @@ class LimitInfo(Struct, frozen=True):
     running: int  #: number of attempts and workflows that hold the limit
     waiting: int  #: number of calls that need the limit and have not started, for whatever reason
     recent_starts: int  #: number of starts within the rate's time window; 0 if the limit has no rate
-    #: like `waiting`, but excluding the calls of jobs that are paused, delayed, or waiting for earlier groups
+    #: like `waiting`, but excluding the calls of jobs that are paused or delayed
     queued: int = 0
     #: What holds back the queue, or the queue of one of `keys`: pause, concurrency or rate. It is "" if the limit has
     #: spare capacity, in which case queued calls are waiting for executors or for other limits.
     held_by: str = ""
     #: when the oldest queued call began to wait; None if unknown. The cluster does not record this time for the first
-    #: attempts of a script's `submit` and `map` calls, or for the first attempts in groups that set `after`
+    #: attempts of a script's `submit` and `map` calls
     oldest_at_ms: Millis | None = None
     #: shortest time in which the rate lets all queued calls start; None if unknown
     clears_in_ms: Millis | None = None

@@ -68,12 +68,7 @@ def make_busy(http: Http, seconds: float) -> None:
     for name, cron in {"backup": "30 2 * * *", "reports": "0 8-18 * * *", "sync": "*/20 * * * *"}.items():
         http("POST", "schedules", {"name": name, "cron": cron, "job": {"argv": ["true"]}})
     http("POST", "schedules/sync/trigger")
-    groups = [
-        work | {"name": "resize", "count": 5_000},
-        work | {"name": "index", "count": 995_000, "after": ["resize"]},
-        work | {"name": "pack", "count": 40, "after": ["index"]},
-    ]
-    submit("nightly-17", group=groups, project="research", labels={"team": "search"}, waits=True)
+    submit("nightly-17", **work, count=1_000_000, project="research", labels={"team": "search"}, waits=True)
     submit("convert", argv=["sh", "-c", CONVERT], count=80, retries=1, waits=True)
     submit("train-9", argv=["true"], count=8, resources={"gpu": 1}, project="research")
     submit("replicate", type="fake", config={"worker-count": 2})

@@ -47,18 +47,15 @@ def test_a_broken_panel_leaves_the_page_of_its_job_usable(visit, new_cluster, tm
 def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, tmp_path: Path):
     script = rf"""[ {{index}} != 2 ] || [ -e {tmp_path}/mended ] || {{
         seq 70000; printf '1%%\r\033[31m<img src=x>\033[0m\ncannot open file\n' >&2; exit 3; }}"""
-    groups = [
-        {"name": "index", "argv": ["sh", "-c", script], "count": 4, "retries": 1, "backoff": "1ms"},
-        {"name": "pack", "argv": ["true"], "after": ["index"], "env": {"KEY": "hidden"}},
-    ]
+    job = {"argv": ["sh", "-c", script], "count": 4, "retries": 1, "backoff": "1ms", "env": {"KEY": "hidden"}}
     person.opens("", "Slots in use")
     expect(person.page).to_have_title('Overview · "<test>')
     sizes = person.page.evaluate(
         "() => performance.getEntries().filter((one) => one.name.endsWith('.js')).map((one) => one.encodedBodySize)"
     )
     assert (len(sizes) <= 8, 0 < sum(sizes) <= 60_000) == (True, True), sizes
-    http("POST", "jobs", {"id": "nightly", "group": groups})
-    person.sees("Needs attention*Failed nightly 1 of 5 tasks failed; 1*exit code 3: cannot open file")
+    http("POST", "jobs", job | {"id": "nightly"})
+    person.sees("Needs attention*Failed nightly 1 of 4 tasks failed; 1*exit code 3: cannot open file")
     person.finds_it_accessible()
 
     person.presses("j", "Enter")
@@ -76,18 +73,18 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     assert download.value.path().read_bytes().count(b"\n") == 70_002
 
     for tab, text in {
-        "tasks&state=failed": "index/2 Failed exit code 3*e1 2",
-        "timeline": "Longest first*index/2 Failed e1",
+        "tasks&state=failed": "main/2 Failed exit code 3*e1 2",
+        "timeline": "Longest first*main/2 Failed e1",
         "events": "Submitted*Ended",
         "spec": '"KEY": "',
-        "": "index Failed 75 % pack Skipped*3 succeeded*1 failed*Slowest",
+        "": "3 succeeded*1 failed*Slowest",
     }.items():
         person.opens(f"jobs/nightly?tab={tab}", text)
         expect(person.main).not_to_contain_text("hidden")
         person.finds_it_accessible()
     (tmp_path / "mended").touch()
     person.chooses("Retry…")
-    person.sees("1 failed task and 1 skipped task")
+    person.sees("1 failed task")
     person.chooses("Retry tasks")
     person.sees("nightly Succeeded", "4 succeeded")
     person.chooses("Clone…")

@@ -85,19 +85,17 @@ def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cl
     assert ([one.local for one in oldest.columns], oldest.next_before_ms) == (["2025-03-01T02:30:00+01:00"], None)
 
 
-def test_a_group_is_retried_and_a_backfill_is_stopped(person: Person, http: Http, tmp_path: Path):
+def test_a_command_is_retried_and_a_backfill_is_stopped(person: Person, http: Http, tmp_path: Path):
     script = f"[ -e {tmp_path}/mended ] || exit 3; sleep 600"
-    groups = [{"name": "load", "argv": ["sh", "-c", script]}, {"name": "pack", "argv": ["true"], "after": ["load"]}]
-    http("POST", "schedules", {"name": "files", "cron": "0 3 * * *", "job": {"group": groups}})
+    http("POST", "schedules", {"name": "files", "cron": "0 3 * * *", "job": {"argv": ["sh", "-c", script]}})
     http("POST", "schedules/files/backfill", {"start": "2025-01-01", "end": "2025-01-01"})
     person.opens("schedules/files")
-    expect(cell(person, "pack: 1 skipped")).to_be_visible()
-    cell(person, "load: 1 failed").click()
+    cell(person, "main: 1 failed").click()
     person.sees("Task 0*exit code 3")
     (tmp_path / "mended").touch()
     person.chooses("Retry…")
     person.chooses("Retry")
-    expect(cell(person, "load: 1 running")).to_be_visible()
+    expect(cell(person, "main: 1 running")).to_be_visible()
 
     backfills(person, "2025-02-01", "2025-02-28", "This starts 28 runs")
     person.sees("0 of 28 runs started")

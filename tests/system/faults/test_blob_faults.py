@@ -16,7 +16,6 @@ from tests.support import stores
 from tests.support.calls import start, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 MIB = 1 << 20
@@ -194,30 +193,3 @@ def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: 
 
     cluster.add_executor("e3")
     assert list(client.schedules.trigger("rare").results()) == ["a", "b"]
-
-
-@pytest.mark.parametrize("can_repeat", [True, False])
-def test_outputs_that_are_lost_with_their_executor_are_computed_again(new_cluster: NewCluster, tmp_path, can_repeat):
-    patches = {"e2": "from tiflow.exec.prepare import task_files; task_files.WAIT_S_MAX = 0.5"}
-    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG, patches=patches)
-    client = cluster.client()
-    make = f"mkdir {tmp_path}/{{index}} || {str(can_repeat).lower()} && echo {{index}} > made"
-    groups = [
-        {"name": "a", "argv": ["sh", "-c", make], "count": 4, "outputs": ["made"], "retries": 0},
-        {"name": "gate", "argv": ["sh", "-c", f"until test -e {tmp_path}/go; do sleep 0.05; done"], "after": ["a"]},
-        {"name": "b", "argv": ["sh", "-c", "cat a/*/made"], "after": ["a", "gate"], "inputs": [{"group": "a"}]},
-    ]
-    groups[2] |= {"count": 3, "result": "stdout", "retries": 0}
-    job = client.start(parse_job({"group": groups}, "job", None))
-    eventually(lambda: job.info().succeeded == 4)
-    lost = [task.index for task in client.job(job.id).tasks(group="a") if task.executor == "e1"]
-    lose(cluster, "e1")  # the only slot that is left must first run the earlier tasks
-    eventually(lambda: [one.name for one in client.admin.executors() if one.state != "gone"] == ["e2"])
-    (tmp_path / "go").touch()
-
-    ended = [one for one in job.results(details=True) if one.group == "b"]
-    assert lost == [task.index for task in client.job(job.id).tasks(group="a") if task.attempt > 1] != []
-    if can_repeat:
-        assert [one.value for one in ended] == ["0\n1\n2\n3\n"] * 3
-    else:
-        assert ["failed when they ran again" in one.error for one in ended] == [True] * 3

@@ -82,7 +82,7 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
 
     assert client.job(follow_up).wait(timeout=60).state == "succeeded"
     status, event = receiver.posts[-1]
-    error = "task load/0: exit code 1: the database is down"
+    error = "task main/0: exit code 1: the database is down"
     assert (status, [one for _, one in receiver.posts]) == (200, [event] * len(receiver.posts))
     assert event.pop("submitted_at_ms") <= event.pop("started_at_ms") <= event.pop("ended_at_ms")
     assert len(event.pop("delivery_id")) == 32
@@ -113,12 +113,7 @@ def test_secrets_commands_and_jobs_follow_a_job(
     """)
     (tmp_path / "first.toml").write_text("""
         on-success = "next.toml"
-        [[group]]
         argv = ["true"]
-        [[group]]
-        name = "alarm"
-        argv = ["false"]
-        after = {on = "failure"}
     """)
 
     first = client.start(tiflow.load_job(tmp_path / "first.toml", id="first"))

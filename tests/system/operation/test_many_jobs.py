@@ -31,7 +31,6 @@ from tests.system.security import probe; probe.install("step", 0.001)
 NOT_SENT = {"RaftTransfer", "ReadArchive", "ReadValue", "WriteValue", "StartWorkers", "StopWorkers"}
 NOT_SENT |= {"FindMember", "ReadMember", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
 NOT_SENT |= {"PostToMember"}
-NOT_SENT |= {"FindOutputs"}  # it needs a placement
 NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
 NOT_SENT |= {"RefusePlacement", "JoinGang", "KeepResult"}  # only executors send them

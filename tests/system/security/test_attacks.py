@@ -58,19 +58,16 @@ def regexes(pattern: str, count: int) -> list[Selector]:
 
 REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
     "groups": (lambda: submit(array(GroupSpec("g", TRUE), 50_000)), TOO_MANY),
-    "fewer groups": (lambda: submit(array(GroupSpec("g", TRUE), 4_500)), "0 to 100 entries"),
+    "fewer groups": (lambda: submit(array(GroupSpec("g", TRUE), 4_500)), "0 to 1 entries"),
     "selectors": (lambda: submit([group(selectors=array(Selector("k"), 300_000))]), TOO_MANY),
     "arguments": (lambda: submit([group(Command(array("a", 49_000)))]), "accepted"),
-    "all selectors": (lambda: submit([group(name=f"g{n}", selectors=NOWHERE * 32) for n in range(100)]), "accepted"),
+    "all selectors": (lambda: submit([group(selectors=NOWHERE * 32)]), "accepted"),
     "items": (lambda: submit([group(items=items_encode([[]] * 256) * 4_000, count=1_024_000)]), "accepted"),
     "one item": (lambda: submit([group(items=items_encode([array([], 2_000_000)]))]), TOO_MANY),
     "nesting": (lambda: submit([group(items=[b"\x91" * 2_000_000])]), "is not a msgpack array"),
     "function": (lambda: submit([group(Python("a." * 1_000_000))]), "must be MODULE:FUNCTION"),
     "id": (lambda: submit([group()], "\0" * 2_000_000), "NUL character"),
-    "regexes": (
-        lambda: submit([group(name=f"g{n}", selectors=regexes("a{250}", 32)) for n in range(100)]),
-        "16 diff",
-    ),
+    "regexes": (lambda: submit([group(selectors=regexes("a{250}", 32))]), "16 diff"),
     "allowed regexes": (lambda: submit([group(selectors=regexes("a{0,140}", 16))]), "accepted"),
     "repetitions": (lambda: submit([group(selectors=regexes("a{0,1000}" * 28, 1))]), "300 instructions"),
     "classes": (lambda: submit([group(selectors=regexes("(?i)" + r"\PL{0}" * 40, 16))]), "Unicode classes"),

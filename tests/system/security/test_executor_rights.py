@@ -4,7 +4,7 @@ import re
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,6 @@ from tiflow.rpc.server import UPLOADS_MAX
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.signed import Ticket, claim_of, sign_ticket, task_token
 from tiflow.security.tls import Tls, open_channel
-from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import decode_exception
 
 METHODS = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name
@@ -153,24 +152,6 @@ def placements(callers: Callers) -> list[int]:
     numbers = [task.placement for task in callers.admin.admin.executor_tasks("e1")]
     assert numbers
     return numbers
-
-
-def test_an_executor_finds_only_the_outputs_that_its_tasks_need(callers: Callers):
-    groups = [{"name": name, "argv": ["true"], "outputs": ["*"]} for name in ("a", "b")]
-    groups.append({"name": "c", "argv": ["sleep", "600"], "after": ["a", "b"], "inputs": [{"group": "a"}]})
-    job = callers.admin.start(parse_job({"group": groups}, "job", None))
-    eventually(lambda: job.info().succeeded == 2 and job.info().running == 1)
-
-    def finds(executor: str, uid: int, group: str) -> bool:
-        masters = callers.client(callers.certificate(named(executor)))._masters
-        for placement in placements(callers):
-            with suppress(PermissionDenied):
-                return bool(masters.call(api.FindOutputs(uid, group, placement)).tasks)
-        return False
-
-    assert finds("e1", job.uid, "a")
-    assert not any((finds("e9", job.uid, "a"), finds("e1", job.uid, "b"), finds("e1", job.uid + 1, "a")))
-    job.cancel()
 
 
 def test_only_the_executor_of_an_attempt_acts_for_it(callers: Callers):

@@ -202,7 +202,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     (update, *_) = callers.client(outsider)._masters.stream(lambda: api.WatchCalls(((job.uid, 0),)))
     assert (update.job.state, update.rows) == ("deleted", ())
     codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
-    for_executors = {"StartWorkers", "StopWorkers", "FindMember", "FindOutputs"}
+    for_executors = {"StartWorkers", "StopWorkers", "FindMember"}
     assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == for_executors
 
 

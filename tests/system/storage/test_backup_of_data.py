@@ -15,7 +15,6 @@ from tests.support.apps import write_app
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.security.certificates import Authority, create_authority
-from tiflow.spec.model import After, Command, GroupSpec, JobSpec
 
 pytestmark = pytest.mark.tier(2)
 
@@ -220,9 +219,8 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     config = {"backup": {"to": str(directory), "every": "1s", "keep": 1}}
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client = cluster.client()
-    first = GroupSpec("first", Command(("touch", "out")), outputs=("out",))
-    second = GroupSpec("second", Command(("true",)), after=(After("first"),), resources={"none": 1})
-    job = client.start(JobSpec("rerun", (first, second)))
+    argv = ["sh", "-c", "touch out; exit {index}"]  # the second task waits for its retry, so the job does not end
+    job = client.command(argv, id="rerun", count=2, outputs=["out"], retries=1, backoff="1h")
     eventually(lambda: job.info().groups[0].succeeded)
     start_map(client, "builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
     for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):

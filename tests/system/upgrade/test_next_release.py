@@ -18,7 +18,7 @@ from tiflow.views.upgrade import pending_upgrade
 
 NEXT = (
     ("sched/state/commands.py", r"^FORMAT: Final = (\d+)", "FORMAT: Final = 99"),
-    ("spec/model.py", r"^GROUPS_PER_JOB_MAX = .*", "GROUPS_PER_JOB_MAX = 1_000"),
+    ("spec/model.py", r"^OUTPUTS_MAX = .*", "OUTPUTS_MAX = 1_000"),
     ("spec/model.py", r"^from tiflow\.spec\.record import Record", "from tiflow.spec.record import Record, Since"),
     (
         "spec/model.py",
@@ -53,7 +53,7 @@ for format, id in ((1, "a"), (99, "b"))[: int(sys.argv[1])]:
 assert [job.seen for job in machine.state.jobs.values()] == [0, 7][: int(sys.argv[1])]
 sys.stdout.buffer.write(b"".join(machine.snapshot()))
 """
-GROUPS = 150
+OUTPUTS = [f"{number}.txt" for number in range(150)]
 HOUR_MS = 3_600_000
 LATER = "from tiflow.base.clock import SystemClock as C; now = C.now_ms; C.now_ms = lambda self: now(self) + {ms}"
 
@@ -68,7 +68,7 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
 ):
     cluster = new_cluster(masters=3, executors=1, patches={"m3": patch(next_release)})
     large = tmp_path / "large.toml"
-    large.write_text("".join(f'[[group]]\nname = "g{number}"\nargv = ["true"]\n' for number in range(GROUPS)))
+    large.write_text(f'argv = ["touch", "149.txt"]\noutputs = {OUTPUTS}')
 
     lead(cluster, "m3")
     cluster.client().command(["true"], id="plain")
@@ -81,7 +81,7 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
 
     client = cluster.client()
     assert [client.job(id).wait(timeout=60).state for id in ("plain", "large")] == ["succeeded"] * 2
-    assert client.job("large").info().total == GROUPS
+    assert [file.name for file in client.job("large").files()] == ["149.txt"]
     assert not cluster.crashed()
 
 

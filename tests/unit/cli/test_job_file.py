@@ -14,7 +14,6 @@ from tiflow.framework import JobMaster, types
 from tiflow.spec.data.sources import with_items
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import (
-    After,
     Command,
     Framework,
     GroupSpec,
@@ -91,29 +90,6 @@ def test_a_python_job(tmp_path: Path):
     )
 
 
-def test_groups_that_come_after_others(tmp_path: Path):
-    spec = load_job(
-        write(
-            tmp_path,
-            """
-            [[group]]
-            name = "a"
-            argv = ["true"]
-            [[group]]
-            name = "b"
-            argv = ["true"]
-            after = ["a"]
-            [[group]]
-            name = "c"
-            argv = ["true"]
-            after = ["b", {group = "a", on = "always"}]
-            """,
-        )
-    )
-
-    assert [group.after for group in spec.groups] == [(), (After("a"),), (After("b"), After("a", "always"))]
-
-
 def test_a_command_job(tmp_path: Path):
     text = 'argv = ["echo", "{index}"]\nenv = {A = "b"}\ncwd = "/tmp"\ncount = 4'
     spec = load_job(write(tmp_path, text), id="mine")
@@ -164,10 +140,8 @@ def test_who_wants_outputs_gets_a_directory_of_its_own(tmp_path: Path):
 def test_limits_of_an_attempt(tmp_path: Path):
     limits = '[ulimits]\nmemory = "1.5GiB"\nopen-files = 64\noutput = "10MiB"'
     alone = load_job(write(tmp_path, f'argv = ["true"]\n{limits}'))
-    several = load_job(write(tmp_path, f'[[group]]\nargv = ["true"]\n{limits.replace("[", "[group.")}'))
 
-    for spec in (alone, several):
-        assert spec.groups[0].ulimits == Ulimits(1_536 << 20, 64, 10 << 20)
+    assert alone.groups[0].ulimits == Ulimits(1_536 << 20, 64, 10 << 20)
     assert load_job(write(tmp_path, 'argv = ["true"]')).groups[0].ulimits == Ulimits()
 
 
@@ -197,18 +171,11 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
             max-failures = 5
             deadline = "1h"
             expires = "10m"
-            [[group]]
-            name = "a"
             argv = ["true"]
             retries = 3
             backoff = "1s"
             backoff-max = "1m"
             retry-on = [2, -9]
-            [[group]]
-            name = "b"
-            function = "a:b"
-            retries = 1
-            retry-on = ["ValueError"]
             """,
         )
     )
@@ -216,21 +183,14 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
     assert spec.max_failures == 5
     assert (spec.job_timeout_ms, spec.queue_timeout_ms) == (3_600_000, 600_000)
     assert spec.groups[0].retry == RetryPolicy(attempts=4, backoff_s=1, backoff_max_s=60, retry_on=(2, -9))
-    assert spec.groups[1].retry == RetryPolicy(attempts=2, retry_on=("ValueError",))
+    spec = load_job(write(tmp_path, 'function = "a:b"\nretries = 1\nretry-on = ["ValueError"]'))
+    assert spec.groups[0].retry == RetryPolicy(attempts=2, retry_on=("ValueError",))
 
 
 def test_a_python_job_finds_its_function_beside_the_file(tmp_path: Path):
     spec = load_job(write(tmp_path, 'function = "a:b"'))
 
     assert spec.groups[0].work == Python("a:b", (str(tmp_path),), options=())
-
-
-def test_several_groups(tmp_path: Path):
-    spec = load_job(
-        write(tmp_path, '[[group]]\nname = "a"\nargv = ["true"]\n[[group]]\nname = "b"\nfunction = "m:f"')
-    )
-
-    assert [group.name for group in spec.groups] == ["a", "b"]
 
 
 def test_items_come_from_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -251,7 +211,7 @@ def test_items_come_from_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         read('items-file = "none"')
 
 
-@pytest.mark.parametrize("name", ["wordcount", "command", "groups", "dag", "replicate"])
+@pytest.mark.parametrize("name", ["wordcount", "command", "nightly", "replicate"])
 def test_the_examples_are_good(name: str):
     assert load_job(str(EXAMPLES / f"{name}.toml")).groups
 
@@ -263,8 +223,6 @@ def test_the_examples_are_good(name: str):
         ("argv = ['a']\nitems-glob = '~/*.log'", "~ and {a,b} are not expanded"),
         ("argv = ['a']\nitems-glob = '*.{log,txt}'", "~ and {a,b} are not expanded"),
         ("function = 3", "function = 3: must be a string in quotes"),
-        ("argv = ['a']\nafter = ['b']", 'after = "b": is not a group of the job; its groups are main'),
-        ("argv = ['a']\nafter = [3]", "after[0] = 3: must be a name in quotes, or a table"),
         ("function = 'f'", 'function = "f": must be MODULE:FUNCTION'),
         ("argv = 'true'", 'argv = "true": must be a list in brackets'),
         ("argv = ['a', 3]", "argv[1] = 3: must be a string in quotes"),
@@ -314,12 +272,10 @@ def test_the_examples_are_good(name: str):
         ("type = 'fake'\nfunction = 'm:f'", 'function: has no effect with type = "fake"'),
         ("type = 'fake'\nitems-glob = '*'", 'items-glob: has no effect with type = "fake"'),
         ("type = 'fake'\ncount = 2", 'count: has no effect with type = "fake"'),
-        ("type = 'fake'\nname = 'w'", 'name: has no effect with type = "fake"'),
         ("type = 'fake'\n[config]\nworkers = 4", "config: unknown key workers = 4; did you mean worker-count?"),
         ("type = 'a b'", 'type = "a b": must be 1 to 128 letters'),
         (f"type = '{'x' * 33}'", "must have 1 to 32 characters, got 33"),
         ("argv = ['a']\n[config]\na = 1", "config: applies only to job types; remove it, or set type"),
-        ("[config]\na = 1\n[[group]]\nargv = ['a']", "config: applies only to job types; remove it"),
         ("argv = ['a']\nresources = {'a b' = 1}", 'resources = "a b": must be 1 to 128 letters'),
         ("argv = ['a']\nresources = 3", "resources = 3: must be a table"),
         ("argv = ['a']\nplacement = {strategy = 'x'}", 'placement.strategy = "x": must be one of spread, binpack'),
@@ -332,19 +288,10 @@ def test_the_examples_are_good(name: str):
             "argv = ['a']\nplacement = {max-per-executor = -1}",
             "placement.max-per-executor = -1: must be between 0 and 10000000",
         ),
-        (
-            "[[group]]\nargv = ['a']\nplacement = {spread = 'x'}",
-            "group[0].placement.spread: is not known; did you mean spread-over?",
-        ),
         ("argv = ['a']\nid = 'a b'", 'id = "a b": must be 1 to 128 letters'),
         ("argv = ['a']\nagrv = 3", "unknown key agrv = 3; did you mean argv?"),
-        ("[group]\nargv = ['a']", "[group] is a single table; write [[group]]"),
-        (
-            "[[group]]\nargv = ['a']\nname = 'x'\n[[group]]\nargv = ['a']\nname = 'x'",
-            'group[1].name = "x": is not unique',
-        ),
-        ("[[group]]\nargs = ['a']", "unknown key group[0].args"),
-        ("[[group]]\nfunction = 3", "group[0].function = 3: must be a string"),
+        ("argv = ['a']\nname = 'x'", 'unknown key name = "x"'),
+        ("argv = ['a']\ninputs = [{group = 'b'}]", "must be a string in quotes"),
         ("argv", "is not TOML"),
     ],
 )
@@ -437,40 +384,24 @@ def test_a_type_that_cannot_be_imported_here_may_be_known_elsewhere(tmp_path: Pa
 
 
 def test_where_a_job_runs(tmp_path: Path):
-    spec = load_job(
-        write(
-            tmp_path,
-            """
-            [placement]
-            strategy = "binpack"
+    packed = """
+        argv = ["a"]
+        resources = { memory = "512MiB", cpu = 0.5, gpu = 1 }
+        placement = { strategy = "binpack" }
+    """
+    spread = """
+        argv = ["b"]
+        resources = { cpu = "250m", memory = 1_000, gpu = "2" }
+        placement = { spread-over = "zone", max-per-executor = 2 }
+    """
 
-            [[group]]
-            name = "map"
-            argv = ["a"]
-            resources = { memory = "512MiB", cpu = 0.5, gpu = 1 }
+    groups = [load_job(write(tmp_path, text)).groups[0] for text in (packed, spread)]
 
-            [[group]]
-            name = "reduce"
-            argv = ["b"]
-            [group.resources]
-            cpu = "250m"
-            memory = 1_000
-            gpu = "2"
-            [group.placement]
-            spread-over = "zone"
-            max-per-executor = 2
-            """,
-        )
-    )
-
-    assert [group.resources for group in spec.groups] == [
+    assert [group.resources for group in groups] == [
         {"cpu": 500, "gpu": 1_000, "memory": 512 << 20},
         {"cpu": 250, "gpu": 2_000, "memory": 1_000},
     ]
-    assert [group.placement for group in spec.groups] == [
-        PlacementPolicy("binpack"),
-        PlacementPolicy("spread", "zone", 2),
-    ]
+    assert [group.placement for group in groups] == [PlacementPolicy("binpack"), PlacementPolicy("spread", "zone", 2)]
 
 
 @pytest.mark.parametrize(
@@ -495,10 +426,7 @@ def test_errors_in_on_failure_name_the_key_but_not_the_url(tmp_path: Path, value
     assert "T0PSECRET" not in str(caught.value)
 
 
-def test_after_without_a_group_means_the_other_groups_above(tmp_path: Path):
-    group = '[[group]]\nargv = ["true"]\nname = "{}"\nafter = {}\n'.format
-    text = group("a", []) + group("b", []) + group("c", '[{on = "failure"}, "a"]') + group("d", [])
-
-    assert submit(write(tmp_path, text)).groups[2].after == (After("a"), After("b", "failure"))
-    with pytest.raises(InvalidArgument, match="means the groups above"):
-        submit(write(tmp_path, group("a", '{on = "always"}')))
+@pytest.mark.parametrize(("text", "key"), [("[[group]]", "group"), ("after = ['a']", "after")])
+def test_a_pipeline_in_a_job_file_is_referred_to_workflows(tmp_path: Path, text: str, key: str):
+    with pytest.raises(InvalidArgument, match=f"job.toml: unknown key {key} = .*write a pipeline as a workflow$"):
+        load_job(write(tmp_path, f"{text}\nargv = ['true']"))

@@ -9,24 +9,22 @@ from tiflow.cli.common.job_file import load
 from tiflow.errors import InvalidArgument
 from tiflow.exec.data import logs
 
-GROUPS = '[[group]]\nname = "a"\nargv = ["true"]\nitems = [1]\n[[group]]\nname = "b"\nargv = ["true"]\n'
-
 
 @pytest.fixture
 def file(tmp_path: Path) -> str:
-    (tmp_path / "job.toml").write_text(GROUPS)
+    (tmp_path / "job.toml").write_text('argv = ["true"]\nitems = [1]')
     return str(tmp_path / "job.toml")
 
 
 def test_set_takes_toml_values_and_plain_strings(file: str):
-    sets = ["priority=80", 'labels."a.b"=1', "group.b.count=3", "group.b.timeout=1m", 'group.b.argv=["x", "y=z"]']
+    sets = ["priority=80", 'labels."a.b"=1', "items=[1, 2, 3]", "timeout=1m", 'argv=["x", "y=z"]']
 
-    spec, _ = load(file, "j", "red", [*sets, "group.b.env.DEBUG=true"])
+    spec, _ = load(file, "j", "red", [*sets, "env.DEBUG=true"])
 
-    a, b = spec.groups
+    (group,) = spec.groups
     assert (spec.id, spec.project, spec.priority, spec.labels) == ("j", "red", 80, {"a.b": "1"})
-    assert (a.count, b.count, a.timeout_ms) == (1, 3, 0)
-    assert (b.timeout_ms, b.work.argv, b.env) == (60_000, ("x", "y=z"), {"DEBUG": "true"})
+    assert group.count == 3
+    assert (group.timeout_ms, group.work.argv, group.env) == (60_000, ("x", "y=z"), {"DEBUG": "true"})
 
 
 @pytest.mark.parametrize(
@@ -36,10 +34,9 @@ def test_set_takes_toml_values_and_plain_strings(file: str):
         ("a..b=1", "must be KEY=VALUE"),
         ("priorty=1", "did you mean priority"),
         ("priority=high", "must be a whole number"),
-        ("group.c.count=1", "one of a, b"),
-        ("group.a.count=3", "the file has items.*group.a.items="),
-        ("group.a.argv.x=1", "argv is not a table"),
-        ("group.a.argv=[x]", "protect its quotes"),
+        ("count=3", "the file has items.*'items="),
+        ("argv.x=1", "argv is not a table"),
+        ("argv=[x]", "protect its quotes"),
     ],
 )
 def test_a_wrong_set_is_explained(file: str, setting: str, error: str):

@@ -105,7 +105,7 @@ async def test_an_executor_without_room_for_a_copy_leaves_the_tasks_to_others(tm
     spec = GroupSpec("main", Command(("true",)), files=Files("/", "/app", is_sent=True), attachments=(pack,))
 
     with pytest.raises(NoSpace, match="the copy of working_dir and inputs needs"):
-        await TaskFiles(context_in(tmp_path), list).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
+        TaskFiles(context_in(tmp_path), list).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
 
 
 def test_the_blob_depends_on_content_and_executable_bits_only(tmp_path: Path):

@@ -27,7 +27,6 @@ class Stage:
         self.proposer = Proposer(LoneRaft(self.machine), self.machine, FixedClock())  # type: ignore[arg-type]
         self.proposer.begin_term()
         self.reply = pb.ReadItemsReply(items=items_encode([line]))
-        self.reads: list[str] = []
         self.active: Counter[str] = Counter()
         self.peak = self.peak_of_project = 0
 
@@ -35,7 +34,6 @@ class Stage:
         return self
 
     async def ReadItems(self, request: pb.ReadItemsRequest, **_: Any) -> pb.ReadItemsReply:
-        self.reads.append(request.file)
         self.active[request.file] += 1
         self.peak = max(self.peak, self.active.total())
         self.peak_of_project = max(self.peak_of_project, self.active[request.file])
@@ -43,11 +41,11 @@ class Stage:
         self.active[request.file] -= 1
         return self.reply
 
-    async def add(self, project: str, schedules: int, groups: int = 1) -> None:
+    async def add(self, project: str, schedules: int) -> None:
         await self.proposer.propose(SetProject(project))
         work, file = Command(("true",)), f"/{project}"
-        all_groups = tuple(GroupSpec(f"g{n}", work, 0, items_file=file, retry=RETRY) for n in range(groups))
-        spec, now_ms = JobSpec("", all_groups, project=project), self.proposer.wall_ms()
+        group = GroupSpec("g", work, 0, items_file=file, retry=RETRY)
+        spec, now_ms = JobSpec("", (group,), project=project), self.proposer.wall_ms()
         for name in (f"{project}{n}" for n in range(schedules)):
             await self.proposer.propose(PutSchedule(name, spec, "* * * * *", "UTC", name, "allow", "skip", now_ms))
 
@@ -62,12 +60,11 @@ class Stage:
         return {name: schedule.note for name, schedule in self.machine.state.schedules.items()}
 
 
-async def test_reading_stops_when_the_items_are_too_large_for_a_job():
-    stage = Stage("x" * (3 << 20))
-    await stage.add("red", schedules=1, groups=20)
+async def test_a_run_fails_when_the_items_are_too_large_for_a_job():
+    stage = Stage("x" * (5 << 20))
+    await stage.add("red", schedules=1)
 
-    assert "failed: items: must have at most 4194304 bytes in all groups" in (await stage.fire())["red0"]
-    assert len(stage.reads) == 2
+    assert "failed: items: must have at most 4194304 bytes" in (await stage.fire())["red0"]
 
 
 async def test_few_runs_read_their_items_at_once_and_all_start():

@@ -24,7 +24,6 @@ from tiflow.sched.state.model import JOB_TERMINAL, Executor, Job, JobState, Plac
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import (
     TASK_FAILED,
-    After,
     Command,
     Framework,
     GroupSpec,
@@ -94,18 +93,10 @@ def uses(count: int) -> st.SearchStrategy[tuple[LimitUse, ...]]:
 
 
 @st.composite
-def graphs(draw: st.DrawFn) -> tuple[GroupSpec, ...]:
-    """Groups g0, g1 …, in some jobs with dependencies, which may be listed before or after the group."""
-    specs = draw(st.lists(groups, min_size=1, max_size=3))
-    graph = [replace(spec, name=f"g{i}", limits=draw(uses(spec.count))) for i, spec in enumerate(specs)]
-    if draw(st.booleans()):
-        ons = st.sampled_from([None, "success", "success", "always", "failure"])
-        for i, group in enumerate(graph):
-            afters = [(other.name, draw(ons)) for other in graph[:i]]
-            graph[i] = replace(group, after=tuple(After(name, on) for name, on in afters if on))
-        if draw(st.booleans()):
-            graph.reverse()
-    return tuple(graph)
+def job_groups(draw: st.DrawFn) -> tuple[GroupSpec, ...]:
+    """The `groups` of a job: a single group, which may have limits."""
+    spec = draw(groups)
+    return (replace(spec, name="g0", limits=draw(uses(spec.count))),)
 
 
 projects = st.sampled_from(["default", "default", "default", "p"])

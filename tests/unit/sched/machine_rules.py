@@ -14,8 +14,8 @@ from tests.unit.sched.machine_base import (
     Base,
     capacities,
     follow_ups,
-    graphs,
     groups,
+    job_groups,
     limits,
     of_member,
     pick,
@@ -83,7 +83,7 @@ class Rules(Base):
 
     # Executors.
 
-    @initialize(specs=graphs(), extra=st.integers(0, 6), limits=st.just({}) | limits, framework=st.booleans())
+    @initialize(specs=job_groups(), extra=st.integers(0, 6), limits=st.just({}) | limits, framework=st.booleans())
     def start(self, specs: tuple[GroupSpec, ...], extra: int, limits: dict[str, int], framework: bool) -> None:
         """Start with two executors and a job. Otherwise most runs would spend half of their steps on this."""
         self.apply(SetFormat(FORMAT))
@@ -185,7 +185,7 @@ class Rules(Base):
 
     @rule(
         id=st.sampled_from("abcd"),
-        specs=graphs(),
+        specs=job_groups(),
         priority=st.sampled_from([50, 50, 60]),
         limits=st.just({}) | limits,
         project=projects,
@@ -324,7 +324,7 @@ class Rules(Base):
 
     @rule(
         name=st.sampled_from("st"),
-        specs=graphs(),
+        specs=job_groups(),
         overlap=st.sampled_from(("skip", "allow", "replace")),
         in_ms=st.sampled_from([1, 900]),
         paused=st.sampled_from([False, False, False, True]),

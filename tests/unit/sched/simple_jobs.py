@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from tests.support.invariants import TASK_TRANSITIONS
 from tiflow.sched.state.commands import PutSchedule
 from tiflow.sched.state.model import Job, JobState, Placement, TaskState
-from tiflow.spec.model import After, GroupSpec, RetryPolicy, Selector
+from tiflow.spec.model import GroupSpec, RetryPolicy, Selector
 
 WAITING, PLACED, RUNNING = TaskState.WAITING, TaskState.PLACED, TaskState.RUNNING
 
@@ -69,7 +69,6 @@ class ModelJob:
     tasks: dict[str, list[Task]]  #: by group
     policies: dict[str, RetryPolicy]
     specs: dict[str, GroupSpec]
-    held: dict[str, tuple[After, ...]] = field(default_factory=dict)  #: held groups
     submitted_ms: int = 0
     canceled: bool = False
     failed: bool = False  #: failed before all tasks had ended
@@ -89,7 +88,6 @@ class ModelJob:
     cursors: dict[str, int] = field(default_factory=dict)  #: by group: first task that was never placed
     failed_before: int = 0  #: failed tasks that the last retry did not include
     settled: dict[int, int] = field(default_factory=dict)  #: by attempt of the job master, see `Job.settled`
-    skipped: set[str] = field(default_factory=set)  #: names of skipped groups
     followed: JobState | None = None  #: the end for which its follow-up was started
 
     @property
@@ -140,18 +138,16 @@ class ModelJob:
         return active or (self.open and not self.closed)
 
     def can_retry(self, group: str, indexes: range | None) -> bool:
-        """Whether a retry would run any task apart from those of held or skipped groups."""
+        """Whether a retry would run any task."""
         if self.framework:
             finished = self.tasks["master"][0].state is TaskState.SUCCEEDED
             return not self.closed or (not finished and not self.alive and not group)
-        selected = [
-            self.selected(name, group, indexes) for name in self.tasks if name not in (*self.held, *self.skipped)
-        ]
+        selected = [self.selected(name, group, indexes) for name in self.tasks]
         return not self.job.spec.open and not self.alive and any(tasks for tasks in selected)
 
     def selected(self, name: str, group: str, indexes: range | None) -> dict[int, Task]:
-        """Return the tasks of the group `name` that a retry runs again: all of a held or skipped group."""
-        whole = name in self.held or name in self.skipped or (self.specs[name].gang and group in ("", name))
+        """Return the tasks of the group `name` that a retry runs again."""
+        whole = self.specs[name].gang and group in ("", name)
         return {
             i: task
             for i, task in enumerate(self.tasks[name])
@@ -183,9 +179,6 @@ class ModelJob:
                 placed = i < self.cursors.get(name, 0)
                 task.attempt = self.attempts[name] + 1 if placed else 1
                 task.due_ms = (now_ms, now_ms) if placed else (0, 0)
-            if self.specs[name].after and (selected or name in self.held or name in self.skipped):
-                self.held[name] = self.specs[name].after
-            self.skipped.discard(name)
             self._drop_failed_rows(name, set(selected))
         self.failed_before = sum(task.state is TaskState.FAILED for task in self.all())
 
@@ -205,32 +198,6 @@ class ModelJob:
         for task in self.all():
             if task.state is WAITING:
                 task.move(TaskState.CANCELED)
-
-    def decide(self) -> None:
-        """Release or skip the groups whose dependencies have ended. Repeat, because a skipped or empty group ends."""
-        ended = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.SKIPPED, TaskState.CANCELED)
-        for name, afters in list(self.held.items()):
-            before = [task for after in afters for task in self.tasks[after.group]]
-            if any(after.group in self.held for after in afters) or not all(task.state in ended for task in before):
-                continue
-            del self.held[name]
-            needed = [after.group for after in afters if after.on == "success"]
-            failed = any(task.state is not TaskState.SUCCEEDED for group in needed for task in self.tasks[group])
-            alarms = [self.has_failed(after.group) for after in afters if after.on == "failure"]
-            if (failed or self.skipped.intersection(needed) or (alarms and not any(alarms))) and not self.cursors.get(
-                name
-            ):
-                self.skipped.add(name)
-                for task in self.tasks[name]:
-                    if task.state is WAITING:
-                        task.move(TaskState.SKIPPED)
-            self.decide()
-            return
-
-    def has_failed(self, name: str) -> bool:
-        if name in self.skipped:
-            return any(self.has_failed(after.group) for after in self.specs[name].after if after.on == "success")
-        return any(task.state is not TaskState.SUCCEEDED for task in self.tasks[name])
 
     def status(self) -> JobState:
         states = [task.state for task in self.all()]

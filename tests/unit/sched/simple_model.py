@@ -156,8 +156,6 @@ class ReferenceModel:
             ):
                 job.failed = True
                 job.cancel_waiting()
-            if not job.closed:
-                job.decide()
             job.paused = job.paused and job.alive and not job.closed
             job.ended_once = job.ended_once or not job.alive
 
@@ -311,10 +309,7 @@ class ReferenceModel:
         assert all(other.job.id != spec.id for other in self.jobs.values())
         tasks = {group.name: [Task() for _ in range(group.count)] for group in spec.groups}
         policies = {group.name: group.retry for group in spec.groups}
-        held = {group.name: group.after for group in spec.groups if group.after}
-        self.jobs[job.uid] = ModelJob(
-            job, tasks, policies, {group.name: group for group in spec.groups}, held, now_ms
-        )
+        self.jobs[job.uid] = ModelJob(job, tasks, policies, {group.name: group for group in spec.groups}, now_ms)
 
     def usage(self, project: str) -> tuple[int, int, int]:
         """Return the numbers of active jobs, of waiting tasks, and of running tasks that are not blocked."""
@@ -392,7 +387,6 @@ class ReferenceModel:
             job.numbers += 1
             for name in command.drop:
                 job.drop(name)
-            assert not group.after
             self._insert(job, group)
 
     def _append(self, command: AppendCalls) -> None:
@@ -537,7 +531,6 @@ class ReferenceModel:
         job = self.jobs[placement.uid]
         assert not job.paused
         assert not job.closed
-        assert placement.group not in job.held
         tasks = job.tasks[placement.group]
         job.started = True
         job.attempts[placement.group] = max(job.attempts.get(placement.group, 0), placement.attempt)
@@ -668,7 +661,7 @@ class ReferenceModel:
             task.state is WAITING and task.due_ms[1] <= now_ms and self.limits_allow(uid, group, index, now_ms)
             for index, task in enumerate(job.tasks[group])
         )
-        ready = not job.paused and not job.closed and group not in job.held
+        ready = not job.paused and not job.closed
         return due and ready and self.has_slots(job.job.spec.project)
 
     def _running(self, placement: Placement, start: int, stop: int) -> dict[int, Task]:

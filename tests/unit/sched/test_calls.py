@@ -199,7 +199,7 @@ def test_the_keys_of_a_call_must_fit_its_only_group():
     deploy(cluster, "a")
     spec = submission(cluster, "forged", 5).spec
     groups = (*spec.groups, GroupSpec("other", Python("m:f"), 2))
-    with pytest.raises(InvalidArgument, match="single group"):
+    with pytest.raises(InvalidArgument, match="groups: must have 0 to 1 entries"):
         check_job(replace(spec, groups=groups, call=Call(1, keys=(("a", "b"),))))
     with pytest.raises(InvalidArgument, match="printable"):
         check_job(replace(spec, call=Call(1, keys=(("a" * 65,),))))

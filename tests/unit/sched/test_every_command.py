@@ -122,7 +122,6 @@ from tiflow.spec.deployed.signatures import KEYWORD_ONLY, Hint, Parameter, Recor
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import (
     RUN_ALONE,
-    After,
     Attachment,
     Blob,
     Call,
@@ -132,7 +131,6 @@ from tiflow.spec.model import (
     Framework,
     GroupSpec,
     JobSpec,
-    OutputsOf,
     Packages,
     PlacementPolicy,
     Program,
@@ -333,8 +331,8 @@ class Recorder:
             failed = TaskEvent(id, 0, ended, "failed", exit_code=1)
             self.propose(JoinGang(id, 20_000), TaskEvents("gang", incarnation, (failed,)))
 
-    def job_with_rare_fields(self, id: str) -> JobSpec:
-        """Return a job with the fields that `submission` does not use."""
+    def jobs_with_rare_fields(self) -> list[JobSpec]:
+        """Return jobs with the fields that `submission` does not use."""
         gpu = Selector("gpu", "in", ("a100", "h100"))
         retry = RetryPolicy(3, 0.005, 1.5, 7)
         command = Command(("true",), result="stdout")
@@ -367,14 +365,18 @@ class Recorder:
             ),
             GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d"),
         )
-        return JobSpec(id, groups, arguments="x=1", parameters=("x",), scheduled_arguments="day=2026-03-01")
+        spec = JobSpec("", (), arguments="x=1", parameters=("x",), scheduled_arguments="day=2026-03-01")
+        return [replace(spec, id=f"rare-{group.name}", groups=(group,)) for group in groups]
 
     def use_rare_fields(self) -> None:
         """Use the fields of commands that the steps do not use."""
         state = self.machine.state
         executor, now_ms = state.executors["uid-0"], self.now_ms
         place = Place(0, "python", 0, 4, 1, executor.uid, executor.incarnation)
-        submit = SubmitJob(self.job_with_rare_fields("rare"), "token-rare", now_ms)
+        command, python, call = self.jobs_with_rare_fields()
+        for spec in (command, call):
+            self.propose(SubmitJob(spec, spec.id, now_ms), CancelJob(spec.id), DeleteJob(spec.id))
+        submit = SubmitJob(replace(python, id="rare"), "token-rare", now_ms)
         self.propose(submit, PlaceTasks((place,), "rare", "token-rare"))
         (placement,), job = state.placements.values(), state.jobs["rare"]
         kept = msgpack.encode([[9_999, b"sha"]] * 2)
@@ -389,7 +391,6 @@ class Recorder:
             PreemptTasks((Preemption(placement.id, (3,), "to make room"),)),
             TaskEvents(executor.uid, executor.incarnation, events),
             RerunLost(job.uid, 0, 1, missing=True, is_retry=True, by="ann"),
-            RerunLost(job.uid, 0, 0, files_stop=2),
             PauseJob("rare", job.uid),
             ExpireExecutor(executor.uid, executor.incarnation, "it shut down", goodbye=True),
             CancelJob("rare", job.uid),
@@ -399,9 +400,12 @@ class Recorder:
         )
         self.register(0, boot=1)
         work = Command(("true",))
-        spec = JobSpec("", (GroupSpec("a", work, 0, items_glob="/in/*"), GroupSpec("b", work, 0, items_file="/f")))
+        listed = JobSpec("", (GroupSpec("a", work, 0, items_file="/f"),))
+        self.propose(PutSchedule("listed", listed, "@daily", "UTC", "l", "skip", "skip", now_ms))
+        self.propose(DeleteSchedule("listed"))
+        spec = JobSpec("", (GroupSpec("a", work, 0, items_glob="/in/*"),))
         put = PutSchedule("rare", spec, "* * * * *", "UTC", "s", "allow", "skip", now_ms, paused=True)
-        items = {name: (1, (msgpack.encode(["x"]),)) for name in "ab"}
+        items = {"a": (1, (msgpack.encode(["x"]),))}
         trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",), local_time="2026-11-25")
         self.propose(put, trigger, PauseSchedule("rare", False, now_ms))
         uid = state.schedules["rare"].uid
@@ -475,11 +479,10 @@ class Recorder:
                 resources={"cpu": 50, "gpu": 1} if limited else {},
                 placement=PlacementPolicy("binpack", "gpu", 3) if number % 4 == 1 else PlacementPolicy(),
             ),
-            GroupSpec("last", Command(("true",)), 2, after=(After("reduce"), After("map", "always"))),
-        )[: 2 + (number % 4 != 1)]
+        )
         spec = JobSpec(
             f"job-{number}",
-            groups,
+            (groups[number % 5 in (0, 2, 4)],),
             50 + number % 2,
             {"team": "x"},
             max_failures=9 * (number % 4 == 1),
@@ -668,22 +671,21 @@ class Recorder:
         self.propose(SubmitJob(JobSpec("secretive", (group,)), "secretive", self.machine.state.now_ms))
         sent, pack = Files("/p", is_sent=True), Attachment(Blob("0" * 64, 10), "pack", 1, 2)
         first = replace(group, secrets={}, outputs=("*",), attachments=(pack,), files=replace(sent, stdin="text"))
-        files = Files("/p", "/p", ("{item}",), (OutputsOf("main", True),), stdin_file="a", is_sent=True, start="b")
+        files = Files("/p", "/p", ("{item}",), stdin_file="a", is_sent=True, start="b")
         files = replace(files, has_src=True)
         groups = (
             first,
             replace(first, name="data", files=replace(sent, stdin_data=b"data")),
-            replace(first, name="later", files=files, after=(After("main"),)),
+            replace(first, name="later", files=files),
         )
-        self.propose(SubmitJob(JobSpec("sent", groups), "sent", self.machine.state.now_ms))
         used = Attachment(Blob("0" * 64, 1), "packages"), Attachment(Blob("1" * 64, 1), start=1, stop=2)
         kinds = Packages(("a==1",)), Packages(file="/uv.lock"), Packages(prebuilt="ml")
         packaged = (
             GroupSpec(f"g{at}", group.work, 2, attachments=used, packages=one) for at, one in enumerate(kinds)
         )
-        self.propose(
-            SubmitJob(JobSpec("packaged", tuple(packaged), keep_ms=2_000), "packaged", self.machine.state.now_ms)
-        )
+        for one in (*groups, *packaged):
+            spec = JobSpec(f"sent-{one.name}", (one,), keep_ms=2_000)
+            self.propose(SubmitJob(spec, spec.id, self.machine.state.now_ms))
 
     def use_follow_ups(self) -> None:
         """Two jobs fail in one command, and a schedule cannot start its run. A job without a project gets none."""
@@ -698,9 +700,8 @@ class Recorder:
                 ),
             ),
         )
-        later = (replace(main, name=on, after=(After("main", on),)) for on in ("failure", "always"))
         spec = JobSpec("", (main,), on_failure=alarm, on_success=alarm)
-        specs = replace(spec, id="f1"), replace(spec, id="f2"), replace(spec, id="f3", groups=(main, *later))
+        specs = replace(spec, id="f1"), replace(spec, id="f2"), replace(spec, id="f3")
         self.propose(*(SubmitJob(one, one.id, state.now_ms) for one in specs))
         self.propose(RegisterExecutor("uid-7", "boot", "e7", "h7:1", 3))
         incarnation, first = state.revision, state.next_placement

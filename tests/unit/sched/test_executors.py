@@ -14,6 +14,7 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.query.tasks import results
 from tiflow.sched.state.commands import (
+    AddGroup,
     ExpireExecutor,
     Place,
     PlaceTasks,
@@ -262,9 +263,10 @@ def test_a_task_without_retries_survives_a_few_faults_of_executors(cluster, code
 
 def test_a_group_that_can_start_nowhere_excludes_no_executor(cluster):
     executor = cluster.register(slots=9)
-    groups = tuple(GroupSpec(name, Command((name,)), retry=POLICY) for name in ("true", "g"))
-    jobs = [cluster.apply(SubmitJob(JobSpec(id, groups), id, cluster.now_ms)) for id in "abc"]
+    first, added = (GroupSpec(name, Command((name,)), retry=POLICY) for name in ("true", "g"))
+    jobs = [cluster.apply(SubmitJob(JobSpec(id, (first,), open=True), id, cluster.now_ms)) for id in "abc"]
     for job in jobs:
+        cluster.apply(AddGroup(job.uid, 1, added))
         place = Place(job.uid, "true", 0, 1, 1, executor.uid, executor.incarnation)
         cluster.event(cluster.apply(PlaceTasks((place,)))[0], "succeeded")
 

@@ -527,8 +527,6 @@ def test_the_index_of_active_framework_jobs_is_rebuilt_after_a_restart(cluster):
     [
         (replace(spec_of(), open=False), "open: must be true for a long-running job"),
         (replace(spec_of(), client_ttl_ms=9), "client_ttl_ms must be 0"),
-        (replace(spec_of(), groups=(master_group(), GroupSpec("g", Command(("true",))))), "must have a single group"),
-        (replace(spec_of(), groups=(GroupSpec("g", Command(("true",))), workers())), "must have a single group"),
         (replace(spec_of(), groups=(workers("master", 1),)), "must have a single group"),
         (replace(spec_of(), groups=(replace(master_group(), name="g"),)), "must have a single group"),
         (replace(spec_of(), groups=(replace(master_group(), count=2),)), "must have a single group"),

@@ -8,7 +8,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.unit.sched import test_machine
-from tests.unit.sched.machine_base import NAMES, graphs, limits, pick, projects
+from tests.unit.sched.machine_base import NAMES, job_groups, limits, pick, projects
 from tests.unit.sched.support import KEPT, POLICY, Cluster
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.plan.planner import plan
@@ -181,7 +181,7 @@ class GangMachine(test_machine.MachineTest):
     """All random commands of `test_machine`, with gangs. The rules place the gangs themselves, also in wrong ways,
     and do not judge the planner."""
 
-    @initialize(data=st.data(), specs=graphs(), count=st.integers(2, 4))
+    @initialize(data=st.data(), specs=job_groups(), count=st.integers(2, 4))
     def start(self, data: st.DataObject, specs: tuple[GroupSpec, ...], count: int) -> None:
         self.apply(SetFormat(FORMAT))
         for name in NAMES:
@@ -199,7 +199,7 @@ class GangMachine(test_machine.MachineTest):
     def parked_jobs_do_not_change_a_plan(self) -> None:
         """Not an invariant here."""
 
-    @rule(data=st.data(), specs=graphs(), count=st.integers(1, 4), limits=st.just({}) | limits, project=projects)
+    @rule(data=st.data(), specs=job_groups(), count=st.integers(1, 4), limits=st.just({}) | limits, project=projects)
     def submit_gangs(
         self, data: st.DataObject, specs: tuple[GroupSpec, ...], count: int, limits: dict[str, int], project: str
     ) -> None:

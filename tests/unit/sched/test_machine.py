@@ -218,14 +218,6 @@ class MachineTest(Rules):
             whole = self.event_of(data, placement.id, placement.start, placement.stop, kind)
             self.apply(TaskEvents(placement.executor, placement.incarnation, (whole,)))
 
-    @rule(data=st.data())
-    @precondition(lambda self: any(group.held for group in self.machine.state.groups.values()))
-    def place_a_held_group(self, data: st.DataObject) -> None:
-        held = pick(data, [group for group in self.machine.state.groups.values() if group.held])
-        executor = pick(data, self.alive)
-        place = Place(held.uid, held.name, 0, held.count, 1, executor.uid, executor.incarnation)
-        assert self.apply(PlaceTasks((place,))) == ()
-
     @rule(command=sent)
     def repeat_events(self, command: TaskEvents) -> None:
         self.apply(command)

@@ -2,14 +2,12 @@
 
 import pytest
 from msgspec import msgpack
-from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, START_MS, Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.archiving import prune
 from tiflow.sched.apply.archiving.prune import archive_of, prunable
-from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.tasks import job_state, results, tasks
 from tiflow.sched.state.commands import (
@@ -26,7 +24,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.snapshot import decode_state, encode_state
-from tiflow.spec.model import After, Command, GroupSpec, JobSpec, Python
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Python
 
 DAY_MS = 86_400_000
 
@@ -212,10 +210,9 @@ def test_an_archive_contains_the_arguments_of_a_pool(cluster: Cluster):
     assert tasks(archive, archive.jobs["pool"], 9) == tasks(cluster.state, job, 9)
 
 
-def test_an_archive_contains_skipped_groups_and_the_usage_of_tasks(cluster: Cluster):
+def test_an_archive_contains_the_usage_of_tasks(cluster: Cluster):
     executor = cluster.register()
-    last = GroupSpec("last", Command(("true",)), 4, after=(After("g"),), resources={"gpu": 1})
-    spec = JobSpec("j", (GroupSpec("g", Command(("true",)), 2), last), project="p")
+    spec = JobSpec("j", (GroupSpec("g", Command(("true",)), 2),), project="p")
     cluster.apply(SetProject("p"))
     job = cluster.apply(SubmitJob(spec, "t", cluster.now_ms))
     placement = cluster.place(job, executor, 0, 2)
@@ -226,16 +223,11 @@ def test_an_archive_contains_skipped_groups_and_the_usage_of_tasks(cluster: Clus
     assert cluster.state.jobs == {}
 
     kept = archive.jobs["j"]
-    first, skipped = archive.groups_of(kept)
+    (first,) = archive.groups_of(kept)
     assert (kept.spec, job_state(archive, kept)) == (spec, "failed")
     assert (first.failed, first.cpu_us, first.memory_bytes) == (2, 70, 9)
-    assert skipped.skipped == 4
-    assert why_not(kept, skipped, (first, skipped)) == "skipped, because not all tasks of g succeeded"
     assert [row.cpu_us for _, row in results(archive, kept.uid, 0, 9)] == [70]
-    assert [(one.group, one.stop, one.state) for one in tasks(archive, kept, 9)] == [
-        ("g", 2, "failed"),
-        ("last", 4, "skipped"),
-    ]
+    assert [(one.group, one.stop, one.state) for one in tasks(archive, kept, 9)] == [("g", 2, "failed")]
 
 
 class TestHistory:
@@ -294,16 +286,6 @@ class TestRestore:
         cluster.machine.restore(b"".join(cluster.machine.snapshot()))
         job = cluster.submit("new")
         assert [(event.kind, event.tasks) for event in cluster.state.events[job.uid].events] == [("submitted", 1)]
-
-    def test_groups_with_dependencies_are_held_again(self, cluster: Cluster):
-        last = GroupSpec("last", Command(("true",)), after=(After("g"),), resources={"gpu": 2})
-        spec = replace(self.SPEC, groups=(*self.SPEC.groups, last), project="p")
-        cluster.apply(self.command())
-        cluster.apply(self.command(spec=spec, token="t"))
-        job = cluster.state.jobs["j"]
-        assert job.spec == spec
-        assert [group.held for group in cluster.state.groups_of(job)] == [False, True]
-        assert cluster.state.usage_of("p").waiting == 4
 
     def test_a_cluster_with_jobs_cannot_restore_others(self, cluster: Cluster):
         cluster.submit("mine")

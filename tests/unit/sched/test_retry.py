@@ -1,15 +1,16 @@
 """Ended jobs that are retried. `test_machine` tests this in combination with other commands."""
 
+from typing import Any
+
 import pytest
 
-from tests.unit.sched.support import KEPT, Cluster
-from tests.unit.sched.test_dependencies import run, submit
+from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.tasks import results
-from tiflow.sched.state.commands import CancelJob, ExpireJob, PlaceTasks, RerunLost, RetryTasks, SetProject, SubmitJob
-from tiflow.sched.state.model import Executor, JobState, TaskState
-from tiflow.spec.model import JobSpec
+from tiflow.sched.state.commands import CancelJob, ExpireJob, PlaceTasks, RetryTasks, SetProject, SubmitJob
+from tiflow.sched.state.model import Executor, Job, JobState, TaskState
+from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
 
 @pytest.fixture
@@ -17,15 +18,25 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-def test_failed_tasks_run_again_and_then_the_groups_that_were_skipped(cluster):
-    job = submit(cluster, ("a",), ("b", "a"), ("clean", "b?"))
-    executor = cluster.register()
-    assert [run(cluster, executor, a="failed") for _ in range(3)] == [["a"], ["clean"], []]
+def submit(cluster: Cluster, count: int = 1, **limits: Any) -> Job:
+    group = GroupSpec("a", Command(("true",)), count, retry=RetryPolicy(attempts=1))
+    return cluster.apply(SubmitJob(JobSpec("j", (group,), **limits), "token", cluster.now_ms))
+
+
+def run(cluster: Cluster, executor: Executor, end: str) -> None:
+    """Place all tasks that can be placed, and end them with the event `end`."""
+    for placement in cluster.apply(plan_all(cluster, executor)):
+        cluster.event(placement, end)
+
+
+def test_failed_tasks_run_again(cluster):
+    job, executor = submit(cluster), cluster.register()
+    run(cluster, executor, "failed")
     assert cluster.status(job) is JobState.FAILED
 
     cluster.apply(RetryTasks("j", "t"))
 
-    assert [run(cluster, executor) for _ in range(3)] == [["a"], ["b"], []]
+    run(cluster, executor, "succeeded")
     assert cluster.status(job) is JobState.SUCCEEDED
     assert results(cluster.state, job.uid, 0, 10) == [], "the row of the failure was deleted"
 
@@ -48,10 +59,10 @@ def test_the_new_attempt_number_is_higher_than_any_in_the_group(cluster):
 
 
 def test_a_repeated_retry_has_no_effect(cluster):
-    job, executor = submit(cluster, ("a",)), cluster.register()
-    run(cluster, executor, a="failed")
+    job, executor = submit(cluster), cluster.register()
+    run(cluster, executor, "failed")
     cluster.apply(RetryTasks("j", "t"))
-    run(cluster, executor, a="failed")
+    run(cluster, executor, "failed")
 
     cluster.apply(RetryTasks("j", "t"))
 
@@ -61,7 +72,7 @@ def test_a_repeated_retry_has_no_effect(cluster):
 
 
 def test_timeouts_and_max_failures_start_over(cluster):
-    job = submit(cluster, ("a",), count=4, max_failures=2, job_timeout_ms=1_000)
+    job = submit(cluster, count=4, max_failures=2, job_timeout_ms=1_000)
     executor = cluster.register(slots=9)
     (placement,) = cluster.apply(plan_all(cluster, executor))
     cluster.event(placement, "failed", 0, 1, final=True)
@@ -80,24 +91,9 @@ def test_timeouts_and_max_failures_start_over(cluster):
     assert cluster.apply(ExpireJob(job.uid))
 
 
-def test_a_group_that_has_run_is_not_skipped_if_a_group_before_it_fails_after_a_lost_result(cluster):
-    job = submit(cluster, ("a",), ("b", "a"))
-    executor = cluster.register()
-    (first,) = cluster.apply(plan_all(cluster, executor))
-    cluster.event(first, "succeeded", results=KEPT)
-    run(cluster, executor, b="failed")
-    cluster.apply(RerunLost(job.uid, 0, 0, missing=True, is_retry=True))
-    run(cluster, executor, a="failed")
-
-    cluster.apply(RetryTasks("j", "t", group="b"))
-
-    assert run(cluster, executor) == ["b"]
-    assert cluster.status(job) is JobState.FAILED, "because a has failed"
-
-
 def test_a_retry_is_limited_by_the_quotas_of_the_project(cluster):
-    submit(cluster, ("a",))
-    run(cluster, cluster.register(), a="failed")
+    submit(cluster)
+    run(cluster, cluster.register(), "failed")
     cluster.apply(SetProject("default", jobs_max=1))
     cluster.submit("other")
 
@@ -110,7 +106,7 @@ def plan_all(cluster: Cluster, executor: Executor) -> PlaceTasks:
 
 
 def test_the_error_of_an_invalid_retry_names_the_reason(cluster):
-    submit(cluster, ("a",), ("b",), count=2)
+    submit(cluster, count=2)
     executor = cluster.register(slots=9)
 
     def error_of(*args: object, **options: object) -> str:
@@ -119,10 +115,11 @@ def test_the_error_of_an_invalid_retry_names_the_reason(cluster):
         return str(caught.value)
 
     assert "job j is waiting; retry it after it has ended" in error_of("j", "t")
-    run(cluster, executor, a="failed")
-    assert "group c of job j not found; its groups are a, b" in error_of("j", "t", group="c")
-    assert "specify which group the tasks belong to: a, b" in error_of("j", "t", tasks=((0, 1),))
+    (placement,) = cluster.apply(plan_all(cluster, executor))
+    cluster.event(placement, "succeeded", 0, 1)
+    cluster.event(placement, "failed", 1, 2)
+    assert "no task to retry" in error_of("j", "t", tasks=((0, 1),))
+    assert "group c of job j not found; its groups are a" in error_of("j", "t", group="c")
     assert "task = 2: must be between 0 and 1 in group a" in error_of("j", "t", group="a", tasks=((2, 3),))
-    assert "no task to retry" in error_of("j", "t", group="b")
     cluster.apply(SubmitJob(JobSpec("pool", (), open=True), "p", cluster.now_ms))
     assert "because the client that controls its tasks is gone" in error_of("pool", "t")

@@ -331,6 +331,6 @@ def test_a_run_without_items_says_so(cluster):
 
     job = fire(cluster, items={"g": (0, ())})
 
-    warning = "group g has no tasks: no file matches /in/*"
+    warning = "the job has no tasks: no file matches /in/*"
     assert note(cluster) == f"started {job.id} ({warning})"
     assert ("warning", warning) in [(event.kind, event.message) for event in cluster.state.events[job.uid].events]

@@ -44,7 +44,7 @@ def lost_result(cluster: Cluster) -> Job:
     return job
 
 
-@pytest.mark.parametrize("fields", [{}, {"missing": True}, {"others_from": 0}, {"files_stop": 2}])
+@pytest.mark.parametrize("fields", [{}, {"missing": True}, {"others_from": 0}])
 @pytest.mark.parametrize("last", ["succeeded", "failed"])
 def test_reading_a_lost_result_does_not_change_an_ended_job(cluster, fields, last):
     group = GroupSpec("g", Command(("true",)), 2, retry=RetryPolicy(1, 0, 1, 0, 0))
@@ -312,3 +312,11 @@ def test_runs_returns_the_ranges_of_set_bits():
     assert list(runs(0b1011_0011, 10)) == [(10, 12), (14, 16), (17, 18)]
     assert list(runs(0, 10)) == []
     assert list(runs((1 << 512) - 1, 5)) == [(5, 517)]
+
+
+def test_a_job_without_tasks_is_finished_when_it_is_submitted(cluster):
+    spec = JobSpec("j", (GroupSpec("g", Command(("true",)), 0),), job_timeout_ms=9)
+    job = cluster.apply(SubmitJob(spec, "t", cluster.now_ms))
+
+    assert cluster.status(job) == "succeeded"
+    assert cluster.state.jobs["j"].ended_at_ms

@@ -16,7 +16,6 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import (
     MEMBER_RETRY,
-    After,
     Command,
     Framework,
     GroupSpec,
@@ -75,7 +74,7 @@ resources = st.dictionaries(ids, st.integers(1, 1 << 53), max_size=3).map(lambda
 
 
 @st.composite
-def groups(draw: st.DrawFn, name: str, before: list[str]) -> GroupSpec:
+def groups(draw: st.DrawFn) -> GroupSpec:
     work = draw(commands | pythons | pool_calls)
     items = items_encode(draw(st.lists(texts, max_size=300)))
     names = (
@@ -84,7 +83,7 @@ def groups(draw: st.DrawFn, name: str, before: list[str]) -> GroupSpec:
         else ("retry_on", st.sampled_from(["ValueError", "E"]))
     )
     return GroupSpec(
-        name=name,
+        name=draw(ids),
         work=work,
         count=items_count(items) or draw(st.integers(1, 1_000_000)),
         items=items,
@@ -94,7 +93,6 @@ def groups(draw: st.DrawFn, name: str, before: list[str]) -> GroupSpec:
         grace_ms=draw(st.integers(0, 3_600_000)),
         resources=draw(resources),
         placement=draw(placements),
-        after=tuple(After(other, draw(st.sampled_from(["success", "always"]))) for other in before),
         ulimits=draw(
             st.sampled_from([Ulimits(), Ulimits(16 << 20, 16, 64 << 10), Ulimits(1 << 50, 1 << 20, 1 << 40)])
         ),
@@ -103,10 +101,9 @@ def groups(draw: st.DrawFn, name: str, before: list[str]) -> GroupSpec:
 
 @st.composite
 def jobs(draw: st.DrawFn) -> JobSpec:
-    names = draw(st.lists(ids, min_size=1, max_size=3, unique=True))
     return JobSpec(
         id=draw(ids),
-        groups=tuple(draw(groups(name, names[:position])) for position, name in enumerate(names)),
+        groups=(draw(groups()),),
         priority=draw(st.integers(0, 100)),
         labels=dict(sorted(draw(st.dictionaries(ids, texts, max_size=2)).items())),
         max_failures=draw(st.integers(0, 10_000_000)),
@@ -136,7 +133,7 @@ def test_a_job_master_and_its_workers_are_accepted():
     check_group(GroupSpec("w", worker, 2, items_encode([{"part": 1}, {"part": 2}])))
 
 
-@pytest.mark.parametrize("kind", [JobSpec, GroupSpec, RetryPolicy, PlacementPolicy, Ulimits, Selector, After])
+@pytest.mark.parametrize("kind", [JobSpec, GroupSpec, RetryPolicy, PlacementPolicy, Ulimits, Selector])
 def test_every_number_has_bounds(kind: type):
     unbounded = [
         field.name
@@ -164,17 +161,12 @@ def of(**changes: object) -> JobSpec:
         (JobSpec("j\n", (GROUP,)), 'id = "j\\n": must'),
         (JobSpec("j" * 129, (GROUP,)), "must be 1 to 128 letters"),
         (JobSpec("j", (GROUP,), on_failure=JobSpec("k", (GROUP,))), 'on_failure.id = "k": is derived from'),
-        (JobSpec("j", ()), "groups: a job needs at least one group"),
-        (JobSpec("j", (GROUP,) * 101), "groups: must have 0 to 100 entries, got 101"),
-        (JobSpec("j", (GROUP, GROUP)), 'groups[1].name = "g": is not unique'),
+        (JobSpec("j", ()), "groups: a job needs a group"),
+        (JobSpec("j", (GROUP, replace(GROUP, name="b"))), "groups: must have 0 to 1 entries, got 2"),
         (JobSpec("j", (GROUP,), priority=101), "priority = 101: must be between 0 and 100"),
         (JobSpec("j", (GROUP,), labels={"a b": ""}), 'labels = "a b": must be'),
         (JobSpec("j", (GROUP,), labels={"a": "b" * 257}), "labels.a: must have 0 to 256 characters, got 257"),
-        (JobSpec("j", (GROUP, replace(GROUP, name="b", count=-1))), "groups[1].count = -1: must be between 0 and"),
-        (
-            JobSpec("j", tuple(replace(GROUP, name=n, count=6_000_000) for n in "ab")),
-            "groups: must have at most",
-        ),
+        (of(count=-1), "count = -1: must be between 0 and"),
         (of(name="a/b"), 'name = "a/b": must be'),
         (of(count=10_000_001), "count = 10000001: must be between 0 and 10000000"),
         (of(count=2, items=ITEMS), "count = 2: differs from the number of items, 1"),
@@ -235,19 +227,18 @@ def test_an_error_contains_the_field_its_value_and_the_rule(job: JobSpec, messag
 
 def test_an_error_about_a_job_file_uses_its_keys_and_units():
     true = {"argv": ["true"]}
-    two = [true, {**true, "name": "b", "ulimits": {"memory": "1MiB"}}]
     for tree, message in (
         ({**true, "timeout": "744h"}, 'timeout = "744h": must be between 1ms and 30d'),
         ({**true, "retries": 1, "backoff-max": "744h"}, 'backoff-max = "744h": must be between 0ms and 30d'),
-        ({"group": two}, 'group[1].ulimits.memory = "1MiB": must be between 16MiB and 1024TiB'),
+        ({**true, "ulimits": {"memory": "1MiB"}}, 'ulimits.memory = "1MiB": must be between 16MiB and 1024TiB'),
     ):
         with pytest.raises(InvalidArgument) as refusal:
             parse_job(tree, "job.toml", None)
         assert str(refusal.value) == f"job.toml: {message}"
 
     with pytest.raises(InvalidField) as invalid:
-        check_job(JobSpec("j", (GROUP, replace(GROUP, name="b", retry=RetryPolicy(retry_on=("E",))))))
-    assert str(invalid.value.in_file("job.toml")).startswith('job.toml: group[1].retry-on = "E": must be an exit')
+        check_job(of(retry=RetryPolicy(retry_on=("E",))))
+    assert str(invalid.value.in_file("job.toml")).startswith('job.toml: retry-on = "E": must be an exit')
 
 
 def test_a_retry_policy_takes_missing_fields_from_another():

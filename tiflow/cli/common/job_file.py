@@ -20,7 +20,7 @@ _set_option = click.option(
     "sets",
     multiple=True,
     metavar="KEY=VALUE",
-    help="Override a key of the job file: retries=5, env.MODE=fast, group.NAME.count=2. "
+    help="Override a key of the job file: retries=5, env.MODE=fast. "
     "VALUE is parsed as TOML, or else taken as a string. May be repeated.",
 )
 project_option = click.option(
@@ -111,22 +111,15 @@ def _apply(tree: dict[str, Any], setting: str) -> None:
     *parents, last = (part.strip('"') for part in re.findall(_PART, key))
     table: Any = tree
     for part in parents:
-        if table is tree and part == "group":
-            groups = tree[part] if isinstance(tree.get(part), list) else []
-            table = {str(one.get("name", "main")): one for one in groups if isinstance(one, dict)}
-            if len(parents) < 2 or parents[1] not in table:
-                remedy = f"use group.NAME.KEY with one of {', '.join(table)}" if table else "omit group.NAME"
-                raise InvalidArgument(f"--set {setting}: the file has no such [[group]]; {remedy}")
-        else:
-            table = table.setdefault(part, {})
-            if not isinstance(table, dict):
-                raise InvalidArgument(f"--set {setting}: {part} is not a table; set it as a whole")
-    if last in (*_ITEMS, "count") and len(parents) == 2 * (parents[:1] == ["group"]):
+        table = table.setdefault(part, {})
+        if not isinstance(table, dict):
+            raise InvalidArgument(f"--set {setting}: {part} is not a table; set it as a whole")
+    if last in (*_ITEMS, "count") and not parents:
         items = next((one for one in _ITEMS if one in table), "")
         if last == "count" and items:
             raise InvalidArgument(
                 f"--set {setting}: the file has {items}, with a task for each item; choose other items instead: "
-                f"""--set '{key.strip().removesuffix("count")}items=["a", "b"]'"""
+                """--set 'items=["a", "b"]'"""
             )
         for other in (*_ITEMS, "count"):  # these keys are mutually exclusive
             table.pop(other, None)

@@ -115,9 +115,9 @@ def retry(
 ) -> int:
     """Retry the failed tasks of jobs that have ended, or restart long-running jobs.
 
-    Tasks that failed or were canceled run again, and so do the groups that were skipped because of them. Tasks that
-    succeeded keep their results. Functions of an app run with the app's current version; other jobs keep their code.
-    --all includes canceled jobs only if you add --state canceled.
+    Tasks that failed or were canceled run again. Tasks that succeeded keep their results. Functions of an app run
+    with the app's current version; other jobs keep their code. --all includes canceled jobs only if you add --state
+    canceled.
 
     A workflow continues at the step that failed. An executor first checks that the current version is compatible with
     the steps that are kept; --dry-run performs this check too. Successful steps that --from reruns get new

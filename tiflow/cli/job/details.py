@@ -117,7 +117,7 @@ def _show_job(info: JobDetails) -> None:
         ("result", info.result),
         ("error", "" if repeats_task else info.error.strip()),
         ("warning", "\n".join(info.warnings)),
-        ("skipped" if info.ended else "waiting", "\n".join(info.waiting)),
+        ("waiting", "\n".join(info.waiting)),
         ("acknowledged", acknowledged_by(info.acknowledged)),
     ]
     if info.follow_up:

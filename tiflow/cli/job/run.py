@@ -166,14 +166,14 @@ def _command_tree(argv: list[str], sets: Sequence[str]) -> dict[str, Any]:
 
 
 def _with_items(described: JobSpec) -> JobSpec:
-    """Read the items of a job. Warn about groups without tasks, because a misspelled pattern matches nothing."""
+    """Read the items of a job. Warn about a job without tasks, because a misspelled pattern matches nothing."""
     from tiflow.spec.data.sources import with_items
 
     spec = with_items(described)
     for group, ready in zip(described.groups, spec.groups, strict=True):
         if not ready.count:
             reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"
-            echo(f"warning: group {group.name} has no tasks: {reason}", err=True)
+            echo(f"warning: the job has no tasks: {reason}", err=True)
     return spec
 
 
@@ -277,21 +277,19 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
         elif info.state == "succeeded":
             echo(result.error, err=True)
         return result.ok
-    groups = {one.name for one in info.spec.groups if not isinstance(one.work, CommandWork) or one.work.result}
-    if not groups:
+    if all(isinstance(one.work, CommandWork) and not one.work.result for one in info.spec.groups):
         if info.succeeded and not info.failed:
             note(f"to see the output: tiflow job logs {info.id} --all")
         return True
     results = job.results(details=True, pickles=False)
-    first = islice((result for result in results if result.group in groups), SHOWN_RESULTS)
+    first = islice(results, SHOWN_RESULTS)
     # Failed tasks are listed with the errors. If the job succeeded, an error says why a result cannot be shown.
     shown = [result for result in first if result.ok or info.state == "succeeded"]
     results.close()
     if shown:
         show_results(job, shown)
-    total = sum(group.total for group in info.groups if group.name in groups)
-    if total > SHOWN_RESULTS and (shown or info.succeeded):
-        echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
+    if info.total > SHOWN_RESULTS and (shown or info.succeeded):
+        echo(f"… {info.total} in total; see `tiflow job results {info.id}`, or use --output FILE")
     return True
 
 

@@ -31,10 +31,7 @@ def verdict(info: JobInfo) -> str:
 
 def percent(job: JobInfo) -> str:
     """Return the share of the tasks that succeeded."""
-    total = job.total
-    if job.state == "succeeded":
-        total -= job.skipped  # groups that only run after a failure
-    return f"{100 * job.succeeded // total}%" if total else "-"
+    return f"{100 * job.succeeded // job.total}%" if job.total else "-"
 
 
 def short_progress(progress: Progress) -> str:

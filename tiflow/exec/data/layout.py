@@ -21,7 +21,6 @@
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/masters                                       the addresses of the masters; see `base.task_variables`
     public/blobs/…                                       see `store.files`
-    public/outputs/…                                     see `task_files`
     public/envs/…                                        see `envs.cache`
     public/store-dir                                     link whose text names the directory in the shared store
     images/…                                             see `images.cache`

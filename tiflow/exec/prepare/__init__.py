@@ -5,7 +5,7 @@ placement, but the agent gives it no slot until `Preparer` in `pipeline.py` has 
 returns the assignment with its own additions:
 
     blobs            fetches the attachments into the executor's blob store
-    task_files       lists the packs of files, and downloads the outputs of earlier groups (with `earlier_outputs`)
+    task_files       lists the packs of files, and checks that a copy of them fits on the disk
     envs/            builds or finds the Python environment
     project_groups   lets only the tasks of the same project read these directories
     images/          pulls and unpacks the image

@@ -16,7 +16,7 @@ from tiflow.exec.prepare.envs.cache import Environments
 from tiflow.exec.prepare.gangs import Gangs
 from tiflow.exec.prepare.images.cache import Images
 from tiflow.exec.prepare.project_groups import ProjectGroups
-from tiflow.exec.prepare.step import STEP_ERRORS, NotYet, bugs_fail_tasks, current_activities
+from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks, current_activities
 from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.rpc import api
 from tiflow.spec import placeholders
@@ -47,7 +47,7 @@ class Preparer:
         self._context = context
         self._perform = perform
         self.blobs = Blobs(context)
-        self.task_files = TaskFiles(context, in_use)
+        self._task_files = TaskFiles(context, in_use)
         self._environments = Environments(context, in_use)
         self._images = Images(context, in_use)
         self._project_groups = ProjectGroups(context.data_dir, context.boxes.uids)
@@ -81,7 +81,7 @@ class Preparer:
         current_activities.set(activities)
         while True:
             prepared, error = await self._run_steps(assignment)
-            is_released = isinstance(error, NotYet)
+            is_released = False
             if not isinstance(error, NoSpace):
                 break
             is_released = await self._is_better_elsewhere(assignment, error)
@@ -116,7 +116,7 @@ class Preparer:
         try:
             with bugs_fail_tasks(assignment.job_id):
                 assignment = await self.blobs.prepare(assignment)
-                assignment = await self.task_files.prepare(assignment)
+                assignment = self._task_files.prepare(assignment)
                 assignment = await self._environments.prepare(assignment)
                 assignment = await self._project_groups.prepare(assignment)
                 assignment = await self._images.prepare(assignment)

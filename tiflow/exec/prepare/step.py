@@ -1,7 +1,7 @@
 """What the steps of a preparation have in common.
 
 A step is a method `prepare`, which returns the assignment with what the step has obtained. It raises CannotRun if a
-retry would not help, and otherwise NotYet, OSError or TiflowError. It is canceled if the tasks are revoked.
+retry would not help, and otherwise OSError or TiflowError. It is canceled if the tasks are revoked.
 """
 
 import asyncio
@@ -24,12 +24,7 @@ T = TypeVar("T")
 
 log = structlog.get_logger()
 
-
-class NotYet(Exception):
-    """The tasks cannot start for a while, and the leader knows it. They are released, and not counted as failed."""
-
-
-STEP_ERRORS = (CannotRun, NotYet, OSError, TiflowError)
+STEP_ERRORS = (CannotRun, OSError, TiflowError)
 
 
 @contextmanager

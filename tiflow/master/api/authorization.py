@@ -15,7 +15,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import REPLIES
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, group_spec
+from tiflow.sched.state.model import Job
 from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Principal
 from tiflow.security.rights import Right
@@ -126,9 +126,6 @@ async def find_job(context: Context, id: str, uid: int) -> Job:
 
 def check_placed(state: State, executor: Principal, request: Any) -> None:
     """Raise PermissionDenied unless the attempt for which an executor calls is placed on it now."""
-    if type(request) is api.FindOutputs:
-        _check_has_inputs(state, executor, request)
-        return
     holder = getattr(request, "holder", None) or api.CheckpointOwner("", request.uid, MASTER, request.attempt)
     for row in state.placements_on(state.names.get(executor.name, "")):
         if (row.uid, row.attempt) == (holder.uid, holder.attempt):
@@ -140,15 +137,6 @@ def check_placed(state: State, executor: Principal, request: Any) -> None:
         f"attempt {holder.attempt} of {holder.name[:128] or 'the job master'} of the job with uid {holder.uid} is "
         f"not placed on {executor}"
     )
-
-
-def _check_has_inputs(state: State, executor: Principal, request: api.FindOutputs) -> None:
-    row = state.placements.get(request.placement)
-    if row is not None and (row.uid, row.executor) == (request.uid, state.names.get(executor.name)):
-        files = group_spec(state.jobs[row.job_id], state.groups[row.uid, row.group]).files
-        if files is not None and any(source.group == request.group for source in files.outputs_of):
-            return
-    raise PermissionDenied(f"no task with the outputs of group {request.group[:128]} is placed on {executor}")
 
 
 def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:

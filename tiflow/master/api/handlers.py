@@ -191,7 +191,6 @@ class Services:
             api.RevokeToken: self.tokens.revoke_token,
             api.RevokeCertificates: self.tokens.revoke_certificates,
             api.GetTicket: self.tickets.get_ticket,
-            api.FindOutputs: self.tickets.find_outputs,
             api.FindMember: self.tickets.find_member,
             api.PutSecret: self.secrets.put_secret,
             api.ListSecrets: self.secrets.list_secrets,

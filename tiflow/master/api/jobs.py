@@ -34,7 +34,6 @@ from tiflow.master.views.values import with_arguments, with_outcome
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.calls import bound, without_parent
-from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.jobs import Submitted, may_rerun, runs_again
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
@@ -173,11 +172,10 @@ class JobService:
         # the error of the job master is sufficient, and a workflow may have handled the errors of its steps
         if not (job.spec.durable or (job.spec.framework and error)):
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
-        waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.was_skipped]
         leader = self._context.reading_leader
         members = leader.members.status(state, job) if leader and job.spec.framework else ()
         preparing = preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
-        waiting += preparing
+        waiting = list(preparing)
         explanations = await self._explain(job) if leader else []
         waiting += [one.summary for one in explanations]
         if job.restore_note and job.paused:

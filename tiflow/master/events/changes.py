@@ -124,7 +124,7 @@ def _note_large_groups(period: _Period, draft: Draft, revision: int) -> None:
         old = draft.state.groups.get(key)
         if (
             old is None
-            or (old.closed, old.was_skipped, old.count) != (new.closed, new.was_skipped, new.count)
+            or (old.closed, old.count) != (new.closed, new.count)
             or (old.cursor != new.cursor and not draft.placements)
         ):
             period.grids[key] = {WHOLE: revision}

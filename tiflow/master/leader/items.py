@@ -17,7 +17,6 @@ from tiflow.spec.model import SPEC_BYTES_MAX, GroupSpec, JobSpec
 from tiflow.spec.selectors import matches
 
 READ_TIMEOUT_S = 10.0
-RUN_TIMEOUT_S = 60.0  #: for all groups of a run together
 EXECUTORS_MAX = 3  #: maximum number of executors that are asked for the items of a group
 RUNS_MAX = 12  #: runs whose items are being read or logged; more wait
 PROJECT_RUNS_MAX = 3  #: the limit per project, which is below the number of an executor's reader threads
@@ -35,39 +34,30 @@ class ItemReader:
 
     @asynccontextmanager
     async def read(self, spec: JobSpec) -> AsyncIterator[ItemsRead]:
-        """Provide the items of all groups that name a source. Only a few such blocks run at once, which limits the
+        """Provide the items of a job that names their source. Only a few such blocks run at once, which limits the
         memory for items.
 
         Raises:
             Unavailable: No executor can read the items now.
             InvalidArgument: They are too large or damaged.
         """
-        groups = [group for group in spec.groups if group.items_from]
-        if not groups:
+        if not spec.groups or not spec.groups[0].items_from:
             yield {}
             return
         async with self._turns_of.setdefault(spec.project, asyncio.Semaphore(PROJECT_RUNS_MAX)), self._turns:
-            try:
-                async with asyncio.timeout(RUN_TIMEOUT_S):
-                    items = await self._read_all(groups)
-            except TimeoutError:
-                raise Unavailable(f"reading the items of all groups took more than {RUN_TIMEOUT_S:g} s") from None
-            yield items
+            yield await self._read(spec.groups[0])
 
-    async def _read_all(self, groups: Iterable[GroupSpec]) -> ItemsRead:
-        items, size = {}, 0
-        for group in groups:
-            reply = await self._ask(group)
-            size += reply.ByteSize()
-            if size > SPEC_BYTES_MAX:
-                raise InvalidArgument(
-                    f"items: must have at most {SPEC_BYTES_MAX} bytes in all groups, got {size} up to group "
-                    f"{group.name}; use directories as items, or split the job"
-                )
-            blocks = tuple(reply.items)
-            check_items(blocks, f"groups.{group.name}.items")
-            items[group.name] = items_count(blocks), blocks
-        return items
+    async def _read(self, group: GroupSpec) -> ItemsRead:
+        reply = await self._ask(group)
+        size = reply.ByteSize()
+        if size > SPEC_BYTES_MAX:
+            raise InvalidArgument(
+                f"items: must have at most {SPEC_BYTES_MAX} bytes, got {size}; use directories as items, or split "
+                "the job"
+            )
+        blocks = tuple(reply.items)
+        check_items(blocks, "items")
+        return {group.name: (items_count(blocks), blocks)}
 
     async def _ask(self, group: GroupSpec) -> pb.ReadItemsReply:
         executors = (self._machine.state.executors.get(uid) for uid in self._sessions)

@@ -16,7 +16,7 @@ from tiflow.master.monitoring.projects import OUTCOMES, ProjectMetrics
 from tiflow.master.views.functions import function_of, function_of_job, function_of_step
 from tiflow.sched.state import commands
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Group, Job, JobState, Placement, group_spec, job_state
+from tiflow.sched.state.model import Group, Job, JobState, Placement, job_state
 from tiflow.sched.state.tables import GroupKey, Tables
 from tiflow.spec.model import MASTER_GROUP
 
@@ -128,7 +128,7 @@ class WorkMetrics:
         if ready_at_ms is not None:
             return state.now_ms - ready_at_ms
         group = state.groups[key]
-        if group.spec is not None or group_spec(job, group).after:  # it became ready under an earlier leader
+        if group.spec is not None:  # it became ready under an earlier leader
             return None
         return state.wall_ms - (job.start_at_ms or job.submitted_at_ms)
 
@@ -187,7 +187,7 @@ class WorkMetrics:
             calls.succeeded += max(0, new.succeeded - old.succeeded)
             calls.failed += max(0, new.failed - old.failed)
         tasks = self.projects.of(job.spec.project, state.now_ms).tasks
-        only_successes = not (new.failed or new.closed or new.revoked or new.was_skipped)
+        only_successes = not (new.failed or new.closed or new.revoked)
         outcomes = ("succeeded",) if only_successes else OUTCOMES
         for outcome in outcomes:
             more = getattr(new, outcome) - getattr(old, outcome)

@@ -4,7 +4,7 @@ with different settings still apply the job in the same way."""
 from msgspec.structs import replace
 
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, GROUPS_PER_JOB_MAX, JobSpec, RetryPolicy
+from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, JobSpec, RetryPolicy
 from tiflow.spec.rules import Length
 
 
@@ -15,7 +15,7 @@ def with_retry_policy(spec: JobSpec, configured: RetryPolicy) -> JobSpec:
 
 
 def _complete(spec: JobSpec, configured: RetryPolicy) -> JobSpec:
-    Length(0, GROUPS_PER_JOB_MAX).check("groups", spec.groups)  # before each of them is copied
+    Length(0, 1).check("groups", spec.groups)  # before each of them is copied
     if spec.framework:
         defaults = configured
     elif spec.durable:

@@ -128,7 +128,7 @@ class LimitViews:
             return self._wall_ms - max(0, self._now_ms - retry.due_at_ms)
         if step is not None:
             return max([step.began_at_ms, *(steps[one].ended_at_ms for one in step.spec.needs if one in steps)])
-        if group.spec is None and not self._state.spec_of(group).after:
+        if group.spec is None:
             return max(job.submitted_at_ms, job.start_at_ms)
         return None
 

@@ -10,7 +10,6 @@ from tiflow.errors import InvalidArgument
 from tiflow.master.views.jobs import check_task
 from tiflow.master.views.values import TaskValues
 from tiflow.rpc import api
-from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.query.grid import chunks_of, grid, ranges_in
 from tiflow.sched.query.tasks import ROWS_SEARCHED_MAX, Tasks, newest_rows, task_states, tasks
 from tiflow.sched.state.attempt_log import last_steps
@@ -33,8 +32,7 @@ async def list_tasks(
 
 def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
     groups = state.groups_of(job)
-    reasons = {row.name: why_not(job, row, groups) for row in groups if row.held or row.was_skipped}
-    reasons |= {row.name: "suspended until a step ends" for row in groups[:1] if row.awaits and row.waiting}
+    reasons = {row.name: "suspended until a step ends" for row in groups[:1] if row.awaits and row.waiting}
     group = request.group or (groups[0].name if len(groups) == 1 else "")
     if unknown := set(request.states) - set(TaskState):
         raise InvalidArgument(f"state = {min(unknown)[:40]!r}: must be one of {', '.join(TaskState)}")

@@ -31,7 +31,7 @@ _decode_items = msgpack.Decoder(list[Raw]).decode
 
 def command_of(spec: JobSpec) -> str:
     """Return `JobInfo.command`."""
-    if len(spec.groups) != 1:
+    if not spec.groups:
         return ""
     work = spec.groups[0].work
     if isinstance(work, Command):

@@ -3,7 +3,7 @@
 Start at `machine.HANDLERS`, which maps each command to its handler. `machine.Machine.apply` takes these steps:
 
 1. The handler reads the state and writes its changes to a draft, or raises an error that becomes the reply.
-2. `settle` adds the consequences: it releases groups (`dependencies`), ends jobs, and starts their `follow_ups`.
+2. `settle` adds the consequences: it ends jobs, and starts their `follow_ups`.
 3. `job_events` appends the reported events to the histories of the jobs, and `archiving` lists what must be
    written to the archive on disk.
 4. The draft is committed as a whole.

@@ -267,9 +267,6 @@ def _check_added(group: GroupSpec) -> int:
     check_regex_count((group,))
     check_group(group)
     check_sent(group)
-    if group.after:
-        reason = "is not supported for a group of an open job; add the group after the other groups have ended"
-        raise InvalidField("after", reason)
     return check_size(group)
 
 

@@ -330,12 +330,6 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     executor = state.executors.get(row.executor)
     bit = 1 << (command.index - row.start)
     rerun = row.rerun_bits
-    if command.files_stop:
-        stop = max(command.index, min(command.files_stop, row.stop))
-        missing = bitsets.mask(command.index, stop, row.start) & ~rerun
-        if missing:
-            _run_again(draft, job, command.row, missing)
-        return
     if rerun & bit:
         return
     kept = _locations(row)[command.index - row.start]
@@ -436,7 +430,7 @@ def close_job(draft: Draft, job: Job) -> None:
 
 def _log_canceled_tasks(draft: Draft, group: Group, why: str) -> None:
     """Log the cancellation of the waiting tasks of a group that is being closed."""
-    if group.closed or group.was_skipped:
+    if group.closed:
         return
     key = (group.uid, group.name)
     draft.log_attempts(group.uid, fresh_runs(draft.state, group), ("canceled", group.name, 0, "", why, False))

@@ -59,17 +59,12 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     is_partial = command.tasks or any(one.failed and command.group not in ("", one.name) for one in groups)
     draft.retried = 0 if is_partial else job.uid
     for group in groups:
-        # its dependencies are checked again, even if the command selects other tasks
-        waits = group.held or group.was_skipped
         named = command.group in ("", group.name)
         ranges = command.tasks if named else ()
-        if waits or (named and (not command.tasks or group_spec(job, group).gang)):
+        if named and (not command.tasks or group_spec(job, group).gang):
             ranges = ((0, group.count),)
         changed = _run_again(draft, group, ranges, without_stopped=job.spec.framework)
-        if not waits:
-            again += changed.waiting
-        if changed.waiting or waits:
-            changed = replace(changed, held=bool(group_spec(job, group).after))
+        again += changed.waiting
         draft.groups[job.uid, group.name] = changed
         if changed.failed != group.failed and not draft.retried:
             job = _drop_failed_rows(draft, job, group)
@@ -165,7 +160,7 @@ def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *,
         failed, canceled = failed + left.failed.bit_count(), canceled + left.revoked.bit_count()
         for start, stop in runs(again & _bits(((0, group.cursor),), first), first):
             draft.retries[(*key, start)] = Retry(start, group.attempts + 1, now_ms, stop=stop)
-    return replace(group, closed=False, held=False, was_skipped=False, failed=failed, revoked=canceled)
+    return replace(group, closed=False, failed=failed, revoked=canceled)
 
 
 def _bits(ranges: Sequence[tuple[int, int]], first: int) -> int:

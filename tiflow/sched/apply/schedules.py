@@ -170,7 +170,7 @@ def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
     job = submit_once(draft, spec_of_run(schedule, command), command)
     if isinstance(job, Job) and job.uid == state.revision:
         job = _make_room(draft, schedule, job)
-        _warn_of_empty_groups(draft, schedule, job, command)
+        _warn_of_no_items(draft, schedule, job, command)
         draft.schedules[schedule.name] = _with_run(draft, schedule, job)
     return job
 
@@ -398,20 +398,17 @@ def _start_run(draft: Draft, schedule: Schedule, command: FireSchedule, key: str
     except Rejected as refusal:
         return None, RunOutcome("rejected", detail=str(refusal))
     job = _make_room(draft, schedule, job)
-    return job, RunOutcome("started", job.id, detail=_warn_of_empty_groups(draft, schedule, job, command))
+    return job, RunOutcome("started", job.id, detail=_warn_of_no_items(draft, schedule, job, command))
 
 
-def _warn_of_empty_groups(draft: Draft, schedule: Schedule, run: Job, command: FireSchedule | TriggerSchedule) -> str:
-    """Add a warning to a new run if no items were found for some of its groups. Return the warning, or ""."""
-    warnings = []
-    for group in schedule.spec.groups:
-        if group.name not in command.items or command.items[group.name][0]:
-            continue
-        why = f"no file matches {group.items_glob}" if group.items_glob else f"{group.items_file} is empty"
-        warnings.append(f"group {group.name} has no tasks: {why}")
-    warning = "; ".join(warnings)[: draft.state.bounds.error_chars_max]
-    if warning:
-        draft.add_event(run.uid, JobEvent("warning", warning))
+def _warn_of_no_items(draft: Draft, schedule: Schedule, run: Job, command: FireSchedule | TriggerSchedule) -> str:
+    """Add a warning to a new run if no items were found. Return the warning, or ""."""
+    if not command.items or any(count for count, _ in command.items.values()):
+        return ""
+    (group,) = schedule.spec.groups
+    why = f"no file matches {group.items_glob}" if group.items_glob else f"{group.items_file} is empty"
+    warning = f"the job has no tasks: {why}"[: draft.state.bounds.error_chars_max]
+    draft.add_event(run.uid, JobEvent("warning", warning))
     return warning
 
 

@@ -1,8 +1,7 @@
-"""The consequences of a command for the jobs in `Draft.touched`: groups are released or skipped, and jobs end."""
+"""The consequences of a command for the jobs in `Draft.touched`: jobs are closed, and end."""
 
 from msgspec.structs import replace
 
-from tiflow.sched.apply.dependencies import decide
 from tiflow.sched.apply.follow_ups import follow_job
 from tiflow.sched.apply.gangs.ends import end_rounds
 from tiflow.sched.apply.jobs import close_job
@@ -17,8 +16,8 @@ from tiflow.sched.state.model import Group, Job, job_state, progress
 
 
 def settle(draft: Draft) -> None:
-    """Close each job whose job master has ended or that has too many failed tasks, decide on held groups, and end
-    each job whose last task has ended."""
+    """Close each job whose job master has ended or that has too many failed tasks, and end each job whose last
+    task has ended."""
     if draft.rounds:
         end_rounds(draft)
     if draft.results and draft.state.steps.jobs:
@@ -47,8 +46,6 @@ def _settle_job(draft: Draft, uid: int) -> None:
         tasks = "1 task" if failed == 1 else f"{failed} tasks"
         job = replace(job, failure=f"{tasks} failed (max-failures = {job.spec.max_failures})")
         close_job(draft, job)
-    if not job.closed:
-        _update_held_groups(draft, job)
     if job.takes_groups and not job.paused:
         return  # it cannot have ended, and a pool may have a thousand groups to check
     groups = draft.groups_of(job)
@@ -92,13 +89,3 @@ def _end_event(job: Job, groups: list[Group]) -> JobEvent:
 
 def _failed(draft: Draft, job: Job) -> int:
     return job.dropped_failed + sum(group.failed for group in draft.groups_of(job)) - job.failed_before
-
-
-def _update_held_groups(draft: Draft, job: Job) -> None:
-    """Release or skip held groups, but only if a group has just ended, because checking all groups after each command
-    would be expensive. Groups that were added to an open job have no dependencies."""
-    if not any(spec.after for spec in job.spec.groups):
-        return
-    if any(group.ended for (uid, _), group in draft.groups.items() if uid == job.uid):
-        for group in decide(job, draft.groups_of(job)):
-            draft.groups[job.uid, group.name] = group

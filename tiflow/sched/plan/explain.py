@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from tiflow.base.terminal import span
 from tiflow.base.values import show_duration
 from tiflow.sched.apply.access import missing_secret
-from tiflow.sched.apply.dependencies import recomputed_input, why_not
 from tiflow.sched.apply.job_events import append_events
 from tiflow.sched.apply.jobs import start_job
 from tiflow.sched.apply.limits import describe_limit, use_limits
@@ -385,10 +384,6 @@ def obstacle_of(
     """Return why no waiting task can be placed on any executor yet, or None if some can."""
     if job.paused:
         return _Obstacle("paused", "the job is paused")
-    if group.held:
-        return _Obstacle("dependency", why_not(job, group, state.groups_of(job)))
-    if earlier := recomputed_input(job, group, state.groups):
-        return _Obstacle("dependency", f"after {earlier}, whose lost output files are being recomputed")
     project = state.project(job.spec.project)
     if text := why_stopped(state, project.name) or why_held_back(state, job):
         return _Obstacle("room", text, "room")

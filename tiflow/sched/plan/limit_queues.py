@@ -274,10 +274,9 @@ class LimitQueues:
         state, key = self._state, (group.uid, group.name)
         limited, job = state.limit_index.groups[key], state.jobs[state.job_ids[group.uid]]
         spec, queue = limited.spec, (job.spec.priority, job.spec.project)
-        is_special = spec.placement.max_per_executor or (spec.files is not None and spec.files.outputs_of)
         needs = (spec.selectors, tuple(spec.resources.items()), tuple(spec.secrets.values()))
         has_keys = tuple([bool(use.keys) for use in spec.limits])
-        likeness = (queue, limited.ids, has_keys, needs, key if is_special else None)
+        likeness = (queue, limited.ids, has_keys, needs, key if spec.placement.max_per_executor else None)
         if likeness not in self._lines:
             self._lines[likeness] = Line(likeness, queue, limited.ids, spec)
         return self._lines[likeness]

@@ -8,7 +8,6 @@ from math import ceil
 from typing import TypeAlias
 
 from tiflow.sched.apply.access import missing_secret
-from tiflow.sched.apply.dependencies import recomputed_input
 from tiflow.sched.plan.candidates import Candidates, Cap, Demand
 from tiflow.sched.plan.limit_queues import Head, LimitQueues, Line, Waiting
 from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, preferences
@@ -16,7 +15,7 @@ from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.plan.shared_workers import PlannedWorkers, WorkerShare
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Bucket, Group, Job, group_spec
+from tiflow.sched.state.model import Bucket, Group, Job
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey, QueueKey
@@ -30,10 +29,8 @@ Avoided: TypeAlias = Mapping[GroupKey | str, tuple[str | Cap, ...]]
 
 
 def is_held_up(state: State, job: Job, group: Group, keys: Container[str] | None) -> bool:
-    """Whether the waiting tasks of a group lack a secret, an input, or room for their values."""
-    if missing_secret(state, job, group, keys) or why_held_back(state, job):
-        return True
-    return group_spec(job, group).files is not None and bool(recomputed_input(job, group, state.groups))
+    """Whether the waiting tasks of a group lack a secret, or room for their values."""
+    return bool(missing_secret(state, job, group, keys) or why_held_back(state, job))
 
 
 class LimitedTasks:

@@ -179,7 +179,7 @@ def first_places(
     candidates = Candidates(free, STEPS_MAX)
     for group in groups:
         demand = Demand(state, job, group, own_depth, {}, long_running=not own_depth)
-        if group.held or not group.count or group_spec(job, group).limits or not candidates.fits(demand):
+        if not group.count or group_spec(job, group).limits or not candidates.fits(demand):
             continue
         if group_spec(job, group).calls_per_worker > 1:
             continue  # a plan chooses their processes

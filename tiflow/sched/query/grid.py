@@ -53,7 +53,6 @@ def _chunk(group: Group, start: int, ended: Ended, placements: list[Placement]) 
         (CANCELED, ended.revoked),
         (RUNNING, started),
         (PLACED, placed),
-        (SKIPPED, rest * group.was_skipped),
         (CANCELED, rest * group.closed),
         (RETRY, bitsets.full(max(0, min(size, group.cursor - start)))),
     ):

@@ -50,7 +50,7 @@ def job_function(spec: JobSpec) -> str:
     """Return `JobInfo.function`."""
     if spec.is_pool:
         return spec.labels.get("function", "")
-    if len(spec.groups) != 1:
+    if not spec.groups:
         return ""
     work = spec.groups[0].work
     if not isinstance(work, Python):
@@ -83,12 +83,7 @@ def task_states(state: Tables, group: Group, start: int, stop: int) -> Iterator[
         for tasks in chain(_running(state, group), _retries(state, group))
         for index in range(max(start, tasks.start), min(stop, tasks.stop))
     }
-    if group.was_skipped:
-        rest = TaskState.SKIPPED
-    elif group.closed:
-        rest = TaskState.CANCELED
-    else:
-        rest = TaskState.WAITING
+    rest = TaskState.CANCELED if group.closed else TaskState.WAITING
     for index in range(start, stop):
         task = partial(Tasks, group.name, index, index + 1)
         ended = state.ended.get((group.uid, group.name, index // CHUNK_TASKS), Ended())
@@ -150,14 +145,13 @@ def _rows(state: Tables, group: Group) -> Iterator[Tasks]:
     yield from _ended(state, group, TaskState.FAILED)
     yield from _ended(state, group, TaskState.SUCCEEDED)
     yield from _ended(state, group, TaskState.SKIPPED)
-    if group.closed and not group.was_skipped:
+    if group.closed:
         yield from _canceled(state, group)
         return
     yield from _ended(state, group, TaskState.CANCELED)
-    status, attempt = (TaskState.SKIPPED, 0) if group.was_skipped else (TaskState.WAITING, 1)
-    if group.fresh or group.skipped:
+    if group.fresh:
         for start, stop in fresh_runs(state, group):
-            yield Tasks(group.name, start, stop, status, attempt)
+            yield Tasks(group.name, start, stop, TaskState.WAITING, 1)
 
 
 def _running(state: Tables, group: Group) -> Iterator[Tasks]:

@@ -204,8 +204,6 @@ class RerunLost(Record, frozen=True, tag=8):
     index: int
     missing: bool = False  #: whether its store answered that it does not have the result
     others_from: int = -1  #: also rerun the executor's other results, starting at this row; -1: rerun no others
-    #: if not 0, the output files of the tasks from `index` up to this one are missing, and all of them run again
-    files_stop: int = 0
     is_retry: bool = False  #: whether a user has asked for the task to run again, and has not merely read its result
     by: str = ""
 
@@ -232,9 +230,8 @@ class ResumeJob(Record, frozen=True, tag=10):
 class RetryTasks(Record, frozen=True, tag=30):
     """Rerun the failed and canceled tasks of an ended job.
 
-    `group` restricts the retry to one group, and `tasks` to these ranges [start, stop). Groups that have `after` are
-    held again. In a running framework job, the command instead starts the members that are waiting for their next
-    attempt.
+    `group` restricts the retry to one group, and `tasks` to these ranges [start, stop). In a running framework job,
+    the command instead starts the members that are waiting for their next attempt.
 
     Idempotent by `token`, which the client generates once: ignored if the newest retry of the job had the same token.
     """
@@ -350,7 +347,7 @@ class FireSchedule(Record, frozen=True, tag=17):
     at_ms: Millis  #: the time of the run: `due_at_ms`, or a later one if that was missed
     job_id: str  #: id of the run, made from the name and `at_ms`; "": no run, because the time was missed
     next_at_ms: Millis  #: time of the next run; 0: none
-    items: ItemsRead = {}  #: items of the groups that read their items from a file or a glob
+    items: ItemsRead = {}  #: the items, if the job reads them from a file or a glob
     failure: str = ""  #: why the items cannot be read; there is no run then
     spec_bytes: int = 0
     #: the groups whose `items` are all distinct; computed by `admit`, because the check can be slow

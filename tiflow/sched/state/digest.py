@@ -36,7 +36,7 @@ def next_digest(state: State, draft: Draft | None) -> int:
         numbers += (job.uid, job.started_at_ms, job.ended_at_ms, job.result_rows, job.paused)
     for group in draft.groups.values():
         numbers += (group.uid, group.position, group.cursor, group.running, group.blocked, group.attempts)
-        numbers += (group.succeeded, group.failed, group.revoked, group.held, group.was_skipped)
+        numbers += (group.succeeded, group.failed, group.revoked, group.held)
     for table in draft.changed_tables():
         rows = getattr(draft, table)
         numbers += (len(rows), len(getattr(state, table)))

@@ -50,7 +50,7 @@ class JobState(StrEnum):
     PAUSED = "paused"  #: no task is running
     CANCELING = "canceling"  #: canceled, or failed early; some tasks are still running
     CANCELED = "canceled"
-    SUCCEEDED = "succeeded"  #: all tasks succeeded, or were skipped; for a framework job: its job master succeeded
+    SUCCEEDED = "succeeded"  #: all tasks succeeded; for a framework job: its job master succeeded
     FAILED = "failed"  #: all tasks ended and at least one failed, or the job exceeded one of its limits
 
 
@@ -61,7 +61,7 @@ class TaskState(StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELED = "canceled"
-    SKIPPED = "skipped"  #: the groups before it did not end as required, or a step that it needs has failed
+    SKIPPED = "skipped"  #: a step that it needs has failed
 
 
 #: The `start_at_ms` of a run that waits until the run that it replaces has ended. It is later than any real time.
@@ -168,7 +168,6 @@ class Group(Record, frozen=True):
 
     Invariants: 0 <= cursor <= count. Tasks at and after `cursor` were never placed. Of the tasks before it, `running`
     are in placements, `succeeded` and `failed` have ended, and the others are in `Retry` rows or were canceled.
-    The cursor of a skipped group is 0.
     """
 
     uid: int  #: uid of the job
@@ -181,8 +180,7 @@ class Group(Record, frozen=True):
     failed: int = 0
     closed: bool = False  #: whether the job is closed (`Job.closed`): tasks that wait are canceled
     mod_revision: int = 0
-    held: bool = False  #: whether the group waits for groups named in `after`; none of its tasks is placed
-    was_skipped: bool = False  #: whether no task runs, because a group named in `after` did not end as required
+    held: bool = False  #: whether this is the job master of a suspended workflow, which is not placed
     cpu_us: int = 0  #: CPU time of all ended attempts
     memory_bytes: int = 0  #: highest resident memory of an ended attempt
     spec: GroupSpec | None = None  #: set if the group was added to an open job
@@ -203,8 +201,8 @@ class Group(Record, frozen=True):
 
     @property
     def waiting(self) -> int:
-        """Number of tasks that wait for their first attempt, for a retry, or for other groups."""
-        if self.closed or self.was_skipped:
+        """Number of tasks that wait for their first attempt, for a retry, or for a step."""
+        if self.closed:
             return 0
         return self.count - self.succeeded - self.failed - self.running - self.revoked
 
@@ -215,22 +213,22 @@ class Group(Record, frozen=True):
 
     @property
     def canceled(self) -> int:
-        if self.closed and not self.was_skipped:
+        if self.closed:
             return self.count - self.succeeded - self.failed - self.running - self.skipped_steps
         return self.revoked - self.skipped_steps
 
     @property
     def skipped(self) -> int:
-        return self.count - self.revoked if self.was_skipped else self.skipped_steps
+        return self.skipped_steps
 
     @property
     def fresh(self) -> int:
         """Number of tasks after the cursor, which were never placed; revoked ones are included."""
-        return 0 if self.closed or self.was_skipped else self.count - self.cursor
+        return 0 if self.closed else self.count - self.cursor
 
     @property
     def ended(self) -> bool:
-        """Whether all tasks have ended. An empty group has ended as soon as it is not held."""
+        """Whether all tasks have ended."""
         return not (self.held or self.running or self.waiting)
 
 
@@ -759,7 +757,7 @@ def _running_or_created(job: Job, groups: Iterable[Group]) -> JobState:
 def new_groups(job: Job) -> Iterator[Group]:
     """Yield the groups of a new job in their initial state."""
     for position, group in enumerate(job.spec.groups):
-        yield Group(job.uid, group.name, position, group.count, held=bool(group.after))
+        yield Group(job.uid, group.name, position, group.count)
 
 
 def group_spec(job: Job, group: Group) -> GroupSpec:

@@ -19,7 +19,6 @@ from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, GroupSpec, JobSpec
-from tiflow.spec.validate import check_not_after
 
 CHARS_MAX = 512 << 20  #: total length of the items that a client reads
 
@@ -103,12 +102,11 @@ def lines(text: str) -> list[str]:
 
 
 def with_items(spec: JobSpec) -> JobSpec:
-    """Read the items that a job's groups take from files. Raises InvalidArgument if a file cannot be read."""
+    """Read the items that a job takes from files. Raises InvalidArgument if a file cannot be read."""
     return replace(spec, groups=tuple(_with_items(group) if group.items_from else group for group in spec.groups))
 
 
 def _with_items(group: GroupSpec) -> GroupSpec:
-    check_not_after(group)
     names = read_items(group.items_glob, group.items_file, chars_max=CHARS_MAX)
     items = items_encode(_as_sent(names, group.files) if group.items_glob and group.files else names)
     return with_item_keys(replace(group, count=items_count(items), items=items, items_glob="", items_file=""))

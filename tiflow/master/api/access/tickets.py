@@ -1,9 +1,6 @@
 """Issues the tickets that clients and members need to call executors."""
 
-import asyncio
-
 from tiflow.errors import NotFound, Unavailable
-from tiflow.master.api.outputs import find_outputs, reruns
 from tiflow.master.context import Context
 from tiflow.master.sessions.tickets import ticket_for
 from tiflow.master.views.jobs import check_task
@@ -25,13 +22,6 @@ class TicketService:
 
     async def get_ticket(self, request: api.GetTicket, caller: Caller) -> bytes:
         return self._sign(request.executor, request.uid, caller)
-
-    async def find_outputs(self, request: api.FindOutputs, caller: Caller) -> api.FoundOutputs:
-        state = await self._context.read()
-        if commands := await reruns(state, request):
-            await asyncio.gather(*map(self._proposer.propose, commands))
-            self._context.leader.wake()
-        return await find_outputs(state, request, lambda executor: self._sign(executor, request.uid, caller))
 
     async def find_member(self, request: api.FindMember, caller: Caller) -> tuple[str, bytes]:
         holder = request.holder

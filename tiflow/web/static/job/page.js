@@ -150,7 +150,7 @@ function Body({ job, query }) {
   const specs = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
   return html`<${Byline} key=${Boolean(job.ended_at_ms)} job=${job} specs=${specs} />
     <${Tabs} job=${job} current=${current} />
-    <${current.view} job=${job} query=${query} specs=${specs} />`;
+    <${current.view} job=${job} query=${query} />`;
 }
 
 export default function Job({ name, query }) {

@@ -1,12 +1,11 @@
 // The first tab of a job.
 import { html } from "../vendor/preact.js";
 import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
-import { here, href, taskHref } from "../route.js";
+import { href, taskHref } from "../route.js";
 import {
   Icon,
   Name,
   Note,
-  Progress,
   Section,
   Stat,
   State,
@@ -24,45 +23,6 @@ import { JobStatus, textOf } from "./status.js";
 import { Steps } from "./steps.js";
 import { useGroup, executorLink } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
-
-const stateOf = (group) =>
-  ["running", "waiting", "failed", "canceled", "skipped"].find((state) => group[state]) ?? "succeeded";
-
-const afterText = ({ group, on }) => (on === "success" ? group : `${group} (${on})`);
-
-const GroupCard = ({ group, after = [], isChosen }) =>
-  html`<a class="card" href=${here({ group: group.name, from: "", to: "" })} aria-current=${isChosen}
-      title=${after.length ? `After ${after.map(afterText).join(", ")}` : null}>
-    <span><b>${group.name}</b><${State} of=${stateOf(group)} /></span>
-    <${Progress} of=${group} />
-  </a>`;
-
-/** Put each group in a column after those that it waits for. `after` has their names, once the spec is loaded. */
-function inColumns(groups, after) {
-  const depths = new Map();
-  const depthOf = (name) => {
-    if (!depths.has(name)) {
-      const earlier = after.get(name) ?? [];
-      depths.set(name, Math.max(-1, ...earlier.map(depthOf)) + 1);
-    }
-    return depths.get(name);
-  };
-  const columns = [];
-  for (const [at, group] of groups.entries()) {
-    const depth = after.size ? depthOf(group.name) : at;
-    columns[depth] ??= [];
-    columns[depth].push(group);
-  }
-  return columns;
-}
-
-function Groups({ job, chosen, specs }) {
-  const after = new Map(specs.map((spec) => [spec.name, spec.after.map((one) => one.group)]));
-  const afterOf = (group) => specs.find((spec) => spec.name === group.name)?.after;
-  const card = (group) => html`<${GroupCard} group=${group} after=${afterOf(group)} isChosen=${group === chosen} />`;
-  const column = (groups, at) => html`${at > 0 && html`<${Icon} name="next" />`}<div>${groups.map(card)}</div>`;
-  return html`<nav class="groups" aria-label="Groups">${inColumns(job.groups, after).map(column)}</nav>`;
-}
 
 function Status({ of }) {
   if (textOf(of.summary)) return html`<p>${of.summary.slice(0, 200)}</p>`;
@@ -110,10 +70,9 @@ function Stats({ job, counts, isCall }) {
   </dl>`;
 }
 
-function TaskSection({ job, group, query, specs }) {
+function TaskSection({ job, group, query }) {
   const tableLink = html`<a href=${href("jobs", job.id, { tab: "tasks", group: group.name })}>As a table</a>`;
   return html`<${Section} title="Tasks" aside=${tableLink}>
-    ${job.groups.length > 1 && html`<${Groups} job=${job} chosen=${group} specs=${specs} />`}
     <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
   <//>`;
 }
@@ -135,7 +94,7 @@ function WorkflowSummary({ job, query }) {
 
 export const Summary = (props) => html`<${isWorkflow(props.job) ? WorkflowSummary : TaskSummary} ...${props} />`;
 
-function TaskSummary({ job, query, specs }) {
+function TaskSummary({ job, query }) {
   const counts = countsOf(job);
   const group = useGroup(job, query);
   const hasMembers = isLongRunning(job);
@@ -157,7 +116,7 @@ function TaskSummary({ job, query, specs }) {
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     ${counts.failed > 0 && !isCall && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
     ${hasMembers && html`<${Section} title="Members"><${Members} job=${job} /><//>`}
-    ${isBatch && !isCall && group && html`<${TaskSection} job=${job} group=${group} query=${query} specs=${specs} />`}
+    ${isBatch && !isCall && group && html`<${TaskSection} job=${job} group=${group} query=${query} />`}
     ${isBatch && job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;
 }

@@ -67,8 +67,7 @@ async function retryWorkflow(run, row, cell) {
 
 function retryGroup(run, row, cell) {
   const what = cell ? `the tasks of ${row}` : "all tasks";
-  const text = `This runs ${what} that have not succeeded, and then the groups that had to wait or were skipped.
-    Tasks that succeeded do not run again.`;
+  const text = `This runs ${what} that have not succeeded. Tasks that succeeded do not run again.`;
   askToRetry(run, row, text, { group: cell ? row : "" });
 }
 
@@ -84,7 +83,7 @@ function runAgain(run) {
 /** A run that has succeeded cannot be retried, nor can a group that has; only a new run repeats them. */
 function Remedy({ run, row, cell }) {
   const isWorkflow = run.type === "workflow";
-  const isRetryable = isWorkflow || !["succeeded", "skipped"].includes(cell?.state);
+  const isRetryable = isWorkflow || cell?.state !== "succeeded";
   if (run.id && ["failed", "canceled"].includes(run.state) && isRetryable) {
     const text = cell?.state === "succeeded" ? "Retry from here" : "Retry";
     const retry = isWorkflow ? retryWorkflow : retryGroup;
