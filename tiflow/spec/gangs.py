@@ -25,9 +25,9 @@ def gang_variables(size: int, host: str, port: int) -> dict[str, str]:
     }
 
 
-def check_gang(group: GroupSpec, at: str = "") -> None:
+def check_gang(group: GroupSpec) -> None:
     """Raise InvalidField unless the tasks of a group can start together."""
-    key, work = f"{at}gang", group.work
+    key, work = "gang", group.work
     if isinstance(work, Framework) or (isinstance(work, Python) and (work.durable or work.attached)):
         raise InvalidField(key, "applies only to start_map, commands and job files; remove it", True)
     if group.count > GANG_TASKS_MAX:

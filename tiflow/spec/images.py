@@ -43,9 +43,9 @@ def full_name(image: str, key: str = "image") -> str:
     return f"{registry}/{path}{version}"
 
 
-def check_image(group: GroupSpec, at: str = "") -> None:
+def check_image(group: GroupSpec) -> None:
     """Raise InvalidField unless the tasks of a group can run in its image."""
-    key = f"{at}image"
+    key = "image"
     full_name(group.image, key)
     if isinstance(group.work, Framework):
         raise InvalidField(key, "does not apply to the members of a long-running job; remove it", group.image)

@@ -96,21 +96,21 @@ def check_limit(limit: LimitSpec, at: str = "limit.") -> None:
         raise InvalidField(f"{at}name", f"must not begin with {JOB_PREFIX}, which is reserved", limit.name)
 
 
-def check_uses(uses: tuple[LimitUse, ...], count: int, at: str = "") -> None:
+def check_uses(uses: tuple[LimitUse, ...], count: int) -> None:
     """Raise InvalidField unless a group of `count` tasks can have these limits."""
-    Length(0, LIMITS_PER_GROUP_MAX).check(f"{at}limit", uses)
+    Length(0, LIMITS_PER_GROUP_MAX).check("limit", uses)
     names = [use.limit.name for use in uses]
     for use in uses:
         name = use.limit.name
-        check_limit(use.limit, f"{at}limit.")
+        check_limit(use.limit)
         if names.count(name) > 1:
-            raise InvalidField(f"{at}limit", "is listed twice; list each limit once", name)
+            raise InvalidField("limit", "is listed twice; list each limit once", name)
         if use.keys and not use.limit.key:
-            raise InvalidField(f"{at}limit", "has no key, but its tasks have keys; set its key", name)
+            raise InvalidField("limit", "has no key, but its tasks have keys; set its key", name)
         if use.limit.key and len(use.keys) not in (1, count):
             reason = f"needs one key, or a key for each of the {count} tasks, but has {len(use.keys)}"
-            raise InvalidField(f"{at}limit", reason, name)
-        check_keys(use.keys, f"{at}limit.key")
+            raise InvalidField("limit", reason, name)
+        check_keys(use.keys, "limit.key")
 
 
 def check_keys(keys: tuple[str, ...], field: str) -> None:

@@ -37,9 +37,9 @@ def describe(packages: Packages) -> str:
     return f"{text[:_DESCRIBED_CHARS_MAX]}…"
 
 
-def check_packages(group: GroupSpec, packages: Packages, at: str) -> None:
+def check_packages(group: GroupSpec, packages: Packages) -> None:
     """Raise InvalidField unless the packages of a group are valid."""
-    key = f"{at}packages"
+    key = "packages"
     check_fields(packages, f"{key}.")
     if isinstance(group.work, Framework):
         raise InvalidField(key, "has no effect in long-running jobs; install their packages with the job type")

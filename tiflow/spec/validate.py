@@ -177,96 +177,96 @@ def check_size(spec: JobSpec | GroupSpec) -> int:
     return size
 
 
-def check_group(group: GroupSpec, at: str = "") -> None:
-    """Check a group like `check_job`. `at` is a prefix for the names of its fields."""
-    check_fields(group, at)
-    check_fields(group.work, at)
-    check_fields(group.retry, f"{at}retry.")
-    check_fields(group.placement, f"{at}placement.")
-    check_fields(group.ulimits, f"{at}ulimits.")
+def check_group(group: GroupSpec) -> None:
+    """Check a group like `check_job`."""
+    check_fields(group)
+    check_fields(group.work)
+    check_fields(group.retry, "retry.")
+    check_fields(group.placement, "placement.")
+    check_fields(group.ulimits, "ulimits.")
     if group.scheduled is not None:
-        check_fields(group.scheduled, f"{at}scheduled.")
-    _check_work(group, at)
-    _check_items(group, at)
-    _check_attachments(group, f"{at}attachments")
+        check_fields(group.scheduled, "scheduled.")
+    _check_work(group)
+    _check_items(group)
+    _check_attachments(group, "attachments")
     for selector in group.selectors:
-        check_selector(selector, f"{at}selectors")
-    check_resources(group.resources, f"{at}resources")
-    _check_gpu(group, at)
-    _check_outputs(group, at)
+        check_selector(selector, "selectors")
+    check_resources(group.resources, "resources")
+    _check_gpu(group)
+    _check_outputs(group)
     if group.calls_per_worker > 1:
-        _check_shared_process(group, at)
+        _check_shared_process(group)
     is_workflow = isinstance(group.work, Python) and group.work.durable and group.name == MASTER_GROUP
     if group.preemptible and (is_workflow or isinstance(group.work, Framework)):
-        raise InvalidField(f"{at}preemptible", "applies only to tasks and commands; remove it", True)
+        raise InvalidField("preemptible", "applies only to tasks and commands; remove it", True)
     if group.gang:
-        check_gang(group, at)
+        check_gang(group)
     if group.files is not None:
-        check_files(group, at)
+        check_files(group)
     if group.secrets:
-        check_secrets(group.secrets, group.env, f"{at}secrets")
+        check_secrets(group.secrets, group.env, "secrets")
     if group.packages is not None:
-        check_packages(group, group.packages, at)
+        check_packages(group, group.packages)
     if group.image:
-        check_image(group, at)
-    _check_retry_on(group, f"{at}retry_on")
+        check_image(group)
+    _check_retry_on(group, "retry_on")
     if group.limits:
-        _check_limits(group, at)
+        _check_limits(group)
 
 
-def _check_limits(group: GroupSpec, at: str) -> None:
+def _check_limits(group: GroupSpec) -> None:
     if isinstance(group.work, Framework):
-        raise InvalidField(f"{at}limit", "does not apply to the members of a long-running job; remove it")
+        raise InvalidField("limit", "does not apply to the members of a long-running job; remove it")
     if group.items_from and any(use.limit.key and len(use.keys) != 1 for use in group.limits):
         reason = "cannot have a key per item if a schedule reads the items at each run; list the items in the job"
-        raise InvalidField(f"{at}limit", reason)
-    check_uses(group.limits, group.count, at)
+        raise InvalidField("limit", reason)
+    check_uses(group.limits, group.count)
 
 
-def _check_work(group: GroupSpec, at: str) -> None:
+def _check_work(group: GroupSpec) -> None:
     work = group.work
     for name in group.env:
         if not name or "=" in name:
-            raise InvalidField(f"{at}env", "is not a valid name of an environment variable", name)
+            raise InvalidField("env", "is not a valid name of an environment variable", name)
     if group.setup and (len(group.setup) > FUNCTION_CHARS_MAX or not _is_function(group.setup)):
-        raise InvalidField(f"{at}setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
+        raise InvalidField("setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
     if isinstance(work, Python):
-        check_fields(work.program, f"{at}program.")
+        check_fields(work.program, "program.")
         if work.reader:
-            check_id(f"{at}reader", work.reader)
+            check_id("reader", work.reader)
     if isinstance(work, Command):
         if not work.argv or not work.argv[0]:
             raise InvalidField(
-                f"{at}argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
+                "argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
             )
     elif isinstance(work, Python):
         by_name = not (work.functions or work.durable)  # a durable one may be pickled in its `code`
         if by_name and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
             raise InvalidField(
-                f"{at}function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
+                "function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
             )
     elif bool(group.items) != bool(work.kind):
-        raise InvalidField(f"{at}items", "must be set for workers, as their configs, and not for a job master")
+        raise InvalidField("items", "must be set for workers, as their configs, and not for a job master")
     elif not work.kind:
-        check_values(work.config, f"{at}config")
+        check_values(work.config, "config")
 
 
 _is_function = re.compile(r"{0}(\.{0})*:{0}(\.{0})*".format(r"[^\W\d]\w*")).fullmatch
 
 
-def _check_items(group: GroupSpec, at: str) -> None:
+def _check_items(group: GroupSpec) -> None:
     if group.items_from:
         if group.count or (group.items_glob and group.items_file):
-            raise InvalidField(f"{at}items_glob", "only one of items_glob, items_file and count can be set")
+            raise InvalidField("items_glob", "only one of items_glob, items_file and count can be set")
         if not group.items_from.startswith(("/", STDLIB)):
-            raise InvalidField(f"{at}items_glob", "must be an absolute path on the executors", group.items_from)
+            raise InvalidField("items_glob", "must be an absolute path on the executors", group.items_from)
     if group.items:
-        check_items(group.items, f"{at}items")
+        check_items(group.items, "items")
         if isinstance(group.work, Command):
-            check_texts(group.items, f"{at}items")
+            check_texts(group.items, "items")
         count = items_count(group.items)
         if count != group.count:
-            raise InvalidField(f"{at}count", f"differs from the number of items, {count}", group.count)
+            raise InvalidField("count", f"differs from the number of items, {count}", group.count)
 
 
 def _check_attachments(group: GroupSpec, key: str) -> None:
@@ -309,28 +309,28 @@ def check_resources(resources: Mapping[str, int], key: str) -> None:
         Between(1, AMOUNT_MAX).check(f"{key}.{name}", amount)
 
 
-def _check_gpu(group: GroupSpec, at: str) -> None:
+def _check_gpu(group: GroupSpec) -> None:
     """Raise InvalidField if no devices can satisfy a group's `gpu` amount, or if the group selects devices itself."""
     amount = group.resources.get("gpu", 0)
     if amount > DEVICE and amount % DEVICE:
         reason = "must be a whole number of devices, or a part of one device such as 0.25"
-        raise InvalidField(f"{at}gpu", reason, amount / DEVICE)
+        raise InvalidField("gpu", reason, amount / DEVICE)
     # the fractions may fit in total, yet on no single device until other members have ended
     if group.gang and amount % DEVICE:
-        raise InvalidField(f"{at}gpu", "must be a whole number of devices in a gang", amount / DEVICE)
+        raise InvalidField("gpu", "must be a whole number of devices in a gang", amount / DEVICE)
     # a task may pass on its whole environment, and the executor then replaces the variables that describe that task
     is_copy = "TIFLOW_JOB_ID" in group.env
     reason = "is set by the executor; remove it, and request devices with the option gpu"
     for name in DEVICE_VARIABLES:
         if name in group.secrets:
-            raise InvalidField(f"{at}secrets.{name}", reason)
+            raise InvalidField(f"secrets.{name}", reason)
         if name in group.env and not is_copy and (amount or group.env[name]):
-            raise InvalidField(f"{at}env.{name}", reason, group.env[name])
+            raise InvalidField(f"env.{name}", reason, group.env[name])
 
 
-def _check_shared_process(group: GroupSpec, at: str) -> None:
+def _check_shared_process(group: GroupSpec) -> None:
     """Reject the options that require each call to have its own process."""
-    key, work, files = f"{at}calls_per_worker", group.work, group.files or Files("")
+    key, work, files = "calls_per_worker", group.work, group.files or Files("")
     if not isinstance(work, Python):
         raise InvalidField(key, "only the calls of an async def task can share a process", group.calls_per_worker)
     conflicts = {
@@ -345,46 +345,46 @@ def _check_shared_process(group: GroupSpec, at: str) -> None:
             raise InvalidField(key, f"conflicts with {name}; remove one of them", group.calls_per_worker)
 
 
-def _check_outputs(group: GroupSpec, at: str) -> None:
+def _check_outputs(group: GroupSpec) -> None:
     if group.directory and not group.directory.startswith("/"):
-        raise InvalidField(f"{at}directory", "must be an absolute path", group.directory)
+        raise InvalidField("directory", "must be an absolute path", group.directory)
     if group.outputs and (group.directory or (isinstance(group.work, Command) and group.work.cwd)):
         raise InvalidField(
-            f"{at}outputs", "are kept from the task's own directory, so cwd cannot be set; remove one of them"
+            "outputs", "are kept from the task's own directory, so cwd cannot be set; remove one of them"
         )
     for pattern in group.outputs:
-        Length(0, PATH_CHARS_MAX).check(f"{at}outputs", pattern)
+        Length(0, PATH_CHARS_MAX).check("outputs", pattern)
         if not pattern or pattern.startswith("/") or ".." in pattern.split("/"):
             raise InvalidField(
-                f"{at}outputs", "must be a relative pattern below the task's directory, for example *.csv", pattern
+                "outputs", "must be a relative pattern below the task's directory, for example *.csv", pattern
             )
 
 
-def check_files(group: GroupSpec, at: str = "") -> None:
+def check_files(group: GroupSpec) -> None:
     """Raise InvalidField unless the work of a group can have its `files`."""
     files, work = group.files, group.work
     assert files is not None
-    check_fields(files, at)
+    check_fields(files)
     base = files.base
     if not base and files.is_sent:
         base = "/"
     for key, path in (("base", base), ("working_dir", files.working_dir or "/")):
         if not path.startswith("/") or "\0" in path:
-            raise InvalidField(f"{at}{key}", "must be an absolute path", path)
+            raise InvalidField(key, "must be an absolute path", path)
     if files.start and not packs.is_below(files.start):
-        raise InvalidField(f"{at}start", "must be a relative path below the task's directory", files.start)
+        raise InvalidField("start", "must be a relative path below the task's directory", files.start)
     stdins = sum(map(bool, (files.stdin, files.stdin_data, files.stdin_file)))
     if stdins > 1:
-        raise InvalidField(f"{at}stdin", "cannot be both a text and a file; remove one of them")
+        raise InvalidField("stdin", "cannot be both a text and a file; remove one of them")
     if stdins and not isinstance(work, Command):
-        raise InvalidField(f"{at}stdin", "applies only to commands; pass the data as an item, or in inputs")
+        raise InvalidField("stdin", "applies only to commands; pass the data as an item, or in inputs")
     if "\0" in files.stdin_file:
-        raise InvalidField(f"{at}stdin_file", "must be the name of a file", files.stdin_file)
+        raise InvalidField("stdin_file", "must be the name of a file", files.stdin_file)
     if group.is_attached or isinstance(work, Framework):
         for pattern in files.inputs:
             if placeholders.has_any(pattern):
                 reason = "submitted calls and long-running jobs have no items; list the files explicitly"
-                raise InvalidField(f"{at}inputs", reason, pattern)
+                raise InvalidField("inputs", reason, pattern)
 
 
 def _check_retry_on(group: GroupSpec, key: str) -> None:
