@@ -13,7 +13,7 @@ from tiflow.spec.names import bare
 SECRET = "secret:"  #: prefix of a URL that is the value of a secret
 URL_VARIABLE, EVENT_VARIABLE = "WEBHOOK_URL", "TIFLOW_EVENT"
 _COMMAND = {"retries": 9}
-_URL = {"name": "webhook", "retries": 299, "timeout": "20s"}  #: retries for about a day
+_URL = {"retries": 299, "timeout": "20s"}  #: retries for about a day
 
 
 def is_job_file(value: Any) -> bool:

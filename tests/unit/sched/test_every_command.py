@@ -295,7 +295,8 @@ class Recorder:
     def set_bounds_and_restore(self) -> None:
         """Set other limits, and restore a job of a lost cluster."""
         limits = Bounds(*(limit + 1 for limit in astuple(Bounds())))
-        restored = RestoreJob("lost", 5, self.job_with_rare_fields("restored"), "token-restored", 7, paused=True)
+        spec = replace(self.jobs_with_rare_fields()[0], id="restored")
+        restored = RestoreJob("lost", 5, spec, "token-restored", 7, paused=True)
         restored = replace(restored, reason="its steps are lost", key="0" * 32, failures_reported=1)
         submissions = RestoreJob("lost", 5, ended=(("token-ended", "ended", 3),))
         first = RestoreJob("lost", 5, origin="first")

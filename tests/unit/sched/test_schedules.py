@@ -297,7 +297,7 @@ def test_schedules_survive_a_restart(cluster):
         ({"missed": "all"}, 'missed = "all": must be one of skip, run-once'),
         ({"next_at_ms": 0}, "next_at_ms = 0: must be between 1 and"),
         ({"token": ""}, "token: must have 1 to 128 characters, got 0"),
-        ({"spec": JobSpec("", ())}, "groups: a job needs at least one group"),
+        ({"spec": JobSpec("", ())}, "groups: a job needs a group"),
         (
             {"spec": JobSpec("", (GroupSpec("g", Command(("x" * SCHEDULE_SPEC_BYTES_MAX,))),))},
             "at most 262144 bytes for a schedule",

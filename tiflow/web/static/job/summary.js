@@ -2,19 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
 import { href, taskHref } from "../route.js";
-import {
-  Icon,
-  Name,
-  Note,
-  Section,
-  Stat,
-  State,
-  Table,
-  Took,
-  countsOf,
-  isWorkflow,
-  isLongRunning,
-} from "../ui.js";
+import { Icon, Name, Note, Section, Stat, State, Table, Took, countsOf, isWorkflow, isLongRunning } from "../ui.js";
 import { paged } from "../controls.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
