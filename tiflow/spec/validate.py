@@ -5,11 +5,9 @@ The rules for single fields are in their annotations (`rules`). This module chec
 
 import re
 from collections.abc import Mapping, Sequence
-from graphlib import CycleError, TopologicalSorter
 
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
@@ -19,7 +17,6 @@ from tiflow.spec.gangs import check_gang
 from tiflow.spec.images import check_image
 from tiflow.spec.limits import check_keys, check_uses
 from tiflow.spec.model import (
-    AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
     DEFAULT_PROJECT,
     DEVICE,
@@ -31,8 +28,6 @@ from tiflow.spec.model import (
     SPEC_BYTES_MAX,
     STDLIB,
     TASK_FAILED,
-    TASK_FILES_MAX,
-    TASKS_PER_JOB_MAX,
     Call,
     Command,
     Files,
@@ -97,15 +92,10 @@ def _check_one(spec: JobSpec) -> None:
         check_id("labels", key)
         Length(0, LABEL_CHARS_MAX).check(f"labels.{key}", value)
     if not spec.groups and not spec.open:
-        raise InvalidField("groups", "a job needs at least one group of tasks")
+        raise InvalidField("groups", "a job needs a group of tasks")
     check_regex_count(spec.groups)
-    places = {group.name: _at(spec, position) for position, group in enumerate(spec.groups)}
-    for position, group in enumerate(spec.groups):
-        check_group(group, _at(spec, position))
-        if places[group.name] != _at(spec, position):
-            raise InvalidField(
-                f"{places[group.name]}name", "is not unique; each group needs its own name", group.name
-            )
+    for group in spec.groups:
+        check_group(group)
     if spec.call is not None:
         _check_call(spec, spec.call)
     if spec.delay_ms and spec.start_at_ms:
@@ -114,13 +104,6 @@ def _check_one(spec: JobSpec) -> None:
         check_starts_at_once(spec, "a long-running job or submitted calls", "remove it")
     _check_framework(spec)
     _check_durable(spec)
-    _check_after(spec.groups, places)
-    tasks = sum(group.count for group in spec.groups)
-    if tasks > TASKS_PER_JOB_MAX:
-        raise InvalidField("groups", f"must have at most {TASKS_PER_JOB_MAX} tasks in total, got {tasks}")
-    if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
-        reason = 'cancels the groups with on = "failure" before they can run; remove it, or notify with a follow-up'
-        raise InvalidField("max_failures", reason, 1)
 
 
 def _check_call(spec: JobSpec, call: Call) -> None:
@@ -179,10 +162,6 @@ def check_regex_count(groups: Sequence[GroupSpec]) -> None:
         raise InvalidField("selectors", reason)
 
 
-def _at(spec: JobSpec, position: int) -> str:
-    return f"groups[{position}]." if len(spec.groups) > 1 else ""
-
-
 def check_size(spec: JobSpec | GroupSpec) -> int:
     """Return the size of a spec's encoding in bytes. Raises InvalidField if it is too large or cannot be encoded."""
     try:
@@ -198,97 +177,96 @@ def check_size(spec: JobSpec | GroupSpec) -> int:
     return size
 
 
-def check_group(group: GroupSpec, at: str = "") -> None:
-    """Check a group like `check_job`. `at` is a prefix for the names of its fields."""
-    check_fields(group, at)
-    check_fields(group.work, at)
-    check_fields(group.retry, f"{at}retry.")
-    check_fields(group.placement, f"{at}placement.")
-    check_fields(group.ulimits, f"{at}ulimits.")
+def check_group(group: GroupSpec) -> None:
+    """Check a group like `check_job`."""
+    check_fields(group)
+    check_fields(group.work)
+    check_fields(group.retry, "retry.")
+    check_fields(group.placement, "placement.")
+    check_fields(group.ulimits, "ulimits.")
     if group.scheduled is not None:
-        check_fields(group.scheduled, f"{at}scheduled.")
-    _check_work(group, at)
-    _check_items(group, at)
-    _check_attachments(group, f"{at}attachments")
+        check_fields(group.scheduled, "scheduled.")
+    _check_work(group)
+    _check_items(group)
+    _check_attachments(group, "attachments")
     for selector in group.selectors:
-        check_selector(selector, f"{at}selectors")
-    check_resources(group.resources, f"{at}resources")
-    _check_gpu(group, at)
-    _check_outputs(group, at)
+        check_selector(selector, "selectors")
+    check_resources(group.resources, "resources")
+    _check_gpu(group)
+    _check_outputs(group)
     if group.calls_per_worker > 1:
-        _check_shared_process(group, at)
+        _check_shared_process(group)
     is_workflow = isinstance(group.work, Python) and group.work.durable and group.name == MASTER_GROUP
     if group.preemptible and (is_workflow or isinstance(group.work, Framework)):
-        raise InvalidField(f"{at}preemptible", "applies only to tasks and commands; remove it", True)
+        raise InvalidField("preemptible", "applies only to tasks and commands; remove it", True)
     if group.gang:
-        check_gang(group, at)
+        check_gang(group)
     if group.files is not None:
-        check_files(group, at)
+        check_files(group)
     if group.secrets:
-        check_secrets(group.secrets, group.env, f"{at}secrets")
+        check_secrets(group.secrets, group.env, "secrets")
     if group.packages is not None:
-        check_packages(group, group.packages, at)
+        check_packages(group, group.packages)
     if group.image:
-        check_image(group, at)
-    _check_retry_on(group, f"{at}retry_on")
+        check_image(group)
+    _check_retry_on(group, "retry_on")
     if group.limits:
-        _check_limits(group, at)
+        _check_limits(group)
 
 
-def _check_limits(group: GroupSpec, at: str) -> None:
+def _check_limits(group: GroupSpec) -> None:
     if isinstance(group.work, Framework):
-        raise InvalidField(f"{at}limit", "does not apply to the members of a long-running job; remove it")
+        raise InvalidField("limit", "does not apply to the members of a long-running job; remove it")
     if group.items_from and any(use.limit.key and len(use.keys) != 1 for use in group.limits):
         reason = "cannot have a key per item if a schedule reads the items at each run; list the items in the job"
-        raise InvalidField(f"{at}limit", reason)
-    check_uses(group.limits, group.count, at)
+        raise InvalidField("limit", reason)
+    check_uses(group.limits, group.count)
 
 
-def _check_work(group: GroupSpec, at: str) -> None:
+def _check_work(group: GroupSpec) -> None:
     work = group.work
     for name in group.env:
         if not name or "=" in name:
-            raise InvalidField(f"{at}env", "is not a valid name of an environment variable", name)
+            raise InvalidField("env", "is not a valid name of an environment variable", name)
     if group.setup and (len(group.setup) > FUNCTION_CHARS_MAX or not _is_function(group.setup)):
-        raise InvalidField(f"{at}setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
+        raise InvalidField("setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
     if isinstance(work, Python):
-        check_fields(work.program, f"{at}program.")
+        check_fields(work.program, "program.")
         if work.reader:
-            check_id(f"{at}reader", work.reader)
+            check_id("reader", work.reader)
     if isinstance(work, Command):
         if not work.argv or not work.argv[0]:
             raise InvalidField(
-                f"{at}argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
+                "argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
             )
     elif isinstance(work, Python):
         by_name = not (work.functions or work.durable)  # a durable one may be pickled in its `code`
         if by_name and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
             raise InvalidField(
-                f"{at}function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
+                "function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
             )
     elif bool(group.items) != bool(work.kind):
-        raise InvalidField(f"{at}items", "must be set for workers, as their configs, and not for a job master")
+        raise InvalidField("items", "must be set for workers, as their configs, and not for a job master")
     elif not work.kind:
-        check_values(work.config, f"{at}config")
+        check_values(work.config, "config")
 
 
 _is_function = re.compile(r"{0}(\.{0})*:{0}(\.{0})*".format(r"[^\W\d]\w*")).fullmatch
 
 
-def _check_items(group: GroupSpec, at: str) -> None:
+def _check_items(group: GroupSpec) -> None:
     if group.items_from:
         if group.count or (group.items_glob and group.items_file):
-            raise InvalidField(f"{at}items_glob", "only one of items_glob, items_file and count can be set")
+            raise InvalidField("items_glob", "only one of items_glob, items_file and count can be set")
         if not group.items_from.startswith(("/", STDLIB)):
-            raise InvalidField(f"{at}items_glob", "must be an absolute path on the executors", group.items_from)
-        check_not_after(group)
+            raise InvalidField("items_glob", "must be an absolute path on the executors", group.items_from)
     if group.items:
-        check_items(group.items, f"{at}items")
+        check_items(group.items, "items")
         if isinstance(group.work, Command):
-            check_texts(group.items, f"{at}items")
+            check_texts(group.items, "items")
         count = items_count(group.items)
         if count != group.count:
-            raise InvalidField(f"{at}count", f"differs from the number of items, {count}", group.count)
+            raise InvalidField("count", f"differs from the number of items, {count}", group.count)
 
 
 def _check_attachments(group: GroupSpec, key: str) -> None:
@@ -303,17 +281,6 @@ def _check_attachments(group: GroupSpec, key: str) -> None:
             listed = one.stop
     if listed and (listed != group.count or group.items or not isinstance(group.work, Command | Python)):
         raise InvalidField(key, "pages must have the items of all tasks, of a command or a function")
-
-
-def check_not_after(group: GroupSpec) -> None:
-    """Raise InvalidArgument if the items of a group would be read before the groups that it waits for have run."""
-    if group.items_from and group.after:
-        key = "items-glob" if group.items_glob else "items-file"
-        raise InvalidArgument(
-            f"group {group.name}: {key} cannot be used with after, because it is read when the job is submitted, "
-            f"before group {group.after[0].group} runs; move {key} and its work to a job file of their own, and run "
-            'that in this group: argv = ["tiflow", "job", "run", "FILE"]'
-        )
 
 
 def check_selector(selector: Selector, key: str) -> None:
@@ -342,34 +309,34 @@ def check_resources(resources: Mapping[str, int], key: str) -> None:
         Between(1, AMOUNT_MAX).check(f"{key}.{name}", amount)
 
 
-def _check_gpu(group: GroupSpec, at: str) -> None:
+def _check_gpu(group: GroupSpec) -> None:
     """Raise InvalidField if no devices can satisfy a group's `gpu` amount, or if the group selects devices itself."""
     amount = group.resources.get("gpu", 0)
     if amount > DEVICE and amount % DEVICE:
         reason = "must be a whole number of devices, or a part of one device such as 0.25"
-        raise InvalidField(f"{at}gpu", reason, amount / DEVICE)
+        raise InvalidField("gpu", reason, amount / DEVICE)
     # the fractions may fit in total, yet on no single device until other members have ended
     if group.gang and amount % DEVICE:
-        raise InvalidField(f"{at}gpu", "must be a whole number of devices in a gang", amount / DEVICE)
+        raise InvalidField("gpu", "must be a whole number of devices in a gang", amount / DEVICE)
     # a task may pass on its whole environment, and the executor then replaces the variables that describe that task
     is_copy = "TIFLOW_JOB_ID" in group.env
     reason = "is set by the executor; remove it, and request devices with the option gpu"
     for name in DEVICE_VARIABLES:
         if name in group.secrets:
-            raise InvalidField(f"{at}secrets.{name}", reason)
+            raise InvalidField(f"secrets.{name}", reason)
         if name in group.env and not is_copy and (amount or group.env[name]):
-            raise InvalidField(f"{at}env.{name}", reason, group.env[name])
+            raise InvalidField(f"env.{name}", reason, group.env[name])
 
 
-def _check_shared_process(group: GroupSpec, at: str) -> None:
+def _check_shared_process(group: GroupSpec) -> None:
     """Reject the options that require each call to have its own process."""
-    key, work, files = f"{at}calls_per_worker", group.work, group.files or Files("")
+    key, work, files = "calls_per_worker", group.work, group.files or Files("")
     if not isinstance(work, Python):
         raise InvalidField(key, "only the calls of an async def task can share a process", group.calls_per_worker)
     conflicts = {
         "isolated": group.isolated,
         "outputs": group.outputs,
-        "inputs that differ between calls": files.outputs_of or any(map(placeholders.has_any, files.inputs)),
+        "inputs that differ between calls": any(map(placeholders.has_any, files.inputs)),
         "placement.max_per_executor": group.placement.max_per_executor,
         "the initializer of an executor": work.initializer,
     }
@@ -378,50 +345,46 @@ def _check_shared_process(group: GroupSpec, at: str) -> None:
             raise InvalidField(key, f"conflicts with {name}; remove one of them", group.calls_per_worker)
 
 
-def _check_outputs(group: GroupSpec, at: str) -> None:
+def _check_outputs(group: GroupSpec) -> None:
     if group.directory and not group.directory.startswith("/"):
-        raise InvalidField(f"{at}directory", "must be an absolute path", group.directory)
+        raise InvalidField("directory", "must be an absolute path", group.directory)
     if group.outputs and (group.directory or (isinstance(group.work, Command) and group.work.cwd)):
         raise InvalidField(
-            f"{at}outputs", "are kept from the task's own directory, so cwd cannot be set; remove one of them"
+            "outputs", "are kept from the task's own directory, so cwd cannot be set; remove one of them"
         )
     for pattern in group.outputs:
-        Length(0, PATH_CHARS_MAX).check(f"{at}outputs", pattern)
+        Length(0, PATH_CHARS_MAX).check("outputs", pattern)
         if not pattern or pattern.startswith("/") or ".." in pattern.split("/"):
             raise InvalidField(
-                f"{at}outputs", "must be a relative pattern below the task's directory, for example *.csv", pattern
+                "outputs", "must be a relative pattern below the task's directory, for example *.csv", pattern
             )
 
 
-def check_files(group: GroupSpec, at: str = "") -> None:
+def check_files(group: GroupSpec) -> None:
     """Raise InvalidField unless the work of a group can have its `files`."""
     files, work = group.files, group.work
     assert files is not None
-    check_fields(files, at)
+    check_fields(files)
     base = files.base
     if not base and files.is_sent:
         base = "/"
     for key, path in (("base", base), ("working_dir", files.working_dir or "/")):
         if not path.startswith("/") or "\0" in path:
-            raise InvalidField(f"{at}{key}", "must be an absolute path", path)
+            raise InvalidField(key, "must be an absolute path", path)
     if files.start and not packs.is_below(files.start):
-        raise InvalidField(f"{at}start", "must be a relative path below the task's directory", files.start)
-    for source in files.outputs_of:
-        check_fields(source, f"{at}inputs.")
-        if all(after.group != source.group for after in group.after):
-            raise InvalidField(f"{at}inputs", "must be a group in after; add it there", source.group)
+        raise InvalidField("start", "must be a relative path below the task's directory", files.start)
     stdins = sum(map(bool, (files.stdin, files.stdin_data, files.stdin_file)))
     if stdins > 1:
-        raise InvalidField(f"{at}stdin", "cannot be both a text and a file; remove one of them")
+        raise InvalidField("stdin", "cannot be both a text and a file; remove one of them")
     if stdins and not isinstance(work, Command):
-        raise InvalidField(f"{at}stdin", "applies only to commands; pass the data as an item, or in inputs")
+        raise InvalidField("stdin", "applies only to commands; pass the data as an item, or in inputs")
     if "\0" in files.stdin_file:
-        raise InvalidField(f"{at}stdin_file", "must be the name of a file", files.stdin_file)
+        raise InvalidField("stdin_file", "must be the name of a file", files.stdin_file)
     if group.is_attached or isinstance(work, Framework):
         for pattern in files.inputs:
             if placeholders.has_any(pattern):
                 reason = "submitted calls and long-running jobs have no items; list the files explicitly"
-                raise InvalidField(f"{at}inputs", reason, pattern)
+                raise InvalidField("inputs", reason, pattern)
 
 
 def _check_retry_on(group: GroupSpec, key: str) -> None:
@@ -467,50 +430,7 @@ def _check_durable(spec: JobSpec) -> None:
     if not any(isinstance(group.work, Python) and group.work.durable for group in spec.groups):
         return
     master = spec.groups[0]
-    if len(spec.groups) > 1 or (master.name, master.count, len(master.items)) != (MASTER_GROUP, 1, 1):
+    if (master.name, master.count, len(master.items)) != (MASTER_GROUP, 1, 1):
         raise InvalidField("groups", f"a workflow must have a single group, {MASTER_GROUP}, with one item")
     if not spec.open or spec.client_ttl_ms or spec.max_failures:
         raise InvalidField("open", "must be true for a workflow, and client_ttl_ms and max_failures must be 0")
-
-
-def _check_sources(group: GroupSpec, groups: Mapping[str, GroupSpec], key: str) -> None:
-    if not group.files:
-        return
-    for source in group.files.outputs_of:
-        earlier = groups[source.group]
-        if not earlier.outputs:
-            raise InvalidField(key, "this group keeps no files; set its outputs", source.group)
-        if earlier.count > TASK_FILES_MAX:
-            raise InvalidField(key, f"must have at most {TASK_FILES_MAX} tasks, got {earlier.count}", source.group)
-        if source.same_index and group.count > earlier.count and not earlier.items_from:
-            reason = f"has {earlier.count} tasks, but same-index needs {group.count}; use the same number"
-            raise InvalidField(key, reason, source.group)
-
-
-def _check_after(groups: Sequence[GroupSpec], places: Mapping[str, str]) -> None:
-    """Check the dependencies between groups. `places` maps the name of a group to the prefix of its fields."""
-    if not any(group.after for group in groups):
-        return
-    for group in groups:
-        key = f"{places[group.name]}after"
-        befores = [after.group for after in group.after]
-        for after in group.after:
-            check_fields(after, f"{key}.")
-            if after.group not in places:
-                raise InvalidField(
-                    key, f"is not a group of the job; its groups are {', '.join(sorted(places))}", after.group
-                )
-            if after.group == group.name:
-                raise InvalidField(key, "a group cannot wait for itself; remove it", after.group)
-        if len(set(befores)) < len(befores):
-            raise InvalidField(key, f"contains a group twice: {', '.join(befores)}")
-    for group in groups:
-        _check_sources(group, {one.name: one for one in groups}, f"{places[group.name]}inputs")
-    total = sum(len(group.after) for group in groups)
-    if total > AFTER_PER_JOB_MAX:
-        raise InvalidField("after", f"must have at most {AFTER_PER_JOB_MAX} entries in total, got {total}")
-    try:
-        TopologicalSorter({group.name: [after.group for after in group.after] for group in groups}).prepare()
-    except CycleError as error:
-        cycle = " before ".join(error.args[1])
-        raise InvalidField("after", f"has a cycle: {cycle}; remove one of these dependencies") from None
