@@ -1,49 +1,61 @@
 """The event loop of a worker process. All async calls share it, because a module-level client such as an
-`httpx.AsyncClient` keeps connections that work in only one loop."""
+`httpx.AsyncClient` keeps connections that work in only one loop.
+
+The asyncio tasks that `setup` starts belong to the process, and run whenever an async call runs."""
 
 import asyncio
 import sys
 import time
 from collections.abc import Coroutine
+from contextvars import ContextVar, copy_context
 from typing import Any
 
-from tiflow.python import loop_state
+from tiflow.python import running
 
 CANCEL_S_MAX = 5.0  #: how long a call's leftover asyncio tasks get to handle their cancellation
 
-background: set[asyncio.Task[Any]] = set()  #: the unfinished tasks that outlive calls; see `loop_state.is_background`
+#: whether this code is an async call, or an asyncio task that a call has started, directly or not
+_is_call: ContextVar[bool] = ContextVar("is_call", default=False)
+_background: set[asyncio.Task[Any]] = set()  #: the other unfinished asyncio tasks, which outlive calls
 
 
 def current() -> asyncio.AbstractEventLoop:
     """Return the event loop, and make it the current one."""
-    if loop_state.loop is None or loop_state.loop.is_closed():
-        loop_state.loop = asyncio.new_event_loop()
-        loop_state.loop.set_task_factory(new_task)
-    asyncio.set_event_loop(loop_state.loop)  # an earlier call may have used `asyncio.run`, which unsets it
-    return loop_state.loop
+    if running.loop is None or running.loop.is_closed():
+        running.loop = asyncio.new_event_loop()
+        running.loop.set_task_factory(_new_task)
+    asyncio.set_event_loop(running.loop)  # an earlier call may have used `asyncio.run`, which unsets it
+    return running.loop
+
+
+def has_tasks() -> bool:
+    """Return whether the event loop has unfinished asyncio tasks."""
+    return running.loop is not None and bool(asyncio.all_tasks(running.loop))
 
 
 def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
     """Run a coroutine and return its value. Then cancel its leftover asyncio tasks, unless `keeps_tasks` is set."""
     loop = current()
     older = asyncio.all_tasks(loop)
-    main = loop.create_task(coroutine)
+    context = copy_context()
+    context.run(_is_call.set, not keeps_tasks)
+    main = context.run(loop.create_task, coroutine)
     try:
         return loop.run_until_complete(main)
     finally:
-        left = asyncio.all_tasks(loop) - older - background
+        left = asyncio.all_tasks(loop) - older - _background
         if left and not keeps_tasks:
             if main.done():
                 print(f"tiflow: canceled {len(left)} asyncio tasks that the call did not await", file=sys.stderr)
             _cancel(loop, left, older)
 
 
-def new_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+def _new_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
     """The task factory of the event loop."""
     task = asyncio.Task(coroutine, loop=loop, **options)
-    if loop_state.is_background.get():
-        background.add(task)
-        task.add_done_callback(background.discard)
+    if not _is_call.get():
+        _background.add(task)
+        task.add_done_callback(_background.discard)
     return task
 
 
@@ -53,6 +65,6 @@ def _cancel(loop: asyncio.AbstractEventLoop, left: set[asyncio.Task[Any]], older
     until_s = time.monotonic() + CANCEL_S_MAX
     while left and time.monotonic() < until_s:  # their cleanup may start further tasks
         loop.run_until_complete(asyncio.wait(left, timeout=until_s - time.monotonic()))
-        left = asyncio.all_tasks(loop) - older - background
+        left = asyncio.all_tasks(loop) - older - _background
     if left:
         loop.close()  # the worker process then exits after this call

@@ -216,12 +216,18 @@ def check_named(name: str, function: object, given: Collection[str]) -> None:
 def check_async(name: str, function: object, error: type[Exception] = CannotRun) -> None:
     """Raise an error unless the calls of a function can share an event loop. A function that is only known by its
     name is checked when it is imported."""
+    if not is_async(function):
+        raise error(
+            f"calls_per_worker: {name} is not an async def function, so its calls cannot share a process; remove it"
+        )
+
+
+def is_async(function: object) -> bool:
+    """Return whether a callable is an async def function, wraps one, or may turn out to be one."""
     for layer in layers(function):
         if layer is call_by_name or any(map(inspect.iscoroutinefunction, (layer, type(layer).__call__))):
-            return
-    raise error(
-        f"calls_per_worker: {name} is not an async def function, so its calls cannot share a process; remove it"
-    )
+            return True
+    return False
 
 
 def wraps_workflow(function: object) -> bool:

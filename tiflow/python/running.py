@@ -9,12 +9,15 @@ from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
-from typing import Any, NamedTuple, Never, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Never, Protocol
 
 from tiflow.python import django_connections, progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, GroupSpec, Packages, Python
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
@@ -150,6 +153,8 @@ _importer: SharedCall | None = None  #: the call for which modules are being imp
 callee: ContextVar[object] = ContextVar("callee", default=None)
 #: set by a worker process: returns why the task with this fence and index is being stopped, or None
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
+#: the event loop of a worker process; see `event_loop`, which most worker processes never import
+loop: "AbstractEventLoop | None" = None
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: the group of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start

@@ -128,6 +128,11 @@ async def set_up():
     if (MARKS / "deployed").exists():
         tasks.append(asyncio.create_task(asyncio.to_thread(threading.Event().wait)))
 """,
+    "plain": """
+def set_up():
+    global task
+    task = asyncio.get_event_loop().create_task(serve())
+""",
     "thread": """
 def set_up():
     threading.Thread(target=asyncio.run_coroutine_threadsafe, args=(serve(), asyncio.get_event_loop())).start()
@@ -140,7 +145,9 @@ async def set_up():
 }
 
 
-@pytest.mark.parametrize(("kind", "calls_per_worker"), [("async", 1), ("async", 10), ("thread", 10), ("factory", 10)])
+@pytest.mark.parametrize(
+    ("kind", "calls_per_worker"), [("async", 1), ("async", 10), ("plain", 1), ("thread", 10), ("factory", 10)]
+)
 def test_the_background_work_of_setup_outlives_calls(deploy, tmp_path: Path, kind: str, calls_per_worker: int):
     ask = deploy(main=BACKGROUND + SET_UPS[kind])("ask").options(calls_per_worker=calls_per_worker, grace=0)
     (tmp_path / "deployed").touch()
@@ -154,6 +161,13 @@ def test_setup_runs_again_after_a_task_has_closed_the_event_loop(deploy: Deploy)
     function("close").start().result(timeout=60)
 
     assert function("ask").start().result(timeout=60) != first
+
+
+def test_a_plain_call_is_told_that_the_asyncio_tasks_of_setup_pause(deploy: Deploy):
+    job = deploy(main=BACKGROUND + SET_UPS["plain"])("close").start()
+    job.result(timeout=60)
+
+    assert b"run only during async calls" in b"".join(chunk.data for chunk in job.logs())
 
 
 OWN_LOOP = """
@@ -188,86 +202,3 @@ def flow():
 
 def test_steps_do_not_occupy_the_default_executor_of_the_user(deploy: Deploy):
     assert deploy(main=OWN_THREADS)("flow").start().result(timeout=100) == [1, 2]
-
-
-UPLOADING = """
-async def upload():
-    with open(MARKS / "lock", "a") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        mark("uploading")
-        await asyncio.Event().wait()
-
-@tiflow.task(calls_per_worker=10, retries=1, backoff=0, grace=1)
-async def work():
-    if tiflow.current().attempt == 1:
-        mark("working")
-        await until("importing")
-        asyncio.create_task(upload())
-        await until("imported")
-        raise OSError("the first attempt fails")
-    with open(MARKS / "lock", "a") as file:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-"""
-
-IMPORTING = """
-if (MARKS / "working").exists():
-    mark("importing")
-    asyncio.get_event_loop().run_until_complete(until("uploading"))
-    mark("imported")
-
-@tiflow.task(calls_per_worker=10)
-async def other():
-    pass
-"""
-
-
-def test_an_import_that_runs_the_event_loop_does_not_adopt_the_tasks_of_calls(deploy: Deploy, tmp_path: Path):
-    function = deploy(main=UPLOADING, second=IMPORTING)
-    job = function("work").start()
-    eventually((tmp_path / "working").exists, within_s=60)
-
-    tiflow.gather([job, function("other").start()], timeout=100)
-
-
-POOL = """
-def set_up():
-    global pool
-    pool = concurrent.futures.ProcessPoolExecutor(1)
-    pool.submit(int).result()
-
-@tiflow.task(calls_per_worker=10, retries=1, backoff=0)
-async def work():
-    mark(f"pid-{os.getpid()}")
-    assert tiflow.current().attempt == 2
-"""
-
-
-def test_the_process_pool_of_setup_is_no_leftover_of_the_first_call(deploy: Deploy, tmp_path: Path):
-    deploy(main=POOL)("work").start().result(timeout=100)
-
-    assert len(list(tmp_path.glob("pid-*"))) == 1
-
-
-ABANDONING = """
-@tiflow.task(calls_per_worker=10, grace=0)
-async def work(abandons):
-    if abandons:
-        asyncio.get_running_loop().run_in_executor(None, asyncio.run, until("go"))
-        asyncio.get_running_loop().call_soon(mark, "returned")
-    else:
-        await until("go")
-    return tiflow.current().attempt
-"""
-
-
-def test_a_call_that_is_stopped_while_it_waits_for_its_thread_spares_other_calls(deploy: Deploy, tmp_path: Path):
-    work = deploy(main=ABANDONING)("work")
-    bystander = work.start(False)
-    wait_until_running(bystander)
-    job = work.start(True)
-    eventually((tmp_path / "returned").exists, within_s=60)
-    job.cancel()
-    eventually(lambda: b"this call waits for" in b"".join(chunk.data for chunk in job.logs()))
-    (tmp_path / "go").touch()
-
-    assert bystander.result(timeout=100) == 1

@@ -1,4 +1,4 @@
-# ruff: noqa: ASYNC110, ASYNC230, ASYNC240
+# ruff: noqa: ASYNC110, ASYNC240
 """What a failed or stopped attempt has started is gone before its retry begins.
 
 The leftover of the first attempt runs forever, and holds the lock of a file. The retry returns whether the
@@ -115,37 +115,17 @@ def test_a_last_attempt_does_not_end_the_background_work_of_an_earlier_task(new_
 
 
 @tiflow.task(calls_per_worker=10, grace=1, **RETRY)
-async def block_when_canceled() -> bool:
-    async def fetch() -> None:
-        with ThreadPoolExecutor() as pool:
-            await asyncio.get_running_loop().run_in_executor(pool, threading.Event().wait)
-
-    async def fail() -> None:
-        raise OSError("the first attempt fails")
-
-    if tiflow.current().attempt == 1:
-        await asyncio.gather(fetch(), fail())
-    return True
-
-
-@pytest.mark.usefixtures("client")
-def test_a_leftover_that_blocks_the_event_loop_does_not_hang_its_call():
-    assert block_when_canceled.submit().result(timeout=120)
-
-
-@tiflow.task(calls_per_worker=10, grace=1, **RETRY)
 async def fail_beside_a_thread(number: int, directory: Path) -> None:
     (directory / f"{number}.{tiflow.current().attempt}").touch()
-    if tiflow.current().attempt == 1:
-        await asyncio.wait_for(asyncio.to_thread(threading.Event().wait), 0.1)
-    raise OSError("the last attempt fails, too")
+    asyncio.get_running_loop().run_in_executor(None, threading.Event().wait)
+    raise OSError("each attempt fails")
 
 
 @pytest.mark.usefixtures("client")
 def test_calls_whose_threads_hang_run_as_often_as_their_retries_allow(tmp_path: Path):
     futures = fail_beside_a_thread.map(range(3), directory=tmp_path)
 
-    assert all(future.exception(timeout=120) for future in futures)
+    assert [type(future.exception(timeout=120)) for future in futures] == [OSError] * 3
     assert sorted(os.listdir(tmp_path)) == [f"{number}.{attempt}" for number in range(3) for attempt in (1, 2)]
 
 
@@ -200,6 +180,11 @@ def test_a_failure_without_leftovers_keeps_the_warm_process(tmp_path: Path):
 
 @tiflow.task(calls_per_worker=10, **RETRY)
 async def leave_shared(kind: str, path: str) -> bool:
+    def hold_until_done() -> None:
+        with open(path, "a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            eventually(Path(f"{path}.done").exists, within_s=600)
+
     if tiflow.current().attempt > 1:
         return is_free(path)
     if kind == "bystander":
@@ -207,65 +192,36 @@ async def leave_shared(kind: str, path: str) -> bool:
         while not os.path.exists(f"{path}.done"):
             await asyncio.sleep(0.01)
         return True
-
-    async def sibling() -> None:
-        with open(path, "a") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            await asyncio.Event().wait()
-
-    if kind == "pool":
-        asyncio.get_running_loop().run_in_executor(POOL, hold, path, threading.Event())
-    elif kind == "fork":
-        multiprocessing.get_context("fork").Process(target=hold, args=(path, threading.Event())).start()
-    elif kind == "task":
-        left = asyncio.create_task(sibling())  # noqa: F841, RUF006
-    else:
-        await asyncio.create_subprocess_shell(orphan(path))
+    if kind == "own pool":
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
+    asyncio.get_running_loop().run_in_executor(None, hold_until_done)
     while is_free(path):
         await asyncio.sleep(0.01)
     if kind == "stopped":
         await asyncio.Event().wait()
-    Path(f"{path}.failed").touch()
     raise OSError("the first attempt fails")
 
 
 @pytest.mark.usefixtures("client")
-@pytest.mark.parametrize("kind", ["task", "process", "fork", "pool"])
-def test_a_call_in_a_shared_process_is_retried_after_its_leftovers_have_ended(kind: str, tmp_path: Path):
-    path = str(tmp_path / "lock")
-    bystander = leave_shared.submit("bystander", path)
-    eventually(Path(f"{path}.up").exists)
+@pytest.mark.parametrize("kind", ["failed", "own pool", "stopped"])
+def test_a_call_in_a_shared_process_ends_with_its_threads_and_repeats_no_other(kind: str, tmp_path: Path):
+    path, task = str(tmp_path / "lock"), leave_shared.options(grace=600, env={"KIND": kind})
+    bystander = task.start("bystander", path)
+    eventually(Path(f"{path}.up").exists, within_s=60)
+    job = task.start(kind, path)
+    eventually(lambda: not is_free(path), within_s=60)
+    if kind == "stopped":
+        job.cancel()
 
-    call = leave_shared.submit(kind, path)
-    eventually(Path(f"{path}.failed").exists)
-    for _ in range(5):  # gives a premature retry the time to start
-        Path(f"{path}.other.done").touch()
-        leave_shared.submit("bystander", f"{path}.other").result(timeout=120)
+    eventually(lambda: b"waits for" in b"".join(chunk.data for chunk in job.logs()), retry=(tiflow.NotFound,))
+    assert (job.tasks()[0].attempt, job.info().ended_at_ms) == (1, None)
     Path(f"{path}.done").touch()
 
-    assert (call.result(timeout=120), bystander.result(timeout=120)) == (True, True)
-
-
-@tiflow.task
-def outlast_grace() -> None:
-    threading.Event().wait(2)
-
-
-@pytest.mark.usefixtures("client")
-def test_a_call_in_a_shared_process_is_canceled_when_its_subprocesses_are_gone_and_repeats_no_other(tmp_path: Path):
-    paths = [str(tmp_path / name) for name in "ab"]
-    canceled = leave_shared.options(grace=1).start("stopped", paths[0])
-    bystander = leave_shared.options(grace=1).start("bystander", paths[1])
-    eventually(lambda: not is_free(paths[0]) and os.path.exists(f"{paths[1]}.up"), within_s=60)
-
-    canceled.cancel()
-    outlast_grace.submit().result(timeout=120)
-
-    assert (canceled.info().state, is_free(paths[0])) == ("canceling", False)
-    Path(f"{paths[1]}.done").touch()
-    eventually(lambda: canceled.info().state == "canceled")
-    assert is_free(paths[0])
     assert (bystander.result(timeout=120), bystander.tasks()[0].attempt) == (True, 1)
+    if kind == "stopped":
+        assert job.wait(timeout=120).state == "canceled"
+    else:
+        assert job.result(timeout=120)
 
 
 SHARED: dict[str, asyncio.Task[str]] = {}

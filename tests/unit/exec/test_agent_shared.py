@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -11,9 +12,9 @@ from tiflow.exec.agent.shared import Death
 from tiflow.spec.model import RUN_ALONE, GroupSpec, Python
 
 
-def calls(placement, count, worker="a", timeout_ms=0):
+def calls(placement, count, worker="a", timeout_ms=0, attempt=1):
     spec = GroupSpec("g", Python("m:f"), count, timeout_ms=timeout_ms, grace_ms=1_000, calls_per_worker=9)
-    return Assignment(placement, "job", placement, spec, 0, count, 1, worker=worker)
+    return Assignment(placement, "job", placement, spec, 0, count, attempt, worker=worker)
 
 
 def leased(slots):
@@ -26,25 +27,31 @@ def ends(agent):
     return {one.placement: (one.kind, one.exit_code) for one in agent.outbox.unacknowledged()}
 
 
-def test_a_call_that_times_out_while_another_blocks_the_loop_is_not_charged():
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_a_call_that_times_out_while_the_loop_is_blocked_is_not_charged(is_killed):
     agent = leased(1)
-    victim, blocker, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1), calls(3, 1)], now=0.0)
+    victim, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1)], now=0.0)
+    call = call_id(victim.number, 0)
+    assert agent.tick({}, now=1.0) == [Cancel(victim.slot, call, "timeout")]
 
-    assert agent.tick({}, now=1.0) == [Cancel(victim.slot, call_id(victim.number, 0), "timeout")]
-    assert agent.tick({}, now=2.0) == [Kill(victim.slot)]
-    agent.shared_worker_died(victim.slot, Death("killed", call_id(blocker.number, 0), 0.1), now=2.1)
+    if is_killed:
+        assert agent.tick({}, now=2.0) == [Kill(victim.slot)]
+        agent.shared_worker_died(victim.slot, Death("killed"), now=2.1)
+    else:
+        agent.calls_ended(victim.slot, [CallEnd(call, None, 1, stopped=True)], now=1.9, stopping=[call])
 
-    assert ends(agent) == {1: ("released", 0), 2: ("released", RUN_ALONE), 3: ("released", 0)}
+    assert ends(agent)[1] == ("released", RUN_ALONE)
 
 
-def test_a_call_that_ignores_its_timeout_is_charged():
+def test_a_call_that_outlasts_its_grace_is_charged_and_repeats_no_other_call_forever():
     agent = leased(1)
-    run, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1)], now=0.0)
+    run, *_ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1), calls(3, 1, attempt=3)], now=0.0)
     agent.tick({}, now=1.0)
-    agent.tick({}, now=2.0)
-    agent.shared_worker_died(run.slot, Death("killed", 0, 1.95), now=2.1)
+    agent.calls_ended(run.slot, [], now=1.1, stopping=[call_id(run.number, 0)])
 
-    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
+    assert agent.tick({}, now=2.0) == [Kill(run.slot)]
+    agent.shared_worker_died(run.slot, Death("killed"), now=2.1)
+    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0), 3: ("released", RUN_ALONE)}
 
 
 def test_no_call_outlives_the_lease():
@@ -57,7 +64,7 @@ def test_no_call_outlives_the_lease():
     assert (agent.killing, agent.busy_slots) == (True, 0)
 
 
-EVENTS = ("assign", "assign", "end", "refuse", "die", "revoke", "revoke one", "tick", "drain")
+EVENTS = ("assign", "assign", "end", "fail", "refuse", "die", "revoke", "revoke one", "tick", "drain")
 
 
 @settings(max_examples=80, deadline=None)
@@ -103,6 +110,9 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
             perform(agent.drain(now))
         elif event == "end" and running:
             end(number)
+        elif event == "fail" and running:
+            slot = min(running)
+            perform(agent.calls_ended(slot, [], now, failures=[CallEnd(running[slot][0], None, 1, "E")]))
         elif event == "refuse" and running:
             slot, call = take(number)
             perform(agent.calls_ended(slot, [], now, refused=[call]))
@@ -119,47 +129,24 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
     assert not any(b"partial" in (one.results or ()) for one in reports), "a call has succeeded after its stop"
 
 
-def test_the_leftovers_of_a_stopped_call_get_a_minute_beside_other_calls():
+def test_the_threads_of_a_failed_call_get_its_grace_period():
     agent = leased(1)
-    run, _ = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
-    agent.revoke([1], now=1.0)
+    failed, _ = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
+    agent.calls_ended(failed.slot, [], now=0.5, failures=[CallEnd(call_id(failed.number, 0), None, 1, "E")])
 
-    agent.calls_ended(run.slot, [], now=1.1, lingering=[call_id(run.number, 0)])
-
-    assert agent.tick({}, now=60.0) == []
-    assert agent.tick({}, now=61.1) == [Kill(run.slot)]
-
-
-def test_a_process_whose_calls_all_linger_is_killed_after_the_grace_period():
-    agent = leased(1)
-    failed, other = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
-    agent.calls_ended(failed.slot, [], now=0.5, lingering=[call_id(failed.number, 0)])
-    assert agent.tick({}, now=100.0) == []
-
-    agent.calls_ended(other.slot, [CallEnd(call_id(other.number, 0), b"", 1)], now=100.0)
-
-    assert agent.tick({}, now=101.0) == []
-    assert agent.tick({}, now=102.1) == [Kill(failed.slot)]
-    agent.shared_worker_died(failed.slot, Death("killed"), now=102.2)
-    assert ends(agent)[1] == ("failed", 0), "a released call would run more often than its retries allow"
+    assert agent.tick({}, now=1.4) == []
+    assert agent.tick({}, now=1.5) == [Kill(failed.slot)]
+    agent.shared_worker_died(failed.slot, Death("killed"), now=1.6)
+    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
 
 
 def test_a_call_that_had_failed_before_its_stop_keeps_its_failure():
     agent = leased(1)
-    early, late = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
-    agent.calls_ended(early.slot, [], now=0.5, lingering=[call_id(early.number, 0)])
+    runs = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
+    early, late = (CallEnd(call_id(run.number, 0), None, 1, "E") for run in runs)
+    agent.calls_ended(runs[0].slot, [], now=0.5, failures=[early])
 
     agent.release(now=1.0)
-    agent.calls_ended(early.slot, [CallEnd(call_id(run.number, 0), None, 1, "E") for run in (early, late)], now=1.1)
+    agent.calls_ended(runs[0].slot, [early, late], now=1.1, failures=[late])
 
     assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
-
-
-def test_the_timeout_of_a_call_also_limits_its_wait_for_its_leftovers():
-    agent = leased(1)
-    failed, _ = agent.assign([calls(1, 1, timeout_ms=5_000), calls(2, 1)], now=0.0)
-    agent.calls_ended(failed.slot, [], now=0.5, lingering=[call_id(failed.number, 0)])
-
-    assert agent.tick({}, now=5.0) == [Cancel(failed.slot, call_id(failed.number, 0), "timeout")]
-    assert agent.tick({}, now=64.0) == []
-    assert agent.tick({}, now=65.1) == [Kill(failed.slot)]

@@ -314,7 +314,7 @@ class Recorder:
         started = tuple(TaskEvent(row.id, row.start, row.stop, "started") for row in state.placements_of(uid))
         self.propose(TaskEvents("l", incarnation, started), term_at_ms=self.now_ms + 100)
         shared = JobSpec("shared", (GroupSpec("g", Python("m:f"), 3, calls_per_worker=3),))
-        place = Place(0, "g", 0, 3, 1, "l", incarnation, "key.1")
+        place = Place(0, "g", 0, 3, 1, "l", incarnation, "key.0.1")
         self.propose(SubmitJob(shared, "token-shared", self.now_ms), PlaceTasks((place,), "shared", "token-shared"))
         released = TaskEvent(state.next_placement - 1, 0, 1, "released", exit_code=RUN_ALONE)
         self.propose(TaskEvents("l", incarnation, (released,)))

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.plan.shared_workers import PlannedWorkers
+from tiflow.sched.plan.shared_workers import TURN_MS
 from tiflow.sched.state.commands import BlockTasks, SubmitJob
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import RUN_ALONE, GroupSpec, JobSpec, Program, Python
@@ -43,20 +43,6 @@ def test_calls_that_join_a_process_leave_their_limit_to_a_task_with_a_higher_pri
     assert [placement.job_id for placement in cluster.schedule()] == ["urgent"]
 
 
-def test_a_plan_looks_at_no_more_rivals_than_can_get_a_slot(monkeypatch):
-    cluster = Cluster()
-    cluster.register(slots=2)
-    submit(cluster, "a", 1_000)
-    cluster.schedule()
-    for number in range(10):
-        cluster.submit(f"plain{number}")
-    seen = []
-    monkeypatch.setattr(PlannedWorkers, "make_way", lambda self, rivals, slots: seen.extend(rivals))
-    cluster.schedule()
-
-    assert sum(not rival.key for rival in seen) == 2
-
-
 def test_the_jobs_of_a_program_share_a_process():
     cluster = Cluster()
     cluster.register(slots=2)
@@ -69,17 +55,64 @@ def test_the_jobs_of_a_program_share_a_process():
     assert (len(placed), len({placement.worker for placement in placed})) == (4, 1)
 
 
-def test_a_process_is_not_refilled_while_another_job_needs_its_slot():
-    cluster = Cluster()
-    cluster.register(slots=2)
-    submit(cluster, "a", 1_000)
-    first, second = cluster.schedule()
-    cluster.submit("plain")
-    cluster.event(first, "succeeded", first.start, first.start + 5)
-    cluster.event(second, "succeeded", second.start, second.start + 2)
+def is_refilled(cluster, running):
+    """End the next call of a placement, and return whether its process gets another one."""
+    index = next(
+        index for index in range(running.start, running.stop) if cluster.state.placements[running.id].has(index)
+    )
+    cluster.event(running, "succeeded", index, index + 1)
+    return running.worker in {placement.worker for placement in cluster.schedule()}
 
-    (refill,) = cluster.schedule()
-    assert (refill.worker, refill.stop - refill.start) == (second.worker, 2)
+
+LIMITED = {"limits": (LimitUse(LimitSpec("mail", 100)),)}
+COMPETITORS = {
+    "plain": lambda cluster: cluster.submit("other"),
+    "limited": lambda cluster: cluster.submit("other", **LIMITED),
+    "shared": lambda cluster: submit(cluster, "other", 1, program="q"),
+    "without memory": lambda cluster: cluster.submit("other", resources={"memory": 100}),
+}
+
+
+@pytest.mark.parametrize("own", [{}, LIMITED])
+@pytest.mark.parametrize("kind", COMPETITORS)
+def test_an_old_process_is_not_refilled_while_another_job_needs_its_slot(kind, own):
+    cluster = Cluster()
+    cluster.register(slots=1 + (kind == "without memory"), capacity={"memory": 100})
+    submit(cluster, "a", 1_000, resources={"memory": 100}, **own)
+    (running,) = cluster.schedule()
+    COMPETITORS[kind](cluster)
+
+    assert is_refilled(cluster, running)
+    cluster.now_ms += TURN_MS
+    assert not is_refilled(cluster, running)
+
+
+def test_an_old_process_is_refilled_if_no_other_job_would_get_its_slot():
+    cluster = Cluster()
+    cluster.register(slots=1)
+    submit(cluster, "a", 1_000)
+    (running,) = cluster.schedule()
+    submit(cluster, "same-program", 1_000)
+    cluster.submit("less-urgent", priority=10)
+    cluster.submit("fits-nowhere", resources={"licenses": 1})
+    cluster.now_ms += TURN_MS
+
+    assert is_refilled(cluster, running)
+
+
+def test_a_job_is_not_starved_by_many_jobs_that_share_a_process():
+    cluster = Cluster()
+    cluster.register(slots=1)
+    for number in range(100):
+        submit(cluster, f"j{number}", 1_000)
+    plain = cluster.submit("plain")
+
+    for _ in range(5):
+        for placement in cluster.schedule():
+            cluster.event(placement, "succeeded")
+        cluster.now_ms += TURN_MS
+
+    assert cluster.status(plain) == "succeeded"
 
 
 def test_suspects_run_alone_and_a_blocked_process_has_no_slot():

@@ -99,7 +99,6 @@ class CallEnd(Struct, frozen=True):
     exception: Result | None = None
     exit_code: int = 0
     stopped: bool = False
-    was_held_up: bool = False  #: whether other calls blocked the event loop for much of its time limit
     cpu_us: int = 0
     memory_bytes: int = 0
 

@@ -53,7 +53,7 @@ from tiflow.exec.agent.actions import (
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.devices import Holder, Share, Shortage, Warm, choose, shortage
 from tiflow.exec.agent.outbox import Outbox, Used
-from tiflow.exec.agent.shared import STARTED_AFTER_S, Call, Death, SharedProcess, Verdict, verdict_of
+from tiflow.exec.agent.shared import STARTED_AFTER_S, Call, Death, SharedProcess, Verdict
 from tiflow.spec.failures import cut
 from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import (
@@ -570,22 +570,26 @@ class Agent:
         now: float,
         *,
         refused: Sequence[int] = (),
-        lingering: Sequence[int] = (),
+        failures: Sequence[CallEnd] = (),
+        stopping: Sequence[int] = (),
         is_closed: bool = False,
     ) -> list[Action]:
         """Record the outcomes of calls. The slot of the process becomes free once it runs no calls.
 
-        `refused` lists the calls that did not start because they need a new process, and `lingering` the calls that
-        now only wait for their leftovers. `is_closed` means that the process cannot accept more calls."""
+        `refused` lists the calls that did not start because they need a new process. `failures` has the outcomes of
+        failed calls whose threads still work, and `stopping` lists the calls that have received their stop.
+        `is_closed` means that the process cannot accept more calls."""
         actions = self._check_lease(now)
         process = self._shared.get(slot)
         if process is None:
             return actions
         process.is_closed |= is_closed or bool(refused)
+        process.note_failures(failures, now)
+        process.note_stopping(stopping, now)
         for end in ends:
             call = process.calls.pop(end.call, None)
             if call is not None:
-                actions += self._end_call(process, call, end, verdict_of(call, end))
+                actions += self._end_call(process, call, end, process.verdict_of(call, end))
         for id in reversed(refused):
             call = process.calls.pop(id, None)
             if call is None:
@@ -594,8 +598,6 @@ class Agent:
             if batch is not None:
                 self._put_back(batch, call.index)
                 self._drop_if_done(call.assignment.placement)
-        process.linger(lingering, self.outbox)
-        process.close_if_all_linger(now)
         if process.calls and not refused:
             return actions
         if not process.calls:
@@ -607,9 +609,9 @@ class Agent:
         actions = self._check_lease(now)
         process = self._shared.pop(slot, None)
         if process is not None:
-            for call, verdict in process.verdicts(death):
-                end = CallEnd(call.id, None, int((now - call.since) * 1e6))
-                actions += self._end_call(process, call, end, verdict)
+            for call in process.calls.values():
+                end = call.failure or CallEnd(call.id, None, int((now - call.since) * 1e6))
+                actions += self._end_call(process, call, end, process.verdict_after(death, call))
         return actions + self._fill(now)
 
     def _end_call(self, process: SharedProcess, call: Call, end: CallEnd, verdict: Verdict | None) -> list[Action]:

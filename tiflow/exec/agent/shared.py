@@ -1,12 +1,14 @@
 """Tracks the async calls that share one worker process (`calls_per_worker`): their time limits and their failures.
 
-A call is stopped by canceling its coroutine. If the call has not ended after its grace period, the process is killed
-with all of its calls. A failure counts only against the call that caused it. The other calls are released, so they
-run again without using up a retry. If the cause is unknown, each of them runs alone from then on.
+A call is stopped by canceling its coroutine. If a call has not ended one grace period after its stop or its failure,
+the process is killed. The other calls are released, so they run again without using up a retry.
+
+The agent cannot tell which call has crashed a process or blocked its event loop. So the affected calls are released
+too, but each of them runs alone from then on, where any further failure is its own.
 """
 
 import math
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -19,10 +21,10 @@ from tiflow.spec.model import RUN_ALONE
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 TICK_S = 0.02  #: minimum interval between two checks of the times, because each check visits all calls
 GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which saves the other calls
-#: How long a stopped call's leftovers may run beside other calls, which a kill would repeat. The limit is needed
-#: because those calls may be waiting for the leftovers.
-LINGER_S = 60.0
-EXIT_S = 1.0  #: after the grace period of its last calls, a process has this long to end them and exit
+ANSWER_S = 0.5  #: an event loop that takes longer to receive a stop is blocked
+#: A call may be repeated this often because of other calls, and then runs alone. Otherwise a long call might never
+#: finish among calls that keep getting their process killed.
+REPEATS_MAX = 2
 
 
 class Call(Struct):
@@ -37,8 +39,10 @@ class Call(Struct):
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
     stopped_at: float = math.inf
     kill_at: float = math.inf
-    lingers: bool = False  #: whether its function has ended, and it only waits for its leftovers
-    has_failed_before_stop: bool = False  #: whether it was lingering already when the agent decided to stop it
+    has_answered: bool = False  #: whether the event loop has received the stop within ANSWER_S
+    #: The outcome of a function that failed before any stop, while the call waits for its threads. It is reported
+    #: however the wait ends, or the call would run more often than its retries allow.
+    failure: CallEnd | None = None
 
     @property
     def due_at(self) -> float:
@@ -50,9 +54,8 @@ class Call(Struct):
 
     @property
     def grace_s(self) -> float:
-        """The time from a stop to the kill of the process."""
-        least_s = LINGER_S if self.lingers else GRACE_S_MIN
-        return max(self.assignment.spec.grace_ms / 1_000, least_s)
+        """The time from a stop or a failure to the kill of the process."""
+        return max(self.assignment.spec.grace_ms / 1_000, GRACE_S_MIN)
 
 
 class Verdict(NamedTuple):
@@ -67,8 +70,6 @@ class Death(NamedTuple):
     """What is known about a shared process that has died."""
 
     error: str
-    running: int = 0  #: id of the call whose code the event loop was running; 0: none, or unknown
-    responsive_at: float = -math.inf  #: the last time at which the event loop was free
     has_begun: bool = False  #: whether the process had begun its newest call
 
 
@@ -105,30 +106,28 @@ class SharedProcess:
         for call in calls:
             if not call.reason:
                 call.reason, call.stopped_at = reason, now
-                call.has_failed_before_stop = call.lingers
-                call.kill_at = min(call.kill_at, now + call.grace_s)
-                self.tick_at = min(self.tick_at, call.kill_at)
+                self._begin_grace(call, now)
                 actions.append(Cancel(self.slot, call.id, why))
             if at_once:
                 actions += self._kill()
         return actions
 
-    def linger(self, call_ids: Iterable[int], outbox: Outbox) -> None:
-        """Record that these calls only wait for their leftovers."""
+    def note_stopping(self, call_ids: Iterable[int], now: float) -> None:
+        """Record that these calls have received their stop."""
         for call in filter(None, map(self.calls.get, call_ids)):
-            call.lingers = True
-            call.kill_at = call.stopped_at + call.grace_s
-            if not call.is_reported:
-                call.is_reported = True
-                outbox.started(call.assignment.placement, call.index, call.index + 1)
+            call.has_answered = now <= call.stopped_at + ANSWER_S
 
-    def close_if_all_linger(self, now: float) -> None:
-        """Without working calls, a kill repeats nothing. It is the only way out if a leftover blocks the loop."""
-        if self.calls and all(call.lingers for call in self.calls.values()):
-            self.is_closed = True
-            for call in self.calls.values():
-                call.kill_at = min(call.kill_at, now + call.assignment.spec.grace_ms / 1_000 + EXIT_S)
-                self.tick_at = min(self.tick_at, call.kill_at)
+    def note_failures(self, failures: Iterable[CallEnd], now: float) -> None:
+        """Record that the functions of these calls have failed. Their threads get the grace period to finish."""
+        for failure in failures:
+            call = self.calls.get(failure.call)
+            if call is not None and not call.reason:
+                call.failure = failure
+                self._begin_grace(call, now)
+
+    def _begin_grace(self, call: Call, now: float) -> None:
+        call.kill_at = min(call.kill_at, now + call.grace_s)
+        self.tick_at = min(self.tick_at, call.kill_at)
 
     def pause_time_limits(self, stalled: Container[tuple[int, int]], now: float) -> None:
         """Suspend the time limit of each call that waits for storage space, and restart it when the wait is over."""
@@ -155,31 +154,33 @@ class SharedProcess:
         self.tick_at = max(now + TICK_S, min(call.due_at for call in self.calls.values()))
         return actions
 
-    def verdicts(self, death: Death) -> Iterator[tuple[Call, Verdict]]:
-        """Decide how to report each call after the process has died."""
-        was_free = any(death.responsive_at > call.stopped_at for call in self.calls.values())
-        was_blocked = any(death.responsive_at <= call.stopped_at < math.inf for call in self.calls.values())
-        is_explained = self._is_killed and (death.running in self.calls or (was_free and not was_blocked))
+    def verdict_of(self, call: Call, end: CallEnd) -> Verdict | None:
+        """Decide how to report a call that has ended. Return None if its own result or exception applies.
+
+        As in a batch, an outcome counts only if the agent knew of it before it decided to stop the call."""
+        if call.failure is not None:
+            return None
+        if call.reason:
+            return _stopped(call, is_only_call=self._calls_total == 1)
+        if end.stopped:
+            return Verdict("released")
+        return None
+
+    def verdict_after(self, death: Death, call: Call) -> Verdict | None:
+        """Decide how to report a call whose process has died. Return None if its `failure` applies."""
         is_only_call = self._calls_total == 1 and death.has_begun
-        for call in self.calls.values():
-            has_blocked = self._is_killed and was_blocked and call.id == death.running
-            has_resisted = death.responsive_at > call.stopped_at
-            if call.reason == "timeout" and (is_only_call or has_blocked or has_resisted or call.lingers):
-                yield call, _timed_out(call)
-            elif call.reason not in ("", "timeout"):
-                yield call, Verdict(call.reason)
-            elif call.lingers:
-                yield call, Verdict("failed", "it raised an exception, and its leftovers ended with its process")
-            elif is_only_call:
-                yield call, Verdict("failed", death.error)
-            elif has_blocked:
-                yield call, _run_alone("it blocked the event loop")
-            elif is_explained:
-                yield call, Verdict("released", "its process was killed to stop another call")
-            elif self._is_killed:
-                yield call, _run_alone("one of the calls in its process blocked the event loop")
-            else:
-                yield call, _run_alone(f"it shared its process with other calls, and the {death.error}")
+        if call.failure is not None:
+            return None
+        if call.reason:
+            return _stopped(call, is_only_call=is_only_call)
+        if is_only_call:
+            return Verdict("failed", death.error)
+        if not self._is_killed:
+            return _run_alone(f"it shared its process with other calls, and the {death.error}")
+        repeats = call.assignment.attempt - 1 - call.assignment.failures
+        if repeats >= REPEATS_MAX:
+            return _run_alone("its process was killed to stop another call")
+        return Verdict("released", "its process was killed to stop another call")
 
     def _kill(self) -> list[Action]:
         if self._is_killed:
@@ -188,21 +189,11 @@ class SharedProcess:
         return [Kill(self.slot)]
 
 
-def verdict_of(call: Call, end: CallEnd) -> Verdict | None:
-    """Decide how to report a call that has ended. Return None if its own result or exception applies.
-
-    As in a batch, an outcome counts only if the agent knew of it before it decided to stop the call."""
-    is_earlier_failure = call.has_failed_before_stop and end.result is None
-    if not end.stopped and (not call.reason or is_earlier_failure):
-        return None
+def _stopped(call: Call, *, is_only_call: bool) -> Verdict:
     if call.reason != "timeout":
-        return Verdict(call.reason or "released")
-    if end.was_held_up:
-        return _run_alone("its time ran out while other calls blocked the event loop")
-    return _timed_out(call)
-
-
-def _timed_out(call: Call) -> Verdict:
+        return Verdict(call.reason)
+    if not (call.has_answered or is_only_call):
+        return _run_alone("its time ran out while the event loop that it shared with other calls was blocked")
     return Verdict("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s")
 
 

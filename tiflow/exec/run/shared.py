@@ -9,6 +9,7 @@ from functools import partial
 
 import structlog
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, call_id
@@ -46,6 +47,7 @@ class _Call:
     #: by stream, added on the first write
     files: dict[str, tuple[logs.BoundedLog, Mask]] = field(default_factory=dict)
     request_id: int = 0  #: id of the call's last request to the leader
+    failure: CallEnd | None = None  #: see `protocol.Failed`
 
 
 class SharedDriver(Driver[WorkerProcess]):
@@ -110,13 +112,15 @@ class SharedDriver(Driver[WorkerProcess]):
         except ValueError as error:  # a call has written to the socket
             log.warning("worker_message_damaged", job=channel.process.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)
-        ends, refused, lingering = channel.take_outcomes()
+        ends, refused, failures, stopping = channel.take_outcomes()
         if not channel.calls and not has_died:
             self._channels.pop(slot).close()
             self._workers.put_back(self.busy.pop(slot))
-        if not (ends or refused or lingering):
+        if not (ends or refused or failures or stopping):
             return []
-        return self._agent.calls_ended(slot, ends, now(), refused=refused, lingering=lingering, is_closed=has_died)
+        return self._agent.calls_ended(
+            slot, ends, now(), refused=refused, failures=failures, stopping=stopping, is_closed=has_died
+        )
 
     # ---- ends of processes
 
@@ -168,7 +172,8 @@ class _Channel:
         self._unsent = bytearray()
         self._ends: list[CallEnd] = []
         self._refused: list[int] = []
-        self._lingering: list[int] = []
+        self._failures: list[CallEnd] = []
+        self._stopping: list[int] = []
         self._is_damaged = False
         self._newest = 0  #: number of the newest batch
         self._token_call = 0  #: the call whose token is in the box, for threads that have no call
@@ -234,10 +239,10 @@ class _Channel:
             raise
         self._renew_token()
 
-    def take_outcomes(self) -> tuple[list[CallEnd], list[int], list[int]]:
-        """Return the calls that have ended, and the ids of those that were refused or have begun to linger."""
-        outcomes = self._ends, self._refused, self._lingering
-        self._ends, self._refused, self._lingering = [], [], []
+    def take_outcomes(self) -> tuple[list[CallEnd], list[int], list[CallEnd], list[int]]:
+        """Return the `ends`, `refused`, `failures` and `stopping` for `Agent.calls_ended`."""
+        outcomes = self._ends, self._refused, self._failures, self._stopping
+        self._ends, self._refused, self._failures, self._stopping = [], [], [], []
         return outcomes
 
     def _handle(self, message: protocol.ToAgent) -> None:
@@ -249,8 +254,11 @@ class _Channel:
                 self._log(call, NAMES[message.is_error], message.data)
             case protocol.Ask():
                 self._ask(call, message)
-            case protocol.Lingers():
-                self._lingering.append(message.call)
+            case protocol.Failed():
+                call.failure = self._end_of(call, message)
+                self._failures.append(call.failure)
+            case protocol.Stopping():
+                self._stopping.append(message.call)
             case protocol.Refused():
                 self._refused.append(message.call)
                 del self.calls[message.call]
@@ -270,8 +278,10 @@ class _Channel:
             lambda reply: self.send(protocol.Reply(ask.call, reply)),
         )
 
-    def _end_of(self, call: _Call, ended: protocol.Ended) -> CallEnd:
+    def _end_of(self, call: _Call, ended: protocol.Ended | protocol.Failed) -> CallEnd:
         """Move the result of a call out of the box."""
+        if call.failure is not None:  # its exception has been moved already
+            return replace(call.failure, cpu_us=ended.end.cpu_us, memory_bytes=ended.end.memory_bytes)
         spec, box, result = call.run.assignment.spec, self.process.box, ended.end.result
         if isinstance(result, bytes) and len(result) > RESULT_INLINE_BYTES_MAX and not spec.has_durable_result:
             raise ValueError(f"a result has {len(result)} bytes")
@@ -288,7 +298,6 @@ class _Channel:
             exception=end.exception,
             exit_code=end.exit_code,
             stopped=end.stopped,
-            was_held_up=ended.was_held_up,
             cpu_us=end.cpu_us,
             memory_bytes=end.memory_bytes,
         )
@@ -318,8 +327,7 @@ class _Channel:
             self._log(call, stream, b"", is_last=True)
 
     def death(self, error: str) -> Death:
-        running, free_ns, number = self.process.loop_state()
-        return Death(error, running, free_ns / 1e9, has_begun=number == self._newest)
+        return Death(error, has_begun=self.process.begun == self._newest)
 
     def close(self) -> None:
         """Give the socket back to the process."""

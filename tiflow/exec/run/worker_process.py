@@ -155,9 +155,10 @@ class WorkerProcess:
             self._is_shared = True
             self._send(worker.SHARE)
 
-    def loop_state(self) -> tuple[int, int, int]:
-        """Return the words RUNNING, FREE_NS and BEGUN of a shared process."""
-        return self._words[worker.RUNNING], self._words[worker.FREE_NS], self._words[worker.BEGUN]
+    @property
+    def begun(self) -> int:
+        """The number of the newest batch that a shared process has begun."""
+        return self._words[worker.BEGUN]
 
     def drain_output(self) -> None:
         self._pipes.drain()

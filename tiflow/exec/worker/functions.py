@@ -17,7 +17,7 @@ from tiflow.exec.worker.pages import Pages
 from tiflow.python import code, hints, texts
 from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, encode_plain, json_text_of
 from tiflow.python.pickling import packing
-from tiflow.python.runner import check_named
+from tiflow.python.runner import check_named, is_async
 from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
@@ -28,6 +28,10 @@ if TYPE_CHECKING:
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
 DURABLE = "tiflow.replay.entry:run_task"
+PAUSED = (
+    "tiflow: the asyncio tasks that setup has started run only during async calls, and pause during this call; "
+    "if this call needs them, make its function async, or do their work in a thread\n"
+)
 
 _decode = msgpack.Decoder().decode
 
@@ -83,6 +87,8 @@ class Functions:
         self._definitions: dict[str, object] = {}  #: see `Attempt`
         self._checked: Python | None = None  #: the last work that `check_named` has accepted
         self._blob_dir = ""
+        self._has_asyncio_tasks = False  #: whether `setup` has left any
+        self._examined: set[str] = set()  #: the functions that `_warn_if_plain` has seen
         self._pages = Pages()
         self._found: dict[str, Callable[[Any], Any]] = {}
         self._calls: Calls | None = None  # created for the first pickle, because it imports cloudpickle
@@ -118,7 +124,16 @@ class Functions:
             setup = self._find(batch.spec.setup)
             with importing():
                 run(setup)
+            from tiflow.python import event_loop  # imported late: few processes need asyncio
+
+            self._has_asyncio_tasks = event_loop.has_tasks()
         self.is_reusable = True
+
+    def _warn_if_plain(self, name: str, function: object) -> None:
+        """Warn once for each function that does not run the event loop."""
+        if name not in self._examined and not is_async(function):
+            sys.stderr.write(PAUSED)
+        self._examined.add(name)
 
     def find(self, batch: Batch, index: int, process: Process) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Return the function of a task, which returns an encoded result, and its arguments. Raises CannotRun."""
@@ -146,6 +161,8 @@ class Functions:
             if work.options is not None and work is not self._checked:
                 check_named(work.function, function, work.options)
                 self._checked = work
+        if self._has_asyncio_tasks:
+            self._warn_if_plain(work.function, function)
         if kind == JSON:
             arguments = self._from_json(work, function, item)
         if arguments is None:
@@ -187,6 +204,8 @@ class Functions:
             function = self._submitted[1]
         else:
             function = self._find(work.function)
+        if self._has_asyncio_tasks:
+            self._warn_if_plain(work.function, function)
         if type(item) is msgpack.Ext:
             args, kwargs = self._of_call_by_name(work, function, item)
             item = {"args": list(args), "kwargs": kwargs}

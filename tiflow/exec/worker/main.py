@@ -31,7 +31,7 @@ from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
-from tiflow.python import handlers, loop_state, running, texts
+from tiflow.python import handlers, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
 from tiflow.spec.failures import STOP_REASONS, CannotRun, cut, is_retried
@@ -80,14 +80,12 @@ RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
 LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
 STEP = 15  #: set by the worker: the step that a workflow runs in this process, or 0
 THREADS = 16  #: set by the worker before each task and before DONE: whether threads of earlier tasks run
-RUNNING = 17  #: set by a shared worker: the `call_id` of the call that the event loop is running, or 0
-FREE_NS = 18  #: set by a shared worker: when its event loop was last free, CLOCK_BOOTTIME
-BEGUN = 19  #: set by a shared worker: number of the newest batch that it has begun
-SERVING = 20  #: set by the worker before its first task: its interpreter has started
+BEGUN = 17  #: set by a shared worker: number of the newest batch that it has begun
+SERVING = 18  #: set by the worker before its first task: its interpreter has started
 #: Set instead of FILLED by a worker that exits while the work of its last task still runs. The agent reads that End
 #: only when the process and all its descendants are gone, so that the work cannot overlap with the next attempt.
-FILLED_AT_EXIT = 21
-WORDS = 22
+FILLED_AT_EXIT = 19
+WORDS = 20
 ENDS_AT = WORDS * 8
 
 LENGTH = struct.Struct("<I")
@@ -154,7 +152,7 @@ def ends(memory: mmap.mmap, before: int, filled: int, most: int, *, is_durable: 
         raise Damaged(str(error)) from None
 
 
-def is_stopped_or_retried(batch: Batch, end: End) -> bool:
+def _is_stopped_or_retried(batch: Batch, end: End) -> bool:
     """Whether a task was stopped, or has failed and will be retried automatically."""
     if end.result is not None or end.leaves:
         return False
@@ -222,7 +220,7 @@ class Worker:
         self._tasks = 0
         self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
         self._variables: dict[str, str] = {}  #: environment variables of the last batch
-        self.kept_children: set[int] | None = None  #: processes that `setup` and the first imports have started
+        self._kept_children: set[int] | None = None  #: processes that `setup` and the first imports have started
         self._mask: Callable[[str], str] = str  #: hides the secrets of the last batch
         self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
         self._left_threads: set[threading.Thread] = set()  #: all threads that tasks have left running
@@ -338,7 +336,7 @@ class Worker:
 
         `is_strict` also counts daemon threads, and the children and busy pools of earlier tasks, to which this task
         may have given work. That often costs the warm process, so it is reserved for stops and automatic retries."""
-        older, kept_children = self._older_threads.values(), self.kept_children or set()
+        older, kept_children = self._older_threads.values(), self._kept_children or set()
         if is_strict:
             children = unfinished.running_children()
             threads = unfinished.new_threads(older) | unfinished.in_pools(self._left_threads)
@@ -442,7 +440,7 @@ class Worker:
             memory[start:at] = end
             filled = count << 32 | at - ENDS_AT
             has_failed = result.result is None and not result.leaves
-            if has_failed and self._has_leftovers(is_strict=is_stopped_or_retried(batch, result)):
+            if has_failed and self._has_leftovers(is_strict=_is_stopped_or_retried(batch, result)):
                 words[FILLED_AT_EXIT] = filled
                 self._exit_within(batch.spec.grace_ms / 1_000 if self.stopped else 0, join_threads=False)
             words[FILLED] = filled  # last, so that the agent reads complete data only
@@ -486,7 +484,7 @@ class Worker:
         self.functions.note_imports()
         words[RESIDENT] = resident_bytes()
         self._check_left_threads()
-        words[LEFTOVERS] = self._has_unjoined_threads or not unfinished.children() <= (self.kept_children or set())
+        words[LEFTOVERS] = self._has_unjoined_threads or not unfinished.children() <= (self._kept_children or set())
         words[RECYCLE] = is_spent or self._must_recycle()
 
     def _check_left_threads(self) -> None:
@@ -494,7 +492,7 @@ class Worker:
         self.words[THREADS] = bool(self._left_threads)
 
     def _is_reusable(self) -> bool:
-        if loop_state.loop is not None and loop_state.loop.is_closed():  # with the connections and tasks of `setup`
+        if running.loop is not None and running.loop.is_closed():  # with the connections and tasks of `setup`
             return False
         return self.functions.is_reusable and (self._sent is None or self._sent.is_reusable())
 
@@ -525,6 +523,11 @@ class Worker:
                 os.environ.update(self._paths)  # .pth files need them
             if batch.spec.packages is not None:
                 env_entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
+            if batch.spec.setup:
+                from tiflow.python import event_loop  # imported late: few processes need asyncio
+
+                # A plain `setup` may create asyncio tasks, too. The loop's descriptors must not look like open files.
+                event_loop.current()
             self._files.watch()
         self._meter.begin()
         before, self._variables = self._variables, batch.variables | self._paths
@@ -604,19 +607,15 @@ class Worker:
                 self._sent.begin(batch, index)
             except OSError as error:
                 raise _NoFiles(str(error)) from None
-        token = loop_state.is_background.set(True)
-        try:
-            found = self.functions.find(batch, index, process)
-        finally:
-            loop_state.is_background.reset(token)
+        found = self.functions.find(batch, index, process)
         if self.fd < 0:  # a child that an import or an initializer has forked
             exit_process()
         if self._sent is not None and not self._has_files:
             self._sent.keep_imports()
         self._has_files = batch.is_shared
         self.functions.note_imports()
-        if self.kept_children is None:
-            self.kept_children = unfinished.children()
+        if self._kept_children is None:
+            self._kept_children = unfinished.children()
         return found
 
     def _run_task(self, batch: Batch, index: int) -> End:

@@ -45,11 +45,17 @@ class Reply(Message):
 class Ended(Message):
     call: int
     end: DurableEnd
-    was_held_up: bool  #: see `CallEnd`
 
 
-class Lingers(Message):
-    """The call's function has failed or was stopped. The call ends when the work that it has left running is gone."""
+class Failed(Message):
+    """The call's function has failed, but its threads still work. `Ended` follows when they have finished."""
+
+    call: int
+    end: DurableEnd
+
+
+class Stopping(Message):
+    """The answer to `Stop`, which shows that the event loop is not blocked."""
 
     call: int
 
@@ -74,7 +80,7 @@ class Ask(Message):
 
 
 ToWorker: TypeAlias = Begin | Stop | Reply
-ToAgent: TypeAlias = Ended | Lingers | Refused | Output | Ask
+ToAgent: TypeAlias = Ended | Failed | Stopping | Refused | Output | Ask
 
 
 def frame(message: Message) -> bytes:

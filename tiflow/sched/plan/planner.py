@@ -52,7 +52,7 @@ from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.plan.parking import PlanParking, rotated
 from tiflow.sched.plan.reservations import NO_RESERVATIONS, Reservation, Reservations
 from tiflow.sched.plan.runs import PLACES_MAX, Run, Runs, gang_runs, merged, places_of, waiting_runs
-from tiflow.sched.plan.shared_workers import PlannedWorkers, Rival, WorkerShare
+from tiflow.sched.plan.shared_workers import PlannedWorkers, SlotRequest, WorkerShare
 from tiflow.sched.plan.shares import fair_shares
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
@@ -65,7 +65,7 @@ from tiflow.spec.model import GroupSpec, Millis
 
 SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers for backlogs
 SOME_JOBS_IN_ALL = 500  #: the same for all projects together
-RIVALS_SCAN_MAX = 2_000  #: jobs per queue that a plan scans to find the jobs that shared processes keep waiting
+DISTINCT_SCAN_MAX = 2_000  #: jobs per queue that a plan scans to find the jobs that shared processes keep waiting
 NOTHING_ENDS: Mapping[str, int] = {}
 
 
@@ -226,7 +226,7 @@ class _Planner:
         self._candidates = Candidates(self._rooms, steps)
         self._parking = PlanParking(self._scans.parking, state, now_ms, keys, self._rooms, steps)
         self._lost = LostTasks(state, now_ms, self._candidates.has_another)
-        self._workers = PlannedWorkers(state, self._rooms)
+        self._workers = PlannedWorkers(state, self._rooms, now_ms)
         self._limited = LimitedTasks(
             self._scans.limits, state, now_ms, self._candidates, self._lost, keys, holders, avoided, self._workers
         )
@@ -307,8 +307,7 @@ class _Planner:
         limited = sorted(self._scans.limits.open, reverse=True)
         if not (limited or any(self._workers.slots(key) for _, key in joiners)):
             return
-        if rivals := [*self._limited_rivals(limited), *self._rivals()]:
-            self._workers.make_way(rivals, self._slots)
+        self._workers.end_turns(self._slot_requests(limited))
         for queue in limited:
             self._limited.join(queue, PLACES_MAX)
         for priority, key in sorted(joiners, reverse=True):
@@ -331,74 +330,49 @@ class _Planner:
                     return
                 self._tasks_of(uid).join(key, share)
 
-    def _rivals(self) -> Iterator[Rival]:
-        """Yield the calls of each sharing key, and some of the other jobs that wait."""
+    def _slot_requests(self, limited: list[QueueKey]) -> Iterator[SlotRequest]:
+        """Yield a sample of the work that could start now, the highest priority first."""
+        queues = [(priority, project) for priority, projects in self._state.queues.items() for project in projects]
+        for priority, project in sorted({*queues, *limited}, reverse=True):
+            for key, size, demand in self._ready_groups(priority, project):
+                has_free_slot = self._quota(project) and self._candidates.free_for(demand, 1)
+                suitable = frozenset[str]()
+                if not (has_free_slot or self._workers.room(key, size)):
+                    suitable = self._candidates.suitable(demand.constraint.selectors, demand.constraint.needs)
+                yield SlotRequest(priority, key, suitable)
+
+    def _ready_groups(self, priority: int, project: str) -> Iterator[tuple[str, int, Demand]]:
+        """Yield the sharing key, the calls per process and the demand of some groups whose tasks are ready."""
+        queue = self._state.queues.get(priority, {}).get(project, [])
+        for uid in self._distinct_jobs(queue)[:SOME_JOBS]:
+            for tasks in self._tasks_of(uid).ready_groups():
+                yield tasks.key, tasks.spec.calls_per_worker, tasks.demand
+        for job, group, demand, _ in self._limited.first_tasks((priority, project)):
+            spec, key = group_spec(job, group), ""
+            if spec.calls_per_worker > 1 and not demand.is_alone:
+                key = sharing_key(job, spec)
+            yield key, spec.calls_per_worker, demand
+
+    def _distinct_jobs(self, queue: list[int]) -> list[int]:
+        """Return the first jobs of a queue. Of the jobs whose calls share processes, only the oldest is included."""
+        uids = []
+        seen: set[str] = set()
+        for uid in islice(queue, DISTINCT_SCAN_MAX):
+            keys = self._sharing_keys(uid)
+            if "" in keys or not keys <= seen:
+                uids.append(uid)
+                seen |= keys
+        return uids
+
+    def _sharing_keys(self, uid: int) -> set[str]:
+        """Return the sharing keys of the waiting tasks of a job. "" stands for tasks that need their own slots."""
         state, keys = self._state, set()
-        for priority, key in sorted(state.joiners, reverse=True):
-            if key not in keys:
-                keys.add(key)
-                groups = state.joiners[priority, key]
-                yield self._rival(self._tasks_of(next(iter(groups))[0]), key, len(groups) - 1)
-        for projects in state.queues.values():
-            for queue in projects.values():
-                yield from self._rivals_in(queue)
-
-    def _rivals_in(self, queue: list[int]) -> Iterator[Rival]:
-        """Yield the rivals in a queue. This runs in every plan, so it stops once it has found one rival for each slot
-        that shared processes occupy."""
-        workers = self._state.workers
-        unclaimed = min(self._slots, sum(map(len, workers.values())))
-        uids = filter(self._needs_own_slot, islice(queue, RIVALS_SCAN_MAX))
-        for uid in islice(uids, SOME_JOBS):
-            rival = self._rival(self._tasks_of(uid), "", 0)
-            if not rival.wanted:
-                continue
-            yield rival
-            if not rival.slots and all(executor in rival.executors for executor in workers):
-                unclaimed -= 1
-            if unclaimed <= 0:
-                return
-
-    def _limited_rivals(self, queues: list[QueueKey]) -> Iterator[Rival]:
-        for priority, project in queues:
-            for job, group, demand, count in self._limited.first_tasks((priority, project)):
-                spec = group_spec(job, group)
-                key, slots, size = "", _slots_of(job, group), 1
-                if spec.calls_per_worker > 1 and not demand.is_alone:
-                    key, size = sharing_key(job, spec), spec.calls_per_worker
-                    slots = self._workers.slots(key)
-                wanted = max(0, ceil((count - self._workers.room(key, size)) / size))
-                suitable = self._without_free_slot(demand.constraint, project)
-                yield Rival(key, priority, project, slots, wanted, suitable, not self._quota(project))
-
-    def _without_free_slot(self, constraint: Constraint, project: str) -> frozenset[str]:
-        """Return the uids of the executors that suit a constraint, or an empty set if any of them has a free slot for
-        it."""
-        suitable = self._candidates.suitable(constraint.selectors, constraint.needs)
-        free = (room for room in self._rooms if room.slots and room.executor.uid in suitable)
-        if self._quota(project) and any(room.takes(constraint.needs) for room in free):
-            return frozenset()
-        return suitable
-
-    def _needs_own_slot(self, uid: int) -> bool:
-        state = self._state
-        keys = ((uid, name) for name in state.waiting[uid])
-        return any(key not in state.joiner_keys or key in state.lost for key in keys)
-
-    def _rival(self, job_tasks: "_JobTasks", key: str, further_calls: int) -> Rival:
-        """Describe the first tasks of a job that have this sharing key, and that no free slot suits."""
-        spec = job_tasks.job.spec
-        slots = self._workers.slots(key) if key else job_tasks.running
-        is_at_quota = not self._quota(spec.project)
-        for tasks in job_tasks.groups_with(key):
-            constraint, size = tasks.demand.constraint, tasks.spec.calls_per_worker if key else 1
-            calls = tasks.placeable(self._slots * size)
-            if not calls:
-                continue
-            wanted = max(0, ceil((calls + further_calls - self._workers.room(key, size)) / size))
-            if suitable := self._without_free_slot(constraint, spec.project):
-                return Rival(key, spec.priority, spec.project, slots, wanted, suitable, is_at_quota)
-        return Rival(key, spec.priority, spec.project, slots, 0, (), is_at_quota)
+        for name in state.waiting[uid]:
+            if (uid, name) in state.joiner_keys and (uid, name) not in state.lost:
+                keys.add(state.joiner_keys[uid, name][1])
+            else:
+                keys.add("")
+        return keys
 
     def fill_slots(self) -> None:
         slots = sum(room.slots for room in self._rooms)
@@ -472,6 +446,10 @@ class _Planner:
         first = self._scans.position(key)
         if first is None:
             first = _first_job(self._state, sharing, slots)
+            if first and "" not in self._sharing_keys(first):
+                # a thousand calls that would share one process must not have a thousand chances to get its slot
+                distinct = self._distinct_jobs(queue)
+                first = distinct[_varying_number(self._state, len(distinct))]
         return Scan(key, self._parking.in_order(lists, first), count, cost_max), max(1, sum(map(len, sharing)))
 
     def _jobs_in(self, scan: Scan) -> Iterator[int]:
@@ -823,9 +801,9 @@ class _JobTasks:
             placed += tasks.place(candidates, quota - placed, backlog=backlog)
         return placed
 
-    def groups_with(self, key: str) -> Iterator[_GroupTasks]:
-        """Yield the tasks with this sharing key. An empty key selects the tasks that each need their own slot."""
-        return (tasks for tasks in self._groups if tasks.key == key)
+    def ready_groups(self) -> Iterator[_GroupTasks]:
+        """Yield the groups that have a task which could start now."""
+        return (tasks for tasks in self._groups if tasks.placeable(1))
 
     def join(self, key: str, most: int) -> None:
         """Add up to `most` calls to the existing processes with a sharing key."""

@@ -285,7 +285,7 @@ class _Review:
 
     @cached_property
     def _workers(self) -> PlannedWorkers:
-        workers = PlannedWorkers(self._state, self._survey.rooms)
+        workers = PlannedWorkers(self._state, self._survey.rooms, self._now_ms)
         workers.close(self._memory.reservations.closed_workers)
         return workers
 

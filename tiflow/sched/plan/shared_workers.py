@@ -1,12 +1,11 @@
 """Chooses the worker processes of async calls (`GroupSpec.calls_per_worker`).
 
 A call joins a process that has room, if there is one. Otherwise it needs a free slot like any other task, in which it
-opens a new process. A process that is refilled by each plan would keep its slot forever. So while other work has less
-than its share of the slots, the emptiest processes get no more calls, and their slots become free.
+opens a new process. A process that is refilled by each plan would keep its slot forever. So a process that is older
+than TURN_MS gets no calls while other work waits for its slot. The slot becomes free when the last call has ended.
 """
 
-from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -14,8 +13,11 @@ from msgspec import Struct
 from tiflow.sched.plan.candidates import Demand
 from tiflow.sched.state.model import Executor
 from tiflow.sched.state.room import Room
-from tiflow.sched.state.shared_workers import key_of_worker
+from tiflow.sched.state.shared_workers import split_worker_name, worker_name
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.model import Millis
+
+TURN_MS = 5_000  #: how long a new process gets calls even if other work waits
 
 
 class WorkerShare(NamedTuple):
@@ -26,16 +28,12 @@ class WorkerShare(NamedTuple):
     worker: str
 
 
-class Rival(NamedTuple):
-    """Waiting work that competes for slots: a job, or all calls with one sharing key."""
+class SlotRequest(NamedTuple):
+    """Waiting work that lacks only a slot."""
 
-    key: str  #: the sharing key; "" for a job
     priority: int
-    project: str
-    slots: int  #: slots that it occupies
-    wanted: int  #: additional slots that it could use now
+    key: str  #: the sharing key; "" if each task needs its own slot
     executors: Container[str]  #: uids of the executors that suit it
-    is_at_quota: bool  #: whether only a slot of its own project would help
 
 
 class _Worker(Struct):
@@ -43,12 +41,14 @@ class _Worker(Struct):
     key: str
     executor: Executor
     calls: int
+    is_old: bool  #: whether its turn is over
 
 
 class PlannedWorkers:
     """The shared workers that can take calls, while a plan is made."""
 
-    def __init__(self, state: Tables, rooms: Iterable[Room]) -> None:
+    def __init__(self, state: Tables, rooms: Iterable[Room], now_ms: Millis) -> None:
+        self._now_ms = now_ms
         self._next_placement = state.next_placement
         self._opened = 0
         self._by_key: dict[str, list[_Worker]] = {}
@@ -87,44 +87,32 @@ class PlannedWorkers:
     def open(self, key: str, executor: Executor, calls: int) -> WorkerShare:
         """Add a process, for which the caller has allocated a slot."""
         self._opened += 1
-        name = f"{key}.{self._next_placement:x}.{self._opened}"
+        name = worker_name(key, self._now_ms, f"{self._next_placement:x}.{self._opened}")
         self._add(name, executor, calls)
         return WorkerShare(executor, calls, name)
 
-    def make_way(self, rivals: list[Rival], slots: int) -> None:
-        """Stop giving calls to the processes whose slots should go to the rivals. `slots` is the total of the
-        cluster."""
-        owners: Mapping[str, Rival] = {rival.key: rival for rival in rivals if rival.key}
-        held = Counter({key: rival.slots for key, rival in owners.items()})
-        share = max(1, slots // len(rivals))
-        workers = [worker for key in owners for worker in self._by_key.get(key, ())]
-        workers.sort(key=_fullest_first, reverse=True)
-        for rival in sorted(rivals, key=lambda rival: -rival.priority):
-            gained = 0
-            for worker in workers.copy():
-                if gained >= rival.wanted:
-                    break
-                owner = owners[worker.key]
-                if not _can_use(rival, worker, owner):
-                    continue
-                has = rival.slots + gained
-                is_unfair = has == 0 or has < share < held[worker.key]
-                if owner.priority < rival.priority or (owner.priority == rival.priority and is_unfair):
-                    workers.remove(worker)
-                    self._by_key[worker.key].remove(worker)
-                    held[worker.key] -= 1
-                    gained += 1
+    def end_turns(self, requests: Iterable[SlotRequest]) -> None:
+        """Close the old processes whose slots other work would get. `requests` has the highest priority first, and is
+        read only as far as necessary."""
+        old = [worker for workers in self._by_key.values() for worker in workers if worker.is_old]
+        if not old:
+            return
+        closing: set[str] = set()
+        priorities: dict[str, int] = {}  #: by sharing key: the highest priority of its waiting calls
+        for priority, key, executors in requests:
+            priorities.setdefault(key, priority)
+            for worker in old:
+                is_outranked = priority < priorities.get(worker.key, priority)
+                if worker.key != key and worker.executor.uid in executors and not is_outranked:
+                    closing.add(worker.name)
+            if len(closing) == len(old):
+                break
+        self.close(closing)
 
     def _add(self, name: str, executor: Executor, calls: int) -> None:
-        key = key_of_worker(name)
-        self._by_key.setdefault(key, []).append(_Worker(name, key, executor, calls))
-
-
-def _can_use(rival: Rival, worker: _Worker, owner: Rival) -> bool:
-    """Whether the slot of a worker would help a rival of its owner."""
-    if rival.key == owner.key or worker.executor.uid not in rival.executors:
-        return False
-    return owner.project == rival.project or not rival.is_at_quota
+        key, opened_at_ms = split_worker_name(name)
+        is_old = self._now_ms >= opened_at_ms + TURN_MS
+        self._by_key.setdefault(key, []).append(_Worker(name, key, executor, calls, is_old))
 
 
 def _fullest_first(worker: _Worker) -> tuple[int, str]:

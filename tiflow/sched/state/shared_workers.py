@@ -11,7 +11,7 @@ from hashlib import blake2b
 from msgspec import Struct, msgpack
 
 from tiflow.sched.state.model import Job
-from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.model import GroupSpec, Millis, Python
 
 _encode = msgpack.Encoder(order="deterministic").encode
 
@@ -42,5 +42,13 @@ def sharing_key(job: Job, spec: GroupSpec) -> str:
     return blake2b(_encode((code, spec.image, settings)), digest_size=12).hexdigest()
 
 
-def key_of_worker(name: str) -> str:
-    return name.partition(".")[0]
+def worker_name(key: str, opened_at_ms: Millis, number: str) -> str:
+    """Return the name of a new worker. The name holds what the planner must know about the worker, because the
+    worker has no row of its own. `number` makes the name unique."""
+    return f"{key}.{opened_at_ms:x}.{number}"
+
+
+def split_worker_name(name: str) -> tuple[str, Millis]:
+    """Return the sharing key of a worker, and the time at which it was opened."""
+    key, opened_at_ms, _ = name.split(".", 2)
+    return key, int(opened_at_ms, 16)
