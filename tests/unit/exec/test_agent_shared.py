@@ -28,7 +28,7 @@ def ends(agent):
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
-def test_a_call_that_times_out_while_the_loop_is_blocked_is_not_charged(is_killed):
+def test_a_call_that_times_out_while_the_loop_is_blocked_fails_instead_of_running_twice(is_killed):
     agent = leased(1)
     victim, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1)], now=0.0)
     call = call_id(victim.number, 0)
@@ -38,16 +38,15 @@ def test_a_call_that_times_out_while_the_loop_is_blocked_is_not_charged(is_kille
         assert agent.tick({}, now=2.0) == [Kill(victim.slot)]
         agent.shared_worker_died(victim.slot, Death("killed"), now=2.1)
     else:
-        agent.calls_ended(victim.slot, [CallEnd(call, None, 1, stopped=True)], now=1.9, stopping=[call])
+        agent.calls_ended(victim.slot, [CallEnd(call, b"\xc0", 1)], now=1.9)
 
-    assert ends(agent)[1] == ("released", RUN_ALONE)
+    assert ends(agent)[1] == ("failed", 0)
 
 
 def test_a_call_that_outlasts_its_grace_is_charged_and_repeats_no_other_call_forever():
     agent = leased(1)
     run, *_ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1), calls(3, 1, attempt=3)], now=0.0)
     agent.tick({}, now=1.0)
-    agent.calls_ended(run.slot, [], now=1.1, stopping=[call_id(run.number, 0)])
 
     assert agent.tick({}, now=2.0) == [Kill(run.slot)]
     agent.shared_worker_died(run.slot, Death("killed"), now=2.1)

@@ -571,21 +571,18 @@ class Agent:
         *,
         refused: Sequence[int] = (),
         failures: Sequence[CallEnd] = (),
-        stopping: Sequence[int] = (),
         is_closed: bool = False,
     ) -> list[Action]:
         """Record the outcomes of calls. The slot of the process becomes free once it runs no calls.
 
         `refused` lists the calls that did not start because they need a new process. `failures` has the outcomes of
-        failed calls whose threads still work, and `stopping` lists the calls that have received their stop.
-        `is_closed` means that the process cannot accept more calls."""
+        failed calls whose threads still work. `is_closed` means that the process cannot accept more calls."""
         actions = self._check_lease(now)
         process = self._shared.get(slot)
         if process is None:
             return actions
         process.is_closed |= is_closed or bool(refused)
         process.note_failures(failures, now)
-        process.note_stopping(stopping, now)
         for end in ends:
             call = process.calls.pop(end.call, None)
             if call is not None:

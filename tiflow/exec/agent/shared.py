@@ -3,8 +3,9 @@
 A call is stopped by canceling its coroutine. If a call has not ended one grace period after its stop or its failure,
 the process is killed. The other calls are released, so they run again without using up a retry.
 
-The agent cannot tell which call has crashed a process or blocked its event loop. So the affected calls are released
-too, but each of them runs alone from then on, where any further failure is its own.
+The agent cannot tell which call has crashed a process. So its calls are released too, but each of them runs alone
+from then on, where any further failure is its own. A timeout always counts, even if another call has blocked the
+event loop: the call may have done its work, so only its retry policy may repeat it.
 """
 
 import math
@@ -21,7 +22,6 @@ from tiflow.spec.model import RUN_ALONE
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 TICK_S = 0.02  #: minimum interval between two checks of the times, because each check visits all calls
 GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which saves the other calls
-ANSWER_S = 0.5  #: an event loop that takes longer to receive a stop is blocked
 #: A call may be repeated this often because of other calls, and then runs alone. Otherwise a long call might never
 #: finish among calls that keep getting their process killed.
 REPEATS_MAX = 2
@@ -37,9 +37,7 @@ class Call(Struct):
     timeout_at: float
     is_reported: bool = False  #: whether the leader was told that it has started
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
-    stopped_at: float = math.inf
     kill_at: float = math.inf
-    has_answered: bool = False  #: whether the event loop has received the stop within ANSWER_S
     #: The outcome of a function that failed before any stop, while the call waits for its threads. It is reported
     #: however the wait ends, or the call would run more often than its retries allow.
     failure: CallEnd | None = None
@@ -105,17 +103,12 @@ class SharedProcess:
         actions: list[Action] = []
         for call in calls:
             if not call.reason:
-                call.reason, call.stopped_at = reason, now
+                call.reason = reason
                 self._begin_grace(call, now)
                 actions.append(Cancel(self.slot, call.id, why))
             if at_once:
                 actions += self._kill()
         return actions
-
-    def note_stopping(self, call_ids: Iterable[int], now: float) -> None:
-        """Record that these calls have received their stop."""
-        for call in filter(None, map(self.calls.get, call_ids)):
-            call.has_answered = now <= call.stopped_at + ANSWER_S
 
     def note_failures(self, failures: Iterable[CallEnd], now: float) -> None:
         """Record that the functions of these calls have failed. Their threads get the grace period to finish."""
@@ -161,19 +154,18 @@ class SharedProcess:
         if call.failure is not None:
             return None
         if call.reason:
-            return _stopped(call, is_only_call=self._calls_total == 1)
+            return _stopped(call)
         if end.stopped:
             return Verdict("released")
         return None
 
     def verdict_after(self, death: Death, call: Call) -> Verdict | None:
         """Decide how to report a call whose process has died. Return None if its `failure` applies."""
-        is_only_call = self._calls_total == 1 and death.has_begun
         if call.failure is not None:
             return None
         if call.reason:
-            return _stopped(call, is_only_call=is_only_call)
-        if is_only_call:
+            return _stopped(call)
+        if self._calls_total == 1 and death.has_begun:
             return Verdict("failed", death.error)
         if not self._is_killed:
             return _run_alone(f"it shared its process with other calls, and the {death.error}")
@@ -189,11 +181,9 @@ class SharedProcess:
         return [Kill(self.slot)]
 
 
-def _stopped(call: Call, *, is_only_call: bool) -> Verdict:
+def _stopped(call: Call) -> Verdict:
     if call.reason != "timeout":
         return Verdict(call.reason)
-    if not (call.has_answered or is_only_call):
-        return _run_alone("its time ran out while the event loop that it shared with other calls was blocked")
     return Verdict("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s")
 
 

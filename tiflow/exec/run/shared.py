@@ -112,15 +112,13 @@ class SharedDriver(Driver[WorkerProcess]):
         except ValueError as error:  # a call has written to the socket
             log.warning("worker_message_damaged", job=channel.process.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)
-        ends, refused, failures, stopping = channel.take_outcomes()
+        ends, refused, failures = channel.take_outcomes()
         if not channel.calls and not has_died:
             self._channels.pop(slot).close()
             self._workers.put_back(self.busy.pop(slot))
-        if not (ends or refused or failures or stopping):
+        if not (ends or refused or failures):
             return []
-        return self._agent.calls_ended(
-            slot, ends, now(), refused=refused, failures=failures, stopping=stopping, is_closed=has_died
-        )
+        return self._agent.calls_ended(slot, ends, now(), refused=refused, failures=failures, is_closed=has_died)
 
     # ---- ends of processes
 
@@ -173,7 +171,6 @@ class _Channel:
         self._ends: list[CallEnd] = []
         self._refused: list[int] = []
         self._failures: list[CallEnd] = []
-        self._stopping: list[int] = []
         self._is_damaged = False
         self._newest = 0  #: number of the newest batch
         self._token_call = 0  #: the call whose token is in the box, for threads that have no call
@@ -239,10 +236,10 @@ class _Channel:
             raise
         self._renew_token()
 
-    def take_outcomes(self) -> tuple[list[CallEnd], list[int], list[CallEnd], list[int]]:
-        """Return the `ends`, `refused`, `failures` and `stopping` for `Agent.calls_ended`."""
-        outcomes = self._ends, self._refused, self._failures, self._stopping
-        self._ends, self._refused, self._failures, self._stopping = [], [], [], []
+    def take_outcomes(self) -> tuple[list[CallEnd], list[int], list[CallEnd]]:
+        """Return the `ends`, `refused` and `failures` for `Agent.calls_ended`."""
+        outcomes = self._ends, self._refused, self._failures
+        self._ends, self._refused, self._failures = [], [], []
         return outcomes
 
     def _handle(self, message: protocol.ToAgent) -> None:
@@ -257,8 +254,6 @@ class _Channel:
             case protocol.Failed():
                 call.failure = self._end_of(call, message)
                 self._failures.append(call.failure)
-            case protocol.Stopping():
-                self._stopping.append(message.call)
             case protocol.Refused():
                 self._refused.append(message.call)
                 del self.calls[message.call]

@@ -286,7 +286,6 @@ class _Call:
     def stop(self, reason: str) -> None:
         self._shared.stop_reasons[self._batch.placement, self._index] = reason
         self.stopped = True
-        self._shared.send(protocol.Stopping(self.id))
         self.replies.put(None)
         if self._cancelable is not None:
             self._cancelable.cancel()

@@ -54,12 +54,6 @@ class Failed(Message):
     end: DurableEnd
 
 
-class Stopping(Message):
-    """The answer to `Stop`, which shows that the event loop is not blocked."""
-
-    call: int
-
-
 class Refused(Message):
     """The call has not begun, and needs a new process."""
 
@@ -80,7 +74,7 @@ class Ask(Message):
 
 
 ToWorker: TypeAlias = Begin | Stop | Reply
-ToAgent: TypeAlias = Ended | Failed | Stopping | Refused | Output | Ask
+ToAgent: TypeAlias = Ended | Failed | Refused | Output | Ask
 
 
 def frame(message: Message) -> bytes:
