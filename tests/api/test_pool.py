@@ -686,6 +686,10 @@ def test_worker_processes_have_the_main_module_of_a_script(cluster: Cluster, tmp
     assert len(cluster.client().jobs()) == jobs + 6, "no executor has run the script, which would submit more jobs"
 
 
+def test_worker_processes_keep_the_state_of_a_script_but_replays_do_not_see_it(cluster: Cluster, tmp_path: Path):
+    assert run_python(cluster, str(REPOSITORY / "tests/support/work/warm.py"), str(tmp_path)) == "right\n"
+
+
 def test_an_interpreter_waits_for_its_calls_before_it_exits(cluster: Cluster):
     script = (
         "import os, time, tiflow\n"

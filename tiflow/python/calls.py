@@ -51,7 +51,7 @@ class Packer(Protocol):
     inline_bytes: int  #: maximum size of a pickle that does not need a package
 
     def pack(
-        self, value: object, first: pickler.Pickler | None, parts: Iterable[object], name: str
+        self, value: object, role: pickler.Role, parts: Iterable[object], name: str
     ) -> tuple[Any, pickler.Pickler]:
         """Like `pickler.pack_for_call`. The first value must be equal for equal content."""
 
@@ -60,26 +60,27 @@ class PickledFunction:
     """Pickles a function with its current state, and then the arguments of its calls, for `script.Loader`. Each
     pickle is bytes, or whatever `packer` returns. Raises the errors of pickling.
 
-    The arguments refer to objects in the function's pickle, so that a call contains each object only once.
+    The arguments refer to the definitions in the function's pickle. If they share a mutable object with the function,
+    they refer to all of its objects, so that the call contains each object only once.
     `may_change` says whether user code, such as a generator, runs between pickling the arguments of two calls.
     """
 
     def __init__(self, function: Callable[..., Any], packer: Packer, *, may_change: bool = False) -> None:
         self._function, self._packer, self._may_change = function, packer, may_change
         self._first: pickler.Pickler | None = None
-        self._data_ids: set[int] | None = None
         self.pickled: Any
         if goes_by_name(function):
             self.pickled = pickle.dumps(function, pickle.HIGHEST_PROTOCOL)
         else:
             self.pickled, self._first = self._dump_function()
+        self._of_items = pickler.Role(first=self._first, digesters=None if may_change else {})
 
     def _dump_function(self) -> tuple[Any, pickler.Pickler]:
         try:
             return _dump_small_function(self._function)
         except NeedsPackage:
             pass  # continue outside the handler, so that later errors are not chained to this one
-        return self._packer.pack(self._function, None, (), "the function")
+        return self._packer.pack(self._function, pickler.FUNCTION, (), "the function")
 
     def warn_of_copies(self, *, has_initializer: bool = False) -> None:
         """See `singletons.warn_of_copies`. An initializer may seed the generators."""
@@ -99,23 +100,11 @@ class PickledFunction:
 
     def dump_item(self, item: object, parts: Sequence[object] = ()) -> Any:
         """Pickle an item. For `parts`, see `pickler.pack_for_call`."""
-        with suppress(NeedsPackage):
-            return self._dump_small(item, self._packer.inline_bytes)
-        first = None if self._first is None or self._is_outdated() else self._first
-        if len(parts) > PARTS_MAX:
-            parts = ()
-        return self._packer.pack(item, first, parts, "the arguments")[0]
-
-    def _dump_small(self, item: object, bytes_max: int) -> bytes:
-        if self._first is None:
-            return pickler.dump_for_call(item, None, bytes_max)[0]
-        if self._data_ids is None:
-            self._data_ids = self._first.data_ids()
-        probe = pickler.Probe(item, bytes_max)  # referring to the function takes time for each of its objects
-        if self._data_ids.isdisjoint(probe.memo.copy()):
-            return probe.pickled or pickler.dump_for_call(item, self._first, bytes_max)[0]
-        first = None if self._is_outdated() else self._first
-        return pickler.dump_for_call(item, first, bytes_max)[0]
+        pickled, second = _dump_item(item, self._of_items, self._packer, "the arguments", parts)
+        if self._first is None or not second.shares_data_with(self._first) or self._is_outdated():
+            return pickled
+        role = pickler.Role(first=self._first, is_continued=True)
+        return _dump_item(item, role, self._packer, "the arguments", parts)[0]
 
     def _is_outdated(self) -> bool:
         return self._may_change and bool(self._dump_function()[0] != self.pickled)
@@ -124,13 +113,13 @@ class PickledFunction:
 def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.Pickler]:
     """Pickle a function, unless it is unchanged since the last time. Raises as `pickler.dump_for_call`."""
     if cloudpickle.list_registry_pickle_by_value():  # snapshots assume that modules are pickled by name
-        return pickler.dump_for_call(function, None, INLINE_BYTES_MAX)
+        return pickler.dump_for_call(function, pickler.FUNCTION, INLINE_BYTES_MAX)
     key = id(function), hides_directory.get()
     known = _constant_pickles.get(key)
     if known is not None and known[0].is_current():
         return known[1]
     snapshot = snapshot_of(function)
-    pickled, first = pickler.dump_for_call(function, None, INLINE_BYTES_MAX)
+    pickled, first = pickler.dump_for_call(function, pickler.FUNCTION, INLINE_BYTES_MAX)
     if snapshot is not None and not first.has_lookups() and snapshot.is_current():  # another thread may change it
         if len(_constant_pickles) >= CONSTANT_FUNCTIONS_MAX:
             _constant_pickles.clear()
@@ -140,20 +129,26 @@ def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.P
 
 def dump_item(item: object, packer: Packer, name: str, parts: Sequence[object] = ()) -> Any:
     """Pickle a value that is loaded without a pickled function. Return bytes, or what `packer` returns."""
+    return _dump_item(item, pickler.ALONE, packer, name, parts)[0]
+
+
+def _dump_item(
+    item: object, role: pickler.Role, packer: Packer, name: str, parts: Sequence[object]
+) -> tuple[Any, pickler.Pickler]:
     with suppress(NeedsPackage):
-        return pickler.dump_for_call(item, None, packer.inline_bytes)[0]
+        return pickler.dump_for_call(item, role, packer.inline_bytes)
     if len(parts) > PARTS_MAX:
         parts = ()
-    return packer.pack(item, None, parts, name)[0]
+    return packer.pack(item, role, parts, name)
 
 
 def goes_by_name(function: object) -> bool:
     """Whether a function is pickled by name, so that all of its pickles are equal.
 
     This applies to plain functions of modules that can be imported. Methods, partials, closures and callable objects
-    have state, and a function such as `pickle.load` is sent together with the script's definitions.
+    have state.
     """
-    return isinstance(function, _FUNCTIONS) and has_name(function) and not pickler.is_unpickler(function)
+    return isinstance(function, _FUNCTIONS) and has_name(function)
 
 
 def has_name(function: object) -> bool:

@@ -1,4 +1,4 @@
-"""Remedies for errors that mean that a task lacks a module, a file, or the right version of a package.
+"""Remedies for errors that mean that a task lacks a module, a file, a global, or the right version of a package.
 
 This module only runs after a failure, so successful calls pay nothing for it.
 """
@@ -6,6 +6,7 @@ This module only runs after a failure, so successful calls pay nothing for it.
 import os
 import re
 import sys
+import traceback
 from contextlib import suppress
 from functools import cache
 
@@ -14,11 +15,15 @@ from tiflow.python.runner import APP_VARIABLE
 from tiflow.spec.model import GroupSpec
 from tiflow.spec.packages import describe
 
+NAME_THE_GLOBAL = (
+    "a worker has only those globals of the script that the function's code names, and none that it looks up by a "
+    "string; name the global in the function, as in `_ = NAME`, pass it as an argument, or move it into a module"
+)
 _NOTE = "tiflow: "
 
 
 def add_note(error: BaseException) -> str:
-    """Add a note to an exception of a task if the job may have lacked a module or a file. Return the remedy."""
+    """Add a note to an exception of a task if the job may have lacked something. Return the remedy."""
     remedy = ""
     with suppress(Exception):  # the user's subclass may override anything
         if isinstance(error, ModuleNotFoundError) and error.name and running.group:
@@ -27,9 +32,18 @@ def add_note(error: BaseException) -> str:
             remedy = _for_file(os.fsdecode(error.filename), running.group)
         elif _lacks_django_setup(error) and running.group:
             remedy = _for_django(running.group)
+        elif _lacks_global(error) and running.group:
+            remedy = NAME_THE_GLOBAL
         if remedy and _NOTE + remedy not in getattr(error, "__notes__", ()):
             error.add_note(_NOTE + remedy)
     return remedy
+
+
+def _lacks_global(error: BaseException) -> bool:
+    """Whether a name is undefined below a function of the script, for example in `eval` or `get_type_hints`."""
+    if not isinstance(error, NameError) or isinstance(error, UnboundLocalError):
+        return False
+    return any(frame.f_globals.get("__name__") == "__main__" for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def _lacks_django_setup(error: BaseException) -> bool:

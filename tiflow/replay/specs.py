@@ -25,7 +25,7 @@ def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
     """Refer to a function by name if it is in the job's code, or else pickle it. Raises the errors of pickling."""
     module, name = getattr(function, "__module__", ""), getattr(function, "__qualname__", name_of(function))
     is_in_code = calls.has_name(function) or (module == "__main__" and attempt.definitions.get(name) is function)
-    functions = () if is_in_code else (pickler.dump_for_call(function)[0],)
+    functions = () if is_in_code else (pickler.dump_for_call(function, pickler.FUNCTION)[0],)
     if attempt.functions is not None:
         attempt.functions[f"{module}:{name}", functions] = function
     assert isinstance(attempt.spec.work, Python)

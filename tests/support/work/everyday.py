@@ -138,7 +138,8 @@ def scale(x: int) -> int:
 def looks_up_globals() -> object:
     from __main__ import FACTOR as imported  # type: ignore[attr-defined]
 
-    return imported, eval("FACTOR * 2 + scale(3)"), globals()["scale"](2), len(vars(sys.modules[__name__])["VALUES"])
+    _ = FACTOR, scale, VALUES  # a global that is only named in a string is not sent
+    return imported, eval("FACTOR * 2 + scale(3)"), len(vars(sys.modules[__name__])["VALUES"])
 
 
 def square(x: int) -> int:
@@ -278,6 +279,7 @@ def hints() -> object:
 
 
 def looks_up() -> object:
+    _ = square, Point
     return sys.modules["__main__"].square(3), sys.modules["__main__"].Point(1)
 
 
@@ -385,7 +387,6 @@ def main(pool: Executor) -> None:
     call(str.upper, "a")
     call("a,b".split, ",")
     call(unpickles, pickle.dumps(Point(3)))
-    call(pickle.loads, pickle.dumps([Point(3), Color.RED]))
     for function in (inner_pool, inner_executor):
         call(function, 10)
     for function in (

@@ -68,6 +68,7 @@ if sys.version_info >= (3, 12):
 
 
 def hints() -> object:
+    _ = Decimal  # a global that is only named in a string is not sent
     return typing.get_type_hints(Row)
 
 

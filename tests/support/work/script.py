@@ -40,7 +40,8 @@ def spread(function: Any, method: str) -> Any:
 
 
 def load(path: str) -> Any:
-    """Unpickle classes of the script by name, although this function does not refer to them."""
+    """Unpickle classes of the script by name."""
+    _ = Point, Color, scaled
     with open(path, "rb") as file:
         loaded = pickle.load(file)
     return pickle.loads(pickle.dumps(loaded))
@@ -110,15 +111,17 @@ class Model:
 
 
 def named(_: int) -> tuple[int, ...]:
-    """Use globals that are named only in strings. The next call does not see the changes of this one."""
-    found = eval("SCALE"), globals()["Model"].weight, "left" in globals() or hasattr(Model, "left")
-    globals().update(SCALE=-1, left=1)
+    """Change the globals. After the script has changed one of them, the next call does not see these changes."""
+    global SCALE
+    found = SCALE, Model.weight, hasattr(Model, "left")
+    SCALE = -1
     Model.weight, Model.left = -1, 1  # type: ignore[attr-defined]
     return found
 
 
 def by_name(_: int) -> int:
     """Look up a class of the script through a module that the executors can import."""
+    _ = Model
     return pickle.loads(b"c__main__\nModel\n.").weight  # type: ignore[no-any-return]
 
 
@@ -145,8 +148,8 @@ assert len({one[3] for one in everydays}) == len({one[3][0] for one in everydays
 with client.executor() as pool:
     for SCALE in range(5):
         Model.weight = SCALE + 10
-        assert pool.submit(named, 0).result(60) == (SCALE, SCALE + 10, False)
         assert pool.submit(by_name, 0).result(60) == SCALE + 10
+        assert pool.submit(named, 0).result(60) == (SCALE, SCALE + 10, False)
     SCALE = 100
     assert pool.submit(nested, 5).result(60) == "succeeded"
 with client.executor(initializer=connect, initargs=("here",)) as pool:

@@ -211,11 +211,11 @@ class Packer:
         self.upload, self.inline_bytes = upload, inline_bytes
 
     def pack(
-        self, value: object, first: pickler.Pickler | None, parts: Iterable[object], name: str
+        self, value: object, role: pickler.Role, parts: Iterable[object], name: str
     ) -> tuple[Packed | bytes, pickler.Pickler]:
         upload = self.upload
         parts = [one for one in parts if not isinstance(one, _NOT_SHARED)]
-        package, used = pickler.pack_for_call(value, packing.Writer(upload, name), first, parts)
+        package, used = pickler.pack_for_call(value, packing.Writer(upload, name), role, parts)
         packed = Packed(package, upload)
         packed.take_results()
         return packed, used

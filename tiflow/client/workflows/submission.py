@@ -15,7 +15,7 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, code, running, versions, workflows
-from tiflow.python.pickling import classes
+from tiflow.python.pickling import classes, manifest
 from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import current_directory, group_spec
@@ -88,7 +88,7 @@ def spec_of(client: Connection, job: Function, item: Arguments, upload: Upload) 
     has_files = bool(given.get("working_dir", running.working_dir))
     modules = b"" if has_files else program.packed_modules(work.path)
     pickled = b"".join(work.functions)
-    version = hashlib.sha256(modules + classes.without_ids(pickled))
+    version = hashlib.sha256(modules + classes.without_ids(pickled[: manifest.start_of(pickled)]))
     whole, stored = program.stored(code.encode(work.function, pickled, work.main, modules), upload)
     attachments += stored
     work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)

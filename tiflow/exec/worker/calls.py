@@ -1,26 +1,32 @@
 """Loads what a client has pickled, in the worker process: functions, arguments and items."""
 
 import sys
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from msgspec import msgpack
 
 from tiflow.python import calls, hints
 from tiflow.python.encoding import CALL, call_parts
 from tiflow.python.pickling import initializer, packing, pickler, script
-from tiflow.python.pickling.constant_functions import Snapshot
 from tiflow.python.raised import InitializerFailed
 from tiflow.python.running import importing
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import Python
 
-FUNCTIONS_MAX = 128  #: functions that a worker process keeps loaded
+#: How many functions a worker process keeps loaded, and the total size of their pickles. The newest one always stays.
+FUNCTIONS_MAX, FUNCTIONS_BYTES_MAX = 16, 256 << 20
 
 Function: TypeAlias = Callable[..., Any]
 Arguments: TypeAlias = tuple[Sequence[Any], dict[str, Any]]
+
+
+class _Pickle(NamedTuple):
+    """A part of a call that has been read, but not loaded."""
+
+    what: str
+    content: bytes
+    package: packing.Package | None = None
 
 
 class Calls:
@@ -28,15 +34,16 @@ class Calls:
 
     def __init__(self, blob_dir: Callable[[], str]) -> None:
         self._fetch: packing.Fetch = lambda blob: packing.read_file(blob_dir(), blob)
-        #: least recently used first. A function that is imported by its name needs no snapshot
-        self._loaded: OrderedDict[bytes, tuple[Function, Snapshot | None]] = OrderedDict()
         self._checked_versions: tuple[str, str] | None = None
         self._prepared: Python | None = None
         self._initialized = False
 
-    def begin(self) -> None:
-        """Prepare for the next task."""
-        script.begin()
+    def begin(self, *, renews: bool = False) -> None:
+        """Prepare for the next task. With `renews`, the task does not see what earlier tasks have changed."""
+        if renews:
+            script.renew()
+        else:
+            script.begin()
 
     def find(self, work: Python, item: Any) -> tuple[Function | None, Arguments | None]:
         """Load the function and the arguments of a task. Return None for either of them if it is not pickled.
@@ -46,44 +53,42 @@ class Calls:
         if work.initializer and not self._initialized:
             self._initialize(work.initializer)
         if type(item) is not msgpack.Ext or item.code != CALL:
-            return self._function(work.functions[0], script.Loader()), None
-        position, _, arguments = call_parts(item.data)
+            return self._function(work.functions[0]), None
+        position, _, data = call_parts(item.data)
+        arguments = self._read("the arguments", data)
+        if arguments.content[:1] == script.CONTINUED:
+            return self._load_together(work.functions[position], arguments)
+        if not script.fits(arguments.content):
+            script.renew()
+        function = None
         if work.functions:
-            return self._load_both(work.functions[position], "the arguments", arguments)
-        return None, self._load("the arguments", arguments)
+            function = self._function(work.functions[position])
+        return function, self._load(arguments, script.Loader())
 
-    def _load_both(self, function: bytes, what: str, arguments: bytes) -> tuple[Function, Any]:
+    def _load_together(self, function: bytes, arguments: _Pickle) -> tuple[Function, Any]:
+        """Load arguments that share objects with their function. No other call may see changes to the arguments."""
+        script.renew()
+        script.current().is_spent = True
         loader = script.Loader()
-        if arguments[:1] == packing.PACKED:
-            # load the inputs first, so that the call's definitions override theirs
-            load = self._unpack(what, arguments)
-            return self._load("the function", function, loader), load(loader)
-        if arguments[:1] == script.CONTINUED:
-            return self._load("the function", function, loader), _load(what, loader.load, arguments)
-        return self._function(function, loader), _load(what, loader.load, arguments)
+        return self._load(self._read("the function", function), loader), self._load(arguments, loader)
 
-    def _load(self, what: str, pickled: bytes, loader: script.Loader | None = None) -> Any:
-        loader = loader or script.Loader()
-        return (
-            self._unpack(what, pickled)(loader)
-            if pickled[:1] == packing.PACKED
-            else _load(what, loader.load, pickled)
-        )
-
-    def _unpack(self, what: str, data: bytes) -> Callable[[script.Loader], Any]:
-        """Load the values of the handles and futures in a package. Return a function that loads the rest."""
+    def _read(self, what: str, data: bytes) -> _Pickle:
+        if data[:1] != packing.PACKED:
+            return _Pickle(what, data)
         package = _load(what, packing.decode, data, self._fetch)
-        inputs = [_load(what, calls.unpack, one, self._fetch) for one in package.inputs]
+        return _Pickle(what, _load(what, packing.content, package, self._fetch), package)
 
-        def load(package: packing.Package, fetch: packing.Fetch, loader: script.Loader) -> Any:
-            packing.set_inputs(inputs)
-            try:
-                buffers = list(map(fetch, package.buffers))
-                return loader.load(packing.content(package, fetch), buffers, package.skipped)
-            finally:
-                packing.set_inputs(())
-
-        return partial(_load, what, load, package, self._fetch)
+    def _load(self, pickled: _Pickle, loader: script.Loader) -> Any:
+        what, content, package = pickled
+        if package is None:
+            return _load(what, loader.load, content)
+        # load the values of handles and futures first, so that the call's definitions override theirs
+        packing.set_inputs([_load(what, calls.unpack, one, self._fetch) for one in package.inputs])
+        try:
+            buffers = [_load(what, self._fetch, blob) for blob in package.buffers]
+            return _load(what, loader.load, content, buffers, package.skipped)
+        finally:
+            packing.set_inputs(())
 
     def _prepare(self, work: Python) -> None:
         if work is self._prepared:
@@ -101,7 +106,7 @@ class Calls:
 
     def _initialize(self, pickled: bytes) -> None:
         try:
-            function, args = self._load("the initializer", pickled)
+            function, args = self._load_alone(self._read("the initializer", pickled))
             initializer.initialize(function, args)
         except Exception as error:  # noqa: BLE001  whatever the user raises
             sys.stderr.write(traceback_of(error))
@@ -109,28 +114,34 @@ class Calls:
             raise InitializerFailed(f"the initializer failed: {reason}") from None
         self._initialized = True
 
-    def _function(self, pickled: bytes, loader: script.Loader) -> Function:
-        function, snapshot = self._loaded.pop(pickled, (None, None))
-        if function is not None and (snapshot is None or script.restore(snapshot)):
-            self._loaded[pickled] = function, snapshot
-            return function
-        # A package is too large to keep, and a snapshot must not preserve the values that other calls have left.
-        may_keep = pickled[:1] != packing.PACKED and script.is_reset()
-        loaded: Function = self._load("the function", pickled, loader)
-        if not calls.goes_by_name(loaded):
-            if not may_keep:
-                return loaded
-            snapshot = loader.snapshot(loaded)
-            if snapshot is None:  # it has state that calls must not share
-                return loaded
-        self._loaded[pickled] = loaded, snapshot
-        if len(self._loaded) > FUNCTIONS_MAX:
-            self._loaded.popitem(last=False)
-        return loaded
+    def _load_alone(self, pickled: _Pickle) -> Any:
+        if not script.fits(pickled.content):
+            script.renew()
+        return self._load(pickled, script.Loader())
+
+    def _function(self, data: bytes) -> Function:
+        loaded = script.current().functions
+        if data in loaded:
+            loaded.move_to_end(data)
+            return loaded[data][0]
+        pickled = self._read("the function", data)
+        function: Function = self._load_alone(pickled)
+        size_bytes = len(data)
+        if pickled.package is not None:
+            size_bytes += sum(blob.size_bytes for blob in pickled.package.blobs())
+        loaded = script.current().functions
+        loaded[data] = function, size_bytes
+        while len(loaded) > 1 and _is_too_much([size for _, size in loaded.values()]):
+            loaded.popitem(last=False)
+        return function
+
+
+def _is_too_much(sizes: list[int]) -> bool:
+    return len(sizes) > FUNCTIONS_MAX or sum(sizes) > FUNCTIONS_BYTES_MAX
 
 
 def _load(what: str, load: Callable[..., Any], *arguments: Any) -> Any:
-    """Call `load`, and raise CannotRun if it fails. `arguments` start with a pickle, or a package and its `Fetch`."""
+    """Call `load`, and raise CannotRun if it fails."""
     try:
         with importing():
             return load(*arguments)

@@ -76,11 +76,7 @@ class Functions:
         self.is_reusable = True  #: False: a new process must run the remaining tasks
         self._modules: Modules | None = None  #: created for the first task
         self._group = 0, ""  #: job uid and name of the group for which `_modules` were checked
-        self._submitted: tuple[int, Any] = (
-            0,
-            None,
-        )  #: uid and function of the workflow that is in `__main__`
-        self._definitions: dict[str, object] = {}  #: see `Attempt`
+        self._workflow_uid = 0  #: the job of the last replay or step
         self._checked: Python | None = None  #: the last work that `check_named` has accepted
         self._blob_dir = ""
         self._pages = Pages()
@@ -131,7 +127,6 @@ class Functions:
             return self._durable(batch, work, _decode(batch.items[index - batch.start]), process)
         if self._calls is not None:
             self._calls.begin()
-            self._submitted = 0, None
         if batch.items or not batch.blob_dir:
             item: Any = _decode(batch.items[index - batch.start]) if batch.items else index
         else:
@@ -174,17 +169,20 @@ class Functions:
     def _durable(self, batch: Batch, work: Python, item: Any, process: Process) -> tuple[Callable[..., bytes], Any]:
         """Return the client's replay function and its arguments. It is called like a user's function."""
         sent = _code_of(batch)[0]
-        if sent.pickled and (
-            batch.spec.name == MASTER_GROUP or batch.is_shared or self._submitted[0] != batch.job_uid
-        ):
-            self._submitted = 0, None
-            self._pickle_loader().begin()  # each replay begins with the same globals of the script
-            self._submitted = batch.job_uid, self._load(work, sent.pickled, sent.main)
-            self._definitions = dict(vars(sys.modules["__main__"]))
+        # A replay must not see what earlier replays and steps have changed in the script. Steps that share a process
+        # load their arguments only when they run, so the classes in the arguments of two jobs must be kept apart.
+        renews = batch.spec.name == MASTER_GROUP or (batch.is_shared and batch.job_uid != self._workflow_uid)
+        self._workflow_uid = batch.job_uid
+        if self._calls is not None:
+            self._calls.begin(renews=renews)
+        submitted, definitions = None, {}
+        if sent.pickled:
+            submitted = self._load(work, sent.pickled, sent.main)
+            definitions = dict(vars(sys.modules["__main__"]))
         if work.functions:
             function = self._load(work, work.functions[0], sent.main)
-        elif sent.pickled and work.function == sent.function:
-            function = self._submitted[1]
+        elif submitted is not None and work.function == sent.function:
+            function = submitted
         else:
             function = self._find(work.function)
         if type(item) is msgpack.Ext:
@@ -200,7 +198,7 @@ class Functions:
             batch.project,
             batch.blob_dir,
             mask,
-            self._definitions if sent.pickled else {},
+            definitions,
         )
         return (self._found.get(DURABLE) or self._find(DURABLE)), (process, attempt, function, item)
 

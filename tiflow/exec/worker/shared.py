@@ -1,7 +1,7 @@
 """A worker process whose async calls run concurrently in one event loop (`calls_per_worker`).
 
 The state that is global to the process for an ordinary task lives in each call's `contextvars` context here: its
-environment variables, its attempt, its logs, and its own copy of the client's script. Calls are loaded while the
+environment variables, its attempt, its logs, and its version of the client's script. Calls are loaded while the
 event loop is stopped, because `setup` and imported modules may run an event loop themselves.
 
 The agent cannot see which call has made the event loop hang. So the process writes two words of the shared memory:

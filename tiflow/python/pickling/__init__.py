@@ -1,7 +1,9 @@
-"""Pickles the functions and values of a script, so that a call sees them as they were at its submission.
+"""Pickles the functions and values of a script, so that each worker process loads them once, as in a process pool.
 
-In the client, `pickler` extends cloudpickle with `reducers` and `singletons`. `packing` handles pickles that are too
-large for the log, or that refer to futures. In a worker process, `script` and `classes` rebuild the client's
-`__main__`, and `initializer` protects what the initializer of an executor has changed there. Both sides use
-`constant_functions` to skip this work for a function that has not changed.
+In the client, `pickler` extends cloudpickle with `reducers` and `singletons`, and `constant_functions` skips this
+work for a function that has not changed. `packing` handles pickles that are too large for the log, or that refer to
+futures. Each pickle of a call ends with a `manifest` of the script's globals and classes in it.
+
+In a worker process, `script` and `classes` rebuild the client's `__main__`. They start again only if a manifest shows
+that the script has changed. `initializer` protects what the initializer of an executor has changed there.
 """

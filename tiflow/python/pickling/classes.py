@@ -25,8 +25,8 @@ _OF_EACH_MEMBER = frozenset({"_value_", "_name_", "__objclass__", "_sort_order_"
 
 _by_id: WeakValueDictionary[str, type] = WeakValueDictionary()
 _rebuilt: WeakSet[type] = WeakSet()
-#: In a call that shares its process: the call's own copies of the classes, by id. They are hidden from cloudpickle,
-#: which would return another call's copy.
+#: In a call that shares its process: the classes in the call's copy of the script, by id. They are hidden from
+#: cloudpickle, which would return the class of another copy.
 own_classes: ContextVar[dict[str, type] | None] = ContextVar("own_classes", default=None)
 _own_ids: WeakKeyDictionary[type, str] = WeakKeyDictionary()  #: the ids of those copies
 
@@ -51,6 +51,11 @@ def prepare(cls: type, args: tuple[Any, ...], state: State) -> tuple[Any, ...]:
     elif "__slots__" in vars(cls) and not issubclass(cls, tuple):
         args[_BODY]["__slots__"] = vars(cls)["__slots__"]  # needed when the class is created
     return args
+
+
+def id_in(args: tuple[Any, ...]) -> str:
+    id: str = args[_ID]
+    return id
 
 
 def _known() -> MutableMapping[str, type]:
@@ -119,7 +124,7 @@ def _hooks(cls: type) -> tuple[str, ...]:
 
 
 def reset(cls: type, state: State) -> None:
-    """Prepare a class for its attributes. Calls share the class, so attributes from earlier calls are removed."""
+    """Prepare a class for its attributes. The class may be in use already, so its other attributes are removed."""
     attributes, more = state
     if issubclass(cls, Enum):
         for name, own in more.items():

@@ -1,9 +1,9 @@
-"""Tells whether a function of a script is unchanged, which is much faster than pickling or loading it.
+"""Tells whether a function of a script is unchanged, which is much faster than pickling it.
 
-Each call sees the globals of the script as they were at its submission. Most functions only use constants, modules
-and other such functions. A client pickles such a function once, and a worker process loads it once, as long as its
-`Snapshot` is current. A function that can reach any other object, such as a list or a class of the script, has no
-snapshot, so it is pickled and loaded for each call.
+A client must notice each change that the script makes to the globals of a function. Most functions only use
+constants, modules and other such functions. A client pickles such a function once, as long as its `Snapshot` is
+current. A function that can reach any other object, such as a list or a class of the script, has no snapshot, so it
+is pickled for each call.
 """
 
 import dis
@@ -38,7 +38,6 @@ class Snapshot:
     """
 
     def __init__(self, function: object) -> None:
-        self.globals: dict[str, object] = {}  #: the globals of the script that the function defines or uses
         self._main = vars(sys.modules["__main__"])
         self._module_count = len(sys.modules)  #: a pickle names the submodules that have been imported
         self._visited: set[int] = set()
@@ -71,7 +70,7 @@ class Snapshot:
 
     def _visit(self, value: Any) -> None:
         kind = type(value)
-        if kind in (list, dict):  # even if it was visited as an option, because calls must not share it
+        if kind in (list, dict):  # even if it was visited as an option, whose items may be mutable
             raise _NotConstant
         if not self._is_new(value) or kind in _IMMUTABLE or value is type(None):
             return
@@ -83,7 +82,7 @@ class Snapshot:
             self._visit(value.__args__)
         elif kind is FunctionType and value.__globals__ is self._main:
             self._visit_definition(value, _OF_FUNCTION, _DICTS_OF_FUNCTION)
-            for name in _global_names(value.__code__):
+            for name in global_names(value.__code__):
                 self._visit_global(name)
         elif issubclass(kind, Function) and value.__module__ == "__main__":
             self._visit_definition(value, ("_wrapped",), _DICTS_OF_TASK)
@@ -95,14 +94,11 @@ class Snapshot:
             self._visit(self._attribute(definition, name))
         for name in dicts:
             self._visit_collection(self._attribute(definition, name))
-        own_name = definition.__qualname__
-        if self._entry(self._main, own_name) is definition:
-            self.globals[own_name] = definition
+        self._entry(self._main, definition.__qualname__)
 
     def _visit_global(self, name: str) -> None:
         value = self._entry(self._main, name)
         if value is not _MISSING:
-            self.globals[name] = value
             self._visit(value)
 
     def _visit_collection(self, value: Any) -> None:
@@ -161,10 +157,10 @@ def _columns(rows: list[Any]) -> list[list[Any]]:
 
 
 @lru_cache(maxsize=1_024)
-def _global_names(code: CodeType) -> frozenset[str]:
+def global_names(code: CodeType) -> frozenset[str]:
     """Return the globals that code, or the code inside it, reads, assigns or deletes."""
     names = {one.argval for one in dis.get_instructions(code) if one.opname.endswith(("_GLOBAL", "LOAD_NAME"))}
     for constant in code.co_consts:
         if type(constant) is CodeType:
-            names |= _global_names(constant)
+            names |= global_names(constant)
     return frozenset(names)

@@ -1,4 +1,4 @@
-"""Calls a pool's initializer, and protects its changes from being overwritten by the values sent with each call."""
+"""Calls a pool's initializer, and protects its changes from being overwritten when the script is loaded again."""
 
 import io
 import sys

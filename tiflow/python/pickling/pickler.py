@@ -1,48 +1,43 @@
 """Pickles functions, arguments and results with the parts of `__main__` that they need; `script` loads them."""
 
-import dis
+import hashlib
 import io
 import math
 import operator
 import os
 import pickle
-import re
 import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from enum import Enum
 from functools import lru_cache
 from importlib import import_module
 from itertools import chain
 from multiprocessing.reduction import ForkingPickler
-from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, ModuleType
-from typing import Any, ClassVar
+from types import CellType, CodeType, FunctionType, MappingProxyType, ModuleType
+from typing import Any, ClassVar, NamedTuple
 
 import cloudpickle
 from msgspec import msgpack
 
 from tiflow.python.future import HasFuture
-from tiflow.python.pickling import packing, reducers, script, singletons
+from tiflow.python.pickling import manifest, packing, reducers, script, singletons
+from tiflow.python.pickling.constant_functions import global_names
 from tiflow.python.pickling.reducers import MAIN_NAMES
 from tiflow.python.runner import Function
 
 ARGV_BYTES_MAX = 16 << 10  #: if `sys.argv` is larger, only the name of the script is sent
 #: per pickle, how many sentinels (other than globals) are searched for in all modules; each takes milliseconds
 SENTINELS_MAX = 16
-DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for lookups by name
+LARGE_GLOBAL_BYTES = 128 << 10  #: an error names the globals that are larger
+MANIFESTS_MAX = 128  #: how many functions' digests are cached
+DIGEST_BYTES = 12
 
-_LOOK_UP = frozenset({"eval", "exec", "globals"})  #: builtins that find a global by a name in a string
-_MAIN_LOOK_UP = _LOOK_UP | {"__main__", "modules", "import_module"}
-#: modules and functions that load pickles, which may name any definition of the script
-_UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch"})
-_LOADS = frozenset({"load", "loads", "Unpickler"})
-#: names that load pickles in pandas, numpy and shelve
-_UNPICKLING = frozenset({"read_pickle", "allow_pickle", "shelve"})
-_ARGV = frozenset({"argv", "parse_args", "parse_known_args"})
-_CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
+#: types whose objects need not keep their identity, or that keep it in other ways; see `_is_data`
+_CONSTANT = (object, ModuleType, MappingProxyType, CellType, *reducers.TABLE)
+_CONSTANT_MODULES = frozenset({"typing", "dataclasses", "logging", "zoneinfo"})
 #: module names, because importing asyncio would slow down workers
 _ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})
 _INPUTS = (packing.Reference, HasFuture, Future)
@@ -51,6 +46,7 @@ _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.
 
 
 _needs_names: ContextVar[bool] = ContextVar("needs_names", default=False)
+_groups: dict[bytes, list[dict[str, bytes]]] = {}  #: see `Manifest`; by the hash of a function's pickle
 
 
 @contextmanager
@@ -69,9 +65,11 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     globals_ref: dict[int, dict[str, Any]]
     resolve: Callable[[Any], Any] | None = None  #: see `dumps`
 
-    def __init__(self, file: Any) -> None:
+    def __init__(self, file: Any, first: "Pickler | None" = None) -> None:
+        """`first` has pickled the function of the call. Its globals and definitions are not pickled again."""
+        self._file, self._first = file, first
         self._writer = file if type(file) is packing.Writer else None
-        super().__init__(file, pickle.HIGHEST_PROTOCOL, self._writer and self._writer.take_buffer)
+        super().__init__(file, pickle.HIGHEST_PROTOCOL, getattr(file, "take_buffer", None))
         main = sys.modules["__main__"]
         if main.__name__ == "__mp_main__":  # the script in a process that multiprocessing has spawned
             cloudpickle.register_pickle_by_value(main)
@@ -80,29 +78,38 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._owners: list[Mapping[str, Any]] = []  #: namespaces to which the pickled functions and classes refer
         self._classes: list[type] = []  #: every class that was pickled, whether by value or by name
         self._names: set[str] = set()  #: the variables and attributes that functions of the script use
-        self._quoted: set[str] = set()  #: the names that these functions look up, as in `eval("LIMIT * 2")`
-        self._has_unpickler = False  #: see `is_unpickler`
-        self._has_definitions = False  #: whether all definitions of the script were pickled
+        self._variables: dict[str, object] = {}  #: by key; see `manifest`
+        self._keys: dict[int, str] = {}  #: the keys of the definitions among the variables, by id
+        self._undefined: set[str] = set()  #: the globals that functions name, but that the script does not have
+        self._signatures: list[object] = []  #: dicts that a method shares with its class, but that are not its data
+        self._objects: dict[int, tuple[int, object]] | None = None
+        self.digesters: dict[str, _Digester] = {}  #: by key; see `Role`
         #: for sentinels that are not variables; for results, the search is not worth the time
         self._searches_left = 0
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
         self.generators: list[object] = []  #: the random number generators that were copied
 
     def continue_from(self, first: "Pickler") -> None:
-        """Refer to the objects that `first` has pickled, instead of copying them."""
+        """Refer to all objects that `first` has pickled, instead of copying them."""
         self.memo, self.globals_ref, self._globals = first.memo, dict(first.globals_ref), first._globals
-        self._owners, self._names, self.used = [*first._owners], {*first._names}, {**first.used}
-        self._has_definitions = first._has_definitions
-        if _SUBCLASSES not in first._names:
-            self._classes = [*first._classes]
 
-    def data_ids(self) -> set[int]:
-        """Return the ids of the pickled objects that a program can mutate, or distinguish from equal objects."""
-        return {key for key, (_, obj) in self.memo.copy().items() if not _is_constant(type(obj))}
+    def objects(self) -> dict[int, tuple[int, object]]:
+        """Return the position and the object of everything that was pickled, by id. Call this after the last dump."""
+        if self._objects is None:
+            objects = self.memo.copy()
+            for one in self._signatures:
+                objects.pop(id(one), None)
+            self._objects = objects
+        return self._objects
+
+    def shares_data_with(self, other: "Pickler") -> bool:
+        """Whether both have pickled an object that a program can mutate, or distinguish from equal objects."""
+        objects = self.objects()
+        return any(_is_data(objects[one][1]) for one in objects.keys() & other.objects().keys())
 
     def dump_for_call(self, value: object, parts: Iterable[object] = ()) -> None:
-        """Pickle a value for `script.Loader`, followed by anything that its code can look up dynamically. In a
-        package, the `parts` of the value come first, each in its own section."""
+        """Pickle a value for `script.Loader`, followed by the subclasses and the arguments of the script if its code
+        asks for them. In a package, the `parts` of the value come first, each in its own section."""
         self._searches_left = SENTINELS_MAX
         if self._writer is not None:
             for part in parts:
@@ -110,40 +117,63 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self._writer.cut()
                 self._writer.package.skipped += 1
         self.dump(value)
+        if self._first is not None and _SUBCLASSES in self._first._names:
+            self._names.add(_SUBCLASSES)
+        elif self._first is not None and _SUBCLASSES in self._names:
+            self._classes += self._first._classes
         while _SUBCLASSES in self._names and self._classes:
             bases, self._classes = [cls for cls in self._classes if cls is not object], []
             subclasses: Iterator[type] = chain.from_iterable(map(type.__subclasses__, bases))
             if found := [cls for cls in subclasses if cls.__module__ in MAIN_NAMES]:
                 self.dump(found)
-        if "get_type_hints" in self._names:
-            for owner in (*self._owners, *self.used.values()):
-                self._quoted |= _annotation_names(owner)
-        if self._quoted:
-            named = self._main.keys() & self._quoted - self.used.keys()
-            self.dump(_OtherGlobals({name: self._main[name] for name in sorted(named)}, BoundedPickler))
-        # Strings in the script's code may be private, so send all definitions only if the call can look up any name.
-        if not self._has_definitions and (self._quoted & _MAIN_LOOK_UP or self._loads_pickles()):
-            self._has_definitions = True
-            others = {name: one for name, one in self._main.copy().items() if name not in self.used}
-            self.dump(_OtherGlobals({name: one for name, one in others.items() if _is_definition(one)}, _CodePickler))
-        if self._names & _ARGV:
-            self.dump(_Argv())
+        if "argv" in self._names:
+            self._variables[manifest.ARGV] = _Argv()
+            self.dump(self._variables[manifest.ARGV])
 
     def has_lookups(self) -> bool:
-        """Whether the code that `dump_for_call` pickled can look up objects dynamically."""
-        return bool(self._quoted or self._has_definitions or self._names & {_SUBCLASSES, *_ARGV})
+        """Whether `dump_for_call` has pickled more than the objects to which the value refers."""
+        return not self._names.isdisjoint((_SUBCLASSES, "argv"))
 
-    def _loads_pickles(self) -> bool:
-        """Whether the pickled code names a function such as `pickle.load`, also through an alias of its module."""
-        modules = {value.__name__ for value in self.used.values() if type(value) is ModuleType}
-        if self._has_unpickler or (self._names | self._quoted | modules) & _UNPICKLING:
-            return True
-        return bool(self._names & _LOADS and (self._names | modules) & _UNPICKLERS)
+    def write_manifest(self, value: object, pickled: bytes | None) -> None:
+        """End the pickle of `value`. If the value is the function of a call, `pickled` identifies its pickle."""
+        if pickled is None:
+            if self._variables or self._undefined:
+                self._file.write(manifest.encode(manifest.Manifest(self._digest(value))))
+            return
+        key = hashlib.sha256(pickled).digest()
+        groups = _groups.get(key)
+        if groups is None:
+            if len(_groups) >= MANIFESTS_MAX:
+                _groups.clear()
+            groups = _groups[key] = self._digest(value)
+        identity = b""
+        if id(value) not in self._keys:
+            identity = manifest.identity_of(value)
+        if groups or identity:
+            self._file.write(manifest.encode(manifest.Manifest(groups, identity)))
+
+    def _digest(self, value: object) -> list[dict[str, bytes]]:
+        # the digesters keep their temporary objects alive, so that all ids are distinct
+        digesters = {}
+        for key, variable in self._variables.items():
+            if key not in self.digesters:
+                self.digesters[key] = _Digester(self, key, variable)
+            digesters[key] = self.digesters[key]
+        if digesters:
+            digesters[manifest.VALUE] = _Digester(self, manifest.VALUE, value)
+        digests = dict.fromkeys(sorted(self._undefined), manifest.UNDEFINED)
+        digests |= {key: one.digest for key, one in digesters.items()}
+        return manifest.group(digests, _shared_data(digesters))
+
+    def _key_of(self, obj: object) -> str | None:
+        """Return the key of a definition that this pickle only refers to."""
+        return self._first._keys.get(id(obj)) if self._first else None
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
-        if kind in (FunctionType, BuiltinFunctionType) and is_unpickler(obj):
-            self._has_unpickler = True
+        key = self._key_of(obj)
+        if key is not None:
+            return script.definition, (key,)
         if kind is FunctionType:
             return self._reduce_function(obj)
         if issubclass(kind, type):
@@ -199,16 +229,26 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if is_of_script:
             self.globals_ref[id(owner)] = self._globals
         reduced = super().reducer_override(function)
+        if reduced is not NotImplemented:
+            self._signatures += [function.__annotations__, function.__kwdefaults__]
         if is_of_script and reduced is not NotImplemented:
             named = reduced[2][1]["__globals__"]
-            self.used.update(named)
-            singletons.refer_to_process(named)
             self._names.update(function.__code__.co_names, _inner_names(function.__code__))
-            self._quoted |= _quoted_names(function.__code__, function.__doc__)
             # cloudpickle does not search inner functions for submodules such as `urllib.error`
             if inner := _inner_names(function.__code__):
                 reduced[2][1]["_cloudpickle_submodules"] += _submodules(named.values(), inner)
+            self._note_globals(function, named)
         return self._reduce_definition(function, owner, reduced)
+
+    def _note_globals(self, function: FunctionType, named: dict[str, Any]) -> None:
+        """`named` holds the globals that are pickled with a function of the script."""
+        self._undefined |= global_names(function.__code__) - function.__globals__.keys()
+        if self._first is not None:
+            for name in named.keys() & self._first.used.keys():
+                del named[name]
+        self.used.update(named)
+        singletons.refer_to_process(named)
+        self._variables.update(named)
 
     def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
         if not _is_by_value(reduced):
@@ -220,63 +260,90 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             )
         self._owners.append(owner)
         name = definition.__qualname__
-        return script.reduce_definition(definition, name if self._main.get(name) is definition else "", reduced)
+        if self._main.get(name) is not definition:
+            name = ""
+        key, wrapped = script.reduce_definition(definition, name, reduced)
+        if name:
+            self._variables[name] = definition
+        if key:
+            self._variables[key] = definition
+            self._keys[id(definition)] = key
+        return wrapped
 
     def _is_variable(self, obj: object) -> bool:
         """Whether an object is a global, or an attribute of a class, of the definitions that were pickled."""
-        return any(obj is value for owner in self._owners for value in owner.values())
+        if any(obj is value for owner in self._owners for value in owner.values()):
+            return True
+        return self._first is not None and self._first._is_variable(obj)
 
 
-def is_unpickler(function: Any) -> bool:
-    """Whether a function is one like `pickle.load`, whose calls need the definitions of the script."""
-    return function.__name__ in _LOADS and str(function.__module__).partition(".")[0] in _UNPICKLERS
+class _Digester(Pickler):
+    """Hashes one variable of another pickler, without the other variables to which its definitions refer."""
+
+    def __init__(self, whole: Pickler, key: str, value: object) -> None:
+        file = _HashedFile()
+        super().__init__(file, whole)
+        self._own_key, self._has_inputs = key, False
+        self._searches_left = SENTINELS_MAX
+        self.dump(value)
+        self._first = None  # a cycle would keep the pickled objects alive
+        self.digest = file.hash.digest()[:DIGEST_BYTES]
+        if self._has_inputs or key == manifest.VALUE:
+            self.digest = manifest.UNKNOWN
+
+    def _key_of(self, obj: object) -> str | None:
+        assert self._first is not None
+        key = super()._key_of(obj) or self._first._key_of(obj)
+        return None if key == self._own_key else key
+
+    def _note_globals(self, function: FunctionType, named: dict[str, Any]) -> None:
+        named.clear()
+
+    def _reduce_input(self, obj: object) -> Any:
+        self._has_inputs = True
+        return int, ()
 
 
-def _is_constant(kind: type) -> bool:
-    return kind in _CONSTANT or issubclass(kind, type | Function) or kind.__module__.startswith("numpy.dtype")
+class _HashedFile:
+    def __init__(self) -> None:
+        self.hash = hashlib.sha256()
+
+    def write(self, data: Any) -> None:
+        self.hash.update(data)
+
+    def take_buffer(self, buffer: pickle.PickleBuffer) -> bool:
+        self.hash.update(buffer.raw())
+        return False
 
 
-@lru_cache(maxsize=1_024)
-def _quoted_names(code: CodeType, docstring: str | None) -> frozenset[str]:
-    """Return the names by which code finds globals without using them as variables.
-
-    A word in a string counts only if the code can look it up: with a builtin such as `eval`, through the module
-    `__main__`, or as `@name` in an expression of pandas.
-    """
-    codes = [code]
-    for one in codes:
-        codes += [const for const in one.co_consts if isinstance(const, CodeType)]
-    names = {name for one in codes for name in one.co_names}
-    strings = {const for one in codes for const in one.co_consts if isinstance(const, str)} - {docstring}
-    text = " ".join(strings)
-    builtins: frozenset[str] = frozenset()
-    if names & _LOOK_UP:
-        instructions = chain.from_iterable(map(dis.get_instructions, codes))
-        builtins = _LOOK_UP & {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}
-    found = set(re.findall(r"__main__(?:[.:]| import )(\w+)", text))  # for logging, mock, timeit and the like
-    if any(isinstance(const, tuple) and "allow_pickle" in const for one in codes for const in one.co_consts):
-        found.add("allow_pickle")  # the names of keyword arguments are a tuple
-    finds_modules = not names.isdisjoint(("modules", "import_module"))
-    uses_main = "__main__" in names or (finds_modules and ("__main__" in strings or "__name__" in names))
-    if uses_main:
-        found |= names | strings
-    if "globals" in builtins:
-        found |= strings | {"globals"}  # never empty, so that the script's definitions are loaded
-    if builtins & {"eval", "exec"}:
-        found.update(re.findall(r"\w+", text), builtins)
-    if names & {"eval", "query"}:
-        found.update(re.findall(r"(?<!\w)@(\w+)", text))
-    return frozenset(found)
+def _shared_data(picklers: Mapping[str, Pickler]) -> dict[str, set[int]]:
+    """Return for each pickler the ids of the mutable objects that another of these picklers has pickled, too."""
+    seen: set[int] = set()
+    shared: set[int] = set()
+    for pickler in picklers.values():
+        objects = pickler.objects()
+        shared.update(one for one in objects.keys() & seen if _is_data(objects[one][1]))
+        seen.update(objects)
+    return {key: pickler.objects().keys() & shared for key, pickler in picklers.items()}
 
 
-def _annotation_names(owner: object) -> set[str]:
-    """Return the names in the annotations of a function, or of the namespace of a class."""
-    annotations = {}
-    if isinstance(owner, FunctionType):
-        annotations = owner.__annotations__
-    elif type(owner) is MappingProxyType:
-        annotations = owner.get("__annotations__", {})
-    return set(re.findall(r"\w+", " ".join(map(str, annotations.values()))))
+def _is_data(obj: Any) -> bool:
+    if type(obj) is FunctionType:  # other functions are found by their name or through their class
+        scope, _, name = obj.__qualname__.rpartition(".")
+        return name == "<lambda>" or scope.endswith("<locals>")
+    return _is_data_type(type(obj))
+
+
+def _is_data_type(kind: type) -> bool:
+    """An object that is hashed by its value, such as a date, is as good as its copy."""
+    hasher: object = kind.__hash__
+    if hasher is not None and hasher is not object.__hash__:
+        return False
+    if kind in _CONSTANT or kind in reducers.LOCAL or issubclass(kind, type | Function):
+        return False
+    if hasattr(kind, "__get__"):  # compiled functions, such as those that rebuild a DataFrame
+        return False
+    return kind.__module__ not in _CONSTANT_MODULES
 
 
 @lru_cache(maxsize=1_024)
@@ -295,23 +362,6 @@ def _submodules(values: Iterable[Any], names: tuple[str, ...]) -> list[ModuleTyp
         if module and module.__name__ == path:
             found.append(module)
     return found + _submodules(found, names) if found else []
-
-
-class Probe(Pickler):
-    """Pickles a value, but stops at functions and classes that are sent by value. Then `pickled` is None."""
-
-    def __init__(self, value: object, bytes_max: float) -> None:
-        file = io.BytesIO()
-        super().__init__(_BoundedFile(file, bytes_max))
-        self._is_whole, self._searches_left = True, SENTINELS_MAX
-        self.dump(value)
-        self.pickled = file.getvalue() if self._is_whole and not self._has_unpickler else None
-
-    def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
-        if not _is_by_value(reduced):
-            return reduced
-        self._is_whole = False
-        return int, ()
 
 
 def _is_by_value(reduced: Any) -> bool:
@@ -353,23 +403,45 @@ def dumps(value: object, resolve: Callable[[Any], Any] | None = None) -> bytes:
         return file.getvalue()
 
 
-def dump_for_call(value: object, first: Pickler | None = None, bytes_max: float = math.inf) -> tuple[bytes, Pickler]:
-    """Pickle a part of a call for `script.Loader`. `first` is the pickler of the part that is loaded before it.
+class Role(NamedTuple):
+    """The place of a pickle in its call."""
+
+    is_function: bool = False
+    first: Pickler | None = None  #: for arguments: the pickler of the function, which is loaded before them
+    is_continued: bool = False  #: whether the arguments refer to all objects of the function, not only to its code
+    #: the variables that were hashed for earlier items of a map, if the script cannot change between the items
+    digesters: dict[str, _Digester] | None = None
+
+
+FUNCTION, ALONE = Role(is_function=True), Role()
+
+
+def dump_for_call(value: object, role: Role = ALONE, bytes_max: float = math.inf) -> tuple[bytes, Pickler]:
+    """Pickle a part of a call for `script.Loader`.
 
     Raises NeedsPackage if the value needs a package, or its pickle exceeds `bytes_max`.
     """
     with io.BytesIO() as file:
-        pickler = _begin(_BoundedFile(file, bytes_max), first)
+        pickler = _begin(_BoundedFile(file, bytes_max), role)
         pickler.dump_for_call(value)
+        if role.is_function:
+            pickler.write_manifest(value, file.getvalue())
+        elif not role.is_continued:
+            pickler.write_manifest(value, None)
         return file.getvalue(), pickler
 
 
 def pack_for_call(
-    value: object, writer: packing.Writer, first: Pickler | None = None, parts: Iterable[object] = ()
+    value: object, writer: packing.Writer, role: Role = ALONE, parts: Iterable[object] = ()
 ) -> tuple[packing.Package, Pickler]:
     """Like `dump_for_call`, for any size. `parts` are objects in the value that other calls may share."""
-    pickler = _begin(writer, first)
+    pickler = _begin(writer, role)
     pickler.dump_for_call(value, parts)
+    writer.cut()
+    if role.is_function:
+        pickler.write_manifest(value, msgpack.encode((writer.package.sections, writer.package.buffers)))
+    elif not role.is_continued:
+        pickler.write_manifest(value, None)
     writer.cut()
     return writer.package, pickler
 
@@ -381,13 +453,15 @@ def pack(value: object, writer: packing.Writer) -> packing.Package:
     return writer.package
 
 
-def _begin(file: Any, first: Pickler | None) -> Pickler:
-    pickler = Pickler(file)
-    if first is not None:
+def _begin(file: Any, role: Role) -> Pickler:
+    pickler = Pickler(file, role.first)
+    if role.digesters is not None:
+        pickler.digesters = role.digesters
+    if role.first is not None and role.is_continued:
         file.write(script.CONTINUED)
         if type(file) is packing.Writer:
             file.cut()
-        pickler.continue_from(first)
+        pickler.continue_from(role.first)
     return pickler
 
 
@@ -407,18 +481,20 @@ def describe_problem_globals(value: object) -> list[str]:
         except Exception:  # noqa: BLE001  whatever a __reduce__ raises
             found.append(f"the global {name} of the script cannot be pickled{singletons.advice(name, used)}")
         else:
-            if size > DEFINITIONS_BYTES_MAX:
+            if size > LARGE_GLOBAL_BYTES:
                 found.append(f"the global {name} of the script has {size} bytes{singletons.advice(name, used)}")
     return found
 
 
-# ---- what calls look up dynamically
+# ---- the process of the script
 
 
 def dump_main() -> bytes:
     """Pickle the name and the package of the script, for `script.enter`."""
     package = getattr(sys.modules["__main__"], "__package__", None) or ""
-    return msgpack.encode(script.Origin(_argv()[:1], package))
+    argv = _argv()
+    has_arguments = len(argv) > 1 or type(sys.argv) is script.WithheldArguments
+    return msgpack.encode(script.Origin(argv[:1], package, has_arguments))
 
 
 def _argv() -> list[bytes]:
@@ -426,61 +502,13 @@ def _argv() -> list[bytes]:
 
 
 class _Argv:
-    """The arguments of this process. They may contain a password, so they are only sent if a function reads them."""
+    """The arguments of this process. They may contain a password, so they are only sent if a function names them."""
 
     def __reduce__(self) -> reducers.Reduced:
         argv = _argv()
-        if sum(map(len, argv)) > ARGV_BYTES_MAX:
-            argv = argv[:1]
-        return script.set_argv, (argv,)
-
-
-def _is_definition(value: object) -> bool:
-    return issubclass(type(value), script.DEFINED) and getattr(value, "__module__", "") in MAIN_NAMES
-
-
-class _CodePickler(BoundedPickler):
-    """Pickles definitions that no call refers to, so that `pickle.load` can find them. The script's values must not
-    be sent with them, so functions lose their data globals, and a definition that holds such a value is rejected."""
-
-    def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
-        if _is_by_value(reduced):
-            held: list[object] = []
-            if isinstance(definition, FunctionType) and definition.__globals__.get("__name__") in MAIN_NAMES:
-                named = reduced[2][1]["__globals__"]
-                for name in [name for name, value in named.items() if not _is_code(value)]:
-                    del named[name]
-                held += [*(definition.__defaults__ or ()), *(definition.__kwdefaults__ or {}).values()]
-                held += [cell.cell_contents for cell in definition.__closure__ or ()]
-            elif isinstance(definition, type):
-                held += [value for name, value in vars(definition).items() if not name.startswith("_")]
-            if not all(_is_code(one) or isinstance(one, int | float | Enum | None) for one in held):
-                raise pickle.PicklingError(f"{definition.__qualname__} holds values of the script")
-        return super()._reduce_definition(definition, owner, reduced)
-
-
-def _is_code(value: object) -> bool:
-    kind = type(value)
-    if kind.__module__ == "dataclasses":  # markers in the methods that it generates
-        return True
-    return issubclass(kind, (*script.DEFINED, BuiltinFunctionType, ModuleType)) or hasattr(kind, "__get__")
-
-
-class _OtherGlobals:
-    """Globals that a function may look up by name. They are sent if they are small and `kind` can pickle them."""
-
-    def __init__(self, values: Mapping[str, Any], kind: type[BoundedPickler]) -> None:
-        self._values, self._kind = values, kind
-
-    def __reduce__(self) -> reducers.Reduced:
-        size, data = 0, {}
-        for name, value in self._values.items():
-            if not name.startswith("__"):
-                with suppress(Exception), io.BytesIO() as file:  # whatever a __reduce__ raises
-                    self._kind(file, DEFINITIONS_BYTES_MAX - size).dump(value)
-                    data[name] = file.getvalue()
-                    size += file.tell()
-        return script.add_globals, (data,)
+        if sum(map(len, argv)) > ARGV_BYTES_MAX or type(sys.argv) is script.WithheldArguments:
+            return script.set_argv, (argv[:1], True)
+        return script.set_argv, (argv, False)
 
 
 # ---- processes that a call starts

@@ -41,7 +41,7 @@ REFUSED: Mapping[str, str] = {
 }
 
 hides_directory = ContextVar("hides_directory", default=False)
-#: in a call that shares its process: the call's own copies of the script's cached functions, by name
+#: in a call that shares its process: the cached functions in the call's copy of the script, by name
 own_functions: ContextVar[dict[str, Callable[..., Any]] | None] = ContextVar("own_functions", default=None)
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _made: WeakValueDictionary[str, Any] = WeakValueDictionary()
@@ -103,8 +103,8 @@ def _call_own(name: str, first: Callable[..., Any], /, *args: Any, **kwargs: Any
     for kind in set(map(type, parts)):
         if kind.__module__ in MAIN_NAMES:
             raise TypeError(
-                f"{first.__name__} would cache a {kind.__name__} for other calls, but with calls_per_worker each "
-                "call has its own copy of the classes of a script; move this class into a module"
+                f"{first.__name__} would cache a {kind.__name__} for other calls, but with calls_per_worker "
+                "calls may have different copies of the classes of a script; move this class into a module"
             )
     return value
 

@@ -5,7 +5,11 @@ With this module, calls behave as in a ProcessPoolExecutor: a worker process has
 share their globals, and in which pickle finds the client's definitions by name. When the client unpickles a result,
 the result refers to the client's own functions and classes, not to copies.
 
-Async calls that share a process must not overwrite each other's values. So each of them has its own `__main__`, with
+A process loads each global once, and keeps the changes that calls make. If the `manifest` of a pickle contradicts
+what the process has loaded, `renew` discards everything, because calls may have derived other globals from the old
+value.
+
+Async calls that share a process may still be using the old values. So there `renew` creates another `__main__`, with
 its own functions and classes; see `separate_calls`.
 
 The pickles of stored jobs refer to `_globals`, `_make` and `_set_state`, so their parameters must not change.
@@ -16,22 +20,24 @@ import os
 import pickle
 import sys
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib.machinery import ModuleSpec
 from types import FunctionType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any, Never, TypeAlias
 from weakref import WeakSet
 
 from msgspec import Struct, msgpack
 
-from tiflow.python.pickling import classes, reducers
-from tiflow.python.pickling.constant_functions import Snapshot, snapshot_of
+from tiflow.python import hints, running
+from tiflow.python.pickling import classes, manifest, reducers
 from tiflow.python.runner import Function
 
 #: the first byte of a pickle that refers to objects in the previous pickle; no ordinary pickle begins with it
 CONTINUED = b"\0"
+VARIABLES_MAX = 2_000  #: limits the memory for a script that keeps defining new classes
 
 Definition: TypeAlias = FunctionType | type | Function
 
@@ -43,6 +49,27 @@ class Origin(Struct, array_like=True):
 
     argv: list[bytes]
     package: str = ""  #: the package of the client's script, if it was run with `python -m`
+    has_arguments: bool = False  #: whether the client's `sys.argv` is longer than `argv`
+
+
+class WithheldArguments(list[str]):
+    """`sys.argv` without the arguments of the script. A parser must not mistake them for an empty command line."""
+
+    def __getitem__(self, index: Any) -> Any:
+        if index == slice(1, None) and not running.is_importing:
+            raise RuntimeError(
+                "the command-line arguments of the script were not sent with this call; parse them in the script and "
+                "pass the values, or name sys.argv in the function, as in parser.parse_args(sys.argv[1:])"
+            )
+        return super().__getitem__(index)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (list(self),)
+
+
+def _refuse_globals() -> Never:
+    """Replaces the builtin `globals`, in whose result a global that was not sent would silently be missing."""
+    raise RuntimeError(f"globals() is not available in the functions of a script: {hints.NAME_THE_GLOBAL}")
 
 
 class Main(ModuleType):
@@ -54,35 +81,63 @@ class Main(ModuleType):
     def __init__(self) -> None:
         super().__init__("__main__")
         self._set_package("")
+        self.globals = _refuse_globals
 
     def _set_package(self, package: str) -> None:
         # with a name that ends like this, multiprocessing does not import the script in the processes of a call
         self.__spec__, self.__package__ = ModuleSpec(f"{package}.__main__".lstrip("."), None), package
 
+    def __getattr__(self, name: str) -> Any:
+        problem = f"module '__main__' has no attribute {name!r}"
+        if name.startswith("__") or not name.isidentifier():
+            raise AttributeError(problem)
+        problem += f": {hints.NAME_THE_GLOBAL}"
+        # Libraries probe all modules. But for the script's own code, `hasattr` must not give a wrong answer.
+        if sys._getframe(1).f_globals is vars(self):
+            raise RuntimeError(problem)
+        raise AttributeError(problem)
+
     def __repr__(self) -> str:
         """pickle shows this text if it cannot find a definition."""
-        return "<module '__main__' with only the parts of the script that the function names; name this part in it>"
+        return f"<module '__main__': {hints.NAME_THE_GLOBAL}>"
 
 
 class _MainOfCall(Main):
     """A proxy for the `__main__` module of the current call."""
 
     def __getattribute__(self, name: str) -> Any:
-        return getattr(_own_main.get(), name)
+        return getattr(current().main, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(_own_main.get(), name, value)
+        setattr(current().main, name, value)
 
     def __delattr__(self, name: str) -> None:
-        delattr(_own_main.get(), name)
+        delattr(current().main, name)
 
 
-_main_without_call = Main()
-_own_main = ContextVar("own_main", default=_main_without_call)
+class Copy:
+    """What a worker process has loaded of the script since `renew`."""
+
+    def __init__(self) -> None:
+        #: the digest and the group of each variable, by key. No pickle may overwrite these variables
+        self.variables: dict[str, tuple[bytes, frozenset[str]]] = {}
+        self.definitions: dict[str, Definition] = {}  #: the functions and classes among the variables
+        #: the functions of calls and their sizes in bytes, by pickle; least recently used first
+        self.functions: OrderedDict[bytes, tuple[Callable[..., Any], int]] = OrderedDict()
+        self.is_spent = False  #: whether it has values that no manifest describes, so that no further call may use it
+        # the remaining fields are only used after `separate_calls`
+        self.main = Main()
+        self.classes: dict[str, type] = {}
+        self.cached_functions: dict[str, Callable[..., Any]] = {}
+
+
+_of_process = _newest = Copy()  #: they differ only after `separate_calls`
+_of_call: ContextVar[Copy | None] = ContextVar("copy_of_call", default=None)
+_package = ""  #: see `Origin`
 _MODULE_ATTRIBUTES = frozenset(vars(Main()))
 
 _current_main = b""  #: the last argument of `enter`
-_initial_globals: dict[str, Any] = {}  #: the globals as the initializer left them, with which each call starts
+_initial_globals: dict[str, Any] = {}  #: the globals as the initializer left them, with which each copy starts
 _initial_threads: set[threading.Thread] = set()  #: threads that need only these globals
 _kept_globals: dict[str, Any] = {}  #: set by the initializer; the calls' own versions must not replace them
 _kept_attributes: dict[tuple[type, str], Any] = {}  #: like `_kept_globals`, for class attributes
@@ -106,59 +161,79 @@ def _globals() -> dict[str, Any]:
     return vars(main) if isinstance(main, Main) else {"__name__": "__main__"}
 
 
-def reduce_definition(definition: Definition, name: str, reduced: reducers.Reduced) -> reducers.Reduced:
-    """Wrap cloudpickle's reduction of a definition. `name` is the definition's name in `__main__`, or ""."""
+def reduce_definition(definition: Definition, name: str, reduced: reducers.Reduced) -> tuple[str, reducers.Reduced]:
+    """Wrap cloudpickle's reduction of a definition, and return it after the definition's key in a manifest. `name` is
+    the definition's name in `__main__`, or "". A function without a name has no key."""
     make, args, state, _, _, set_state = reduced
+    key = name
     if isinstance(definition, type):
         _complete.add(definition)
         args = classes.prepare(definition, args, state)
-    return _make, (name, make, args), (name, set_state, state), None, None, _set_state
+        key = classes.id_in(args)
+    return key, (_make, (key, name, make, args), (key, name, set_state, state), None, None, _set_state)
 
 
-def _make(name: str, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+def definition(key: str) -> Definition:
+    """Return a definition that came with the function of the call."""
+    return current().definitions[key]
+
+
+def _make(key: str, name: str, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    main = sys.modules["__main__"]
     is_class = classes.is_maker(make)
     known = classes.find(args) if is_class else None
-    named = None if _loading_call.get() else vars(sys.modules["__main__"]).get(name)
-    if isinstance(named, Definition) and (known is None or known is named):
-        _complete.add(named)
-        return named
+    if isinstance(main, Main):
+        copy = current()
+        if key in copy.variables and key in copy.definitions:
+            return copy.definitions[key]
+    elif not _loading_call.get():
+        named = vars(main).get(name)
+        if isinstance(named, Definition) and (known is None or known is named):
+            _complete.add(named)
+            return named
     if known is not None:
         return known
     return classes.rebuild(make, args) if is_class else make(*args)
 
 
-def _set_state(made: Definition, state: tuple[str, Callable[[Definition, Any], None], Any]) -> None:
-    name, set_state, content = state
-    if _loading_call.get() or made not in _complete:
+def _set_state(made: Definition, state: tuple[str, str, Callable[[Definition, Any], None], Any]) -> None:
+    key, name, set_state, content = state
+    main, copy = sys.modules["__main__"], current()
+    is_worker = isinstance(main, Main)
+    is_loaded = is_worker and key in copy.variables and copy.definitions.get(key) is made
+    if not is_loaded and (_loading_call.get() or made not in _complete):
+        adds_variables = bool(key)
         if isinstance(made, type):
             classes.reset(made, content)
+        elif is_worker and type(made) is FunctionType and made.__globals__ is vars(main):
+            named = content[1]["__globals__"]
+            for loaded in list(filter(_is_protected, named)):
+                del named[loaded]
+            adds_variables = bool(key or named)
         set_state(made, content)
+        _restore_kept_attributes(made)
+        if is_worker and key and _loading_call.get():
+            copy.definitions[key] = made
+        elif adds_variables and type(main) is _MainOfCall and not _loading_call.get():
+            copy.is_spent = True  # a later call would overwrite these variables while this call uses them
     _complete.add(made)
-    main = sys.modules["__main__"]
-    if name and isinstance(main, Main):
+    if is_worker and name and not _is_protected(name):
         setattr(main, name, made)
 
 
-def add_globals(data: Mapping[str, bytes]) -> None:
-    """Add these pickled globals, for a function that looks them up by name."""
-    main = _globals()
-    present = dict(main)
-    for name in data.keys() & _initial_globals.keys() - _kept_globals.keys():
-        if main.get(name) is _initial_globals[name]:  # the client may have changed it since the initializer has run
-            del main[name]
-    # these pickles have their own copies of the call's globals, which must not replace them
-    values, was_loading = {}, _loading_call.set(False)
-    try:
-        for name, pickled in data.items():
-            with suppress(Exception):  # a module that the value needs may be missing
-                values[name] = pickle.loads(pickled)
-    finally:
-        _loading_call.reset(was_loading)
-        main.update(present | values)
+def _is_protected(name: str) -> bool:
+    return name in current().variables or name in _kept_globals
 
 
-def set_argv(argv: Sequence[bytes]) -> None:
-    sys.argv[:] = map(os.fsdecode, argv)
+def _restore_kept_attributes(made: Definition) -> None:
+    for (owner, name), value in _kept_attributes.items():
+        if owner is made:
+            setattr(owner, name, value)
+
+
+def set_argv(argv: Sequence[bytes], are_withheld: bool) -> None:
+    kind = WithheldArguments if are_withheld else list
+    sys.argv = kind(map(os.fsdecode, argv))
 
 
 # ---- the life of a worker process
@@ -166,13 +241,15 @@ def set_argv(argv: Sequence[bytes]) -> None:
 
 def enter(main: bytes) -> None:
     """Give this worker process the script of a client, as returned by `pickler.dump_main`."""
-    global _current_main
+    global _current_main, _package
     if main and main != _current_main:  # a call by name has no script
         origin = msgpack.decode(main, type=Origin)
-        set_argv(origin.argv)
+        if manifest.ARGV not in current().variables:
+            set_argv(origin.argv, origin.has_arguments)
         replace_main()
-        sys.modules["__main__"]._set_package(origin.package)
-        _main_without_call._set_package(origin.package)
+        _package = origin.package
+        sys.modules["__main__"]._set_package(_package)
+        _of_process.main._set_package(_package)
         _current_main = main
 
 
@@ -184,16 +261,23 @@ def replace_main() -> None:
 
 
 def separate_calls() -> None:
-    """Make `__main__` refer to the current call's module, which `own_copy` creates."""
+    """Make `__main__` refer to the module in the current call's copy of the script; see `own_copy`."""
+    global _newest
     sys.modules.update(dict.fromkeys(reducers.MAIN_NAMES, _MainOfCall.__new__(_MainOfCall)))
+    _newest = _separate_copy()
+
+
+def _separate_copy() -> Copy:
+    copy = Copy()
+    copy.main._set_package(_package)
+    vars(copy.main).update(_kept_globals)
+    return copy
 
 
 @contextmanager
 def own_copy() -> Iterator[None]:
-    """Within the block, and in copies of its context, the script is loaded into a new module."""
-    main = Main()
-    main._set_package(_main_without_call.__package__ or "")
-    tokens: list[Any] = [_own_main.set(main), classes.own_classes.set({}), reducers.own_functions.set({})]
+    """Load a call within the block. Copies of the block's context keep their copy of the script after a `renew`."""
+    tokens = _use(_newest)
     try:
         yield
     finally:
@@ -201,8 +285,21 @@ def own_copy() -> Iterator[None]:
             token.var.reset(token)
 
 
+def _use(copy: Copy) -> list[Any]:
+    return [
+        _of_call.set(copy),
+        classes.own_classes.set(copy.classes),
+        reducers.own_functions.set(copy.cached_functions),
+    ]
+
+
+def current() -> Copy:
+    """Return the copy of the script that the running code uses."""
+    return _of_call.get() or _of_process
+
+
 def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[type, str], Any]) -> None:
-    """Make each call start from the current state of `__main__`, and protect the initializer's changes."""
+    """Make each copy start from the current state of `__main__`, and protect the initializer's changes."""
     _initial_globals.update({name: value for name, value in _globals().items() if not name.startswith("__")})
     _initial_threads.update(threading.enumerate())
     _kept_globals.update(changed_globals)
@@ -210,7 +307,37 @@ def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[t
 
 
 def begin() -> None:
-    """Reset `__main__` before a call, so that it does not see what earlier calls changed."""
+    """Prepare for the next call."""
+    if current().is_spent or len(current().variables) > VARIABLES_MAX:
+        renew()
+    elif _of_call.get() is None:
+        _complete.clear()  # a class that only comes with a result or a handle may have changed
+
+
+def fits(pickled: bytes) -> bool:
+    """Whether a pickle agrees with the current copy about all the variables that both of them have."""
+    groups = manifest.groups_in(pickled)
+    if not groups:
+        return True
+    variables = current().variables
+    keys = set().union(*groups)
+    for group in groups:
+        for key in group.keys() & variables.keys():
+            digest, loaded_with = variables[key]
+            if digest == manifest.UNKNOWN or digest != group[key] or loaded_with & keys != group.keys():
+                return False
+    return True
+
+
+def renew() -> None:
+    """Start an empty copy of the script, in which the next call does not see what earlier calls have changed."""
+    global _of_process, _newest
+    if _of_call.get() is not None:
+        _newest = _separate_copy()
+        _use(_newest)
+        return
+    # The module and its classes stay, because the values in a `functools.cache` still refer to them.
+    _of_process = _newest = Copy()
     if type(sys.modules["__main__"]) is Main:
         main = vars(sys.modules["__main__"])
         names = main.keys() - _MODULE_ATTRIBUTES
@@ -220,18 +347,6 @@ def begin() -> None:
                     del main[name]
         main.update(_initial_globals)
         _complete.clear()
-
-
-def is_reset() -> bool:
-    """Whether `__main__` is free of values from earlier calls. Workflow steps and threads leave theirs behind."""
-    main = sys.modules["__main__"]
-    if type(main) is not Main:
-        return False
-    for name, value in vars(main).copy().items():
-        is_initial = name in _initial_globals and _initial_globals[name] is value
-        if not (is_initial or name.startswith("__") or isinstance(value, ModuleType)):
-            return False
-    return True
 
 
 def _earlier_call_goes_on() -> bool:
@@ -244,19 +359,13 @@ def _earlier_call_goes_on() -> bool:
 class Loader:
     """Unpickles the function of a call, and then its arguments, which may refer to the function's objects.
 
-    The pickles include the parts of the client's `__main__` that they need, as of the submission of the call.
+    The pickles include the parts of the client's `__main__` that they need. Only the parts that the current copy
+    lacks are added to it, so first check that the pickle `fits`.
     """
 
     _file: io.BytesIO
     _unpickler: pickle.Unpickler
     _buffers: list[Any]
-    _has_lookups = False  #: see `Pickler.has_lookups`
-
-    def snapshot(self, function: object) -> Snapshot | None:
-        """Return a snapshot of the function that was just loaded, if `restore` can replace another load."""
-        if self._has_lookups or _kept_attributes:
-            return None
-        return snapshot_of(function)
 
     def load(self, pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
         """Load a pickle. For `buffers` and `skipped`, see `packing.Package`."""
@@ -273,23 +382,19 @@ class Loader:
             for _ in range(skipped):
                 self._unpickler.load()
             value = self._unpickler.load()
-            while self._file.tell() < len(pickled):  # the objects that the call looks up dynamically
-                self._has_lookups = True
+            end = manifest.start_of(pickled)
+            while self._file.tell() < end:  # see `Pickler.dump_for_call`
                 self._unpickler.load()
-            return value
         finally:
             _loading_call.reset(was_loading)
-            if _kept_globals or _kept_attributes:
-                _restore_kept()
+        if end < len(pickled) and isinstance(sys.modules["__main__"], Main):
+            _note_loaded(manifest.groups_in(pickled))
+        return value
 
 
-def restore(snapshot: Snapshot) -> bool:
-    """Restore the globals of a function that was loaded earlier. Return False if it must be loaded again."""
-    _globals().update(snapshot.globals)
-    return snapshot.is_current()
-
-
-def _restore_kept() -> None:
-    _globals().update(_kept_globals)
-    for (owner, name), value in _kept_attributes.items():
-        setattr(owner, name, value)
+def _note_loaded(groups: list[dict[str, bytes]]) -> None:
+    variables = current().variables
+    for group in groups:
+        keys = frozenset(group) - {manifest.VALUE}
+        for key in keys:
+            variables.setdefault(key, (group[key], keys))

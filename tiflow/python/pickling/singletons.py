@@ -1,7 +1,7 @@
 """Reduces objects that must exist only once per process.
 
 A copy of a sentinel such as `dataclasses.MISSING` fails every `is` comparison. A copy of the generator behind
-`random.random` draws the same numbers in every call.
+`random.random` draws the same numbers in every process.
 
 Other objects that a script has imported are copied, including the script's changes to them. The client warns if that
 is likely to give wrong results.
@@ -108,9 +108,9 @@ def warn_of_copies(used: Mapping[str, Any], generators: Sequence[object]) -> Non
         kind = type(generator)
         inner = f"a {kind.__module__.partition('.')[0]}.{kind.__name__} inside the function or its globals"
         what = next((f"the global {name}" for name, value in used.items() if value is generator), inner)
-        problems.append(f"{what}, so all calls draw the same random numbers from it; create it in the function")
+        problems.append(f"{what}, so all processes draw the same random numbers; create it in the function")
     for problem in problems:
-        warnings.warn(f"each call gets a copy of {problem}", RuntimeWarning, stacklevel=1)
+        warnings.warn(f"each worker process gets a copy of {problem}", RuntimeWarning, stacklevel=1)
 
 
 def advice(name: str, value: object) -> str:
