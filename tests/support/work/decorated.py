@@ -12,7 +12,7 @@ def add(*numbers: int, more: int = 0) -> int:
     return sum(numbers) + more
 
 
-@tiflow.task(retries=2, retry_on=ConnectionError, backoff=0)
+@tiflow.task(retries=2, retry_on=[ConnectionError, tiflow.TaskFailed], backoff=0)
 async def fail(log: Path, errors: list[BaseException | None]) -> int:
     """Raise the next of the errors, crash for None, and return the number of runs if none is left."""
     runs = note_run(log)
