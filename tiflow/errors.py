@@ -193,7 +193,7 @@ class Throttled(Unavailable):
 
 
 class NoSpace(Unavailable):
-    """A disk is nearly full, or a project has no room for a checkpoint. The request succeeds once there is room."""
+    """A disk is nearly full. The request succeeds once there is room."""
 
 
 class OutcomeUnknown(TiflowError):

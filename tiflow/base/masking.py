@@ -7,7 +7,7 @@ import re
 from itertools import pairwise
 from typing import Any
 
-from msgspec import Struct, msgpack, to_builtins
+from msgspec import Struct, to_builtins
 from msgspec.structs import asdict
 
 from tiflow.errors import MASK, redact
@@ -45,10 +45,6 @@ _PATTERNS = (
 )
 
 
-def masked_config(config: bytes) -> Any:
-    return masked(msgpack.decode(config or b"\x80"))
-
-
 def masked_settings(settings: Struct) -> Any:
     """Like `masked`, but the names of fields count as keys."""
     return masked(to_builtins(settings, enc_hook=str))
@@ -62,7 +58,7 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
     match value:
         case Struct():
             return {key: masked(one, key, depth) for key, one in asdict(value).items() if not isinstance(one, bytes)}
-        # a group's `secrets` holds only names. In a config, this key is masked as a whole
+        # a group's `secrets` holds only names
         case dict() if name == "secrets":
             return value
         case dict():

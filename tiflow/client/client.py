@@ -216,13 +216,11 @@ class Client(Connection):
         Example::
 
             client.start("wordcount.toml", id="wordcount-2")
-            client.start({"type": "fake", "config": {"worker-count": 4}})
+            client.start({"argv": ["gzip", "{item}"], "items": ["a.log", "b.log"]})
 
         Args:
             spec: The path of a job file, a dict with the same keys, or the result of `tiflow.load_job`.
-            from_job: Id of an earlier job. Without `spec`, the new job is a copy of that job, with the same items.
-                With `spec`, both must be long-running jobs of the same type, and the new job starts from a copy of
-                the earlier job's checkpoints.
+            from_job: Id of an earlier job, instead of `spec`. The new job is a copy of that job, with the same items.
             dry_run: Validate the job and return it without starting it. For each group, the `waiting` field of the
                 result says how many executors have capacity, or why no executor does.
             options: Options that override the values in the job file.
@@ -231,7 +229,7 @@ class Client(Connection):
             InvalidArgument: The job is invalid. The message names the key, its value and the remedy.
             AlreadyExists: Another job has the same id.
             ResourceExhausted: A quota of the project is reached.
-            NotFound, FailedPrecondition: `from_job` does not exist, or cannot be copied or continued.
+            NotFound, FailedPrecondition: `from_job` does not exist, or cannot be copied.
         """
         return starting.start_spec(self, spec, from_job, options, dry_run=dry_run)
 

@@ -3,13 +3,12 @@
 import math
 import sys
 import time
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from msgspec import json
 from msgspec.structs import asdict, replace
 
 from tiflow.base import ids
@@ -20,19 +19,17 @@ from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.results import JobReader, Result, Results
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
 from tiflow.python.runner import wait_ms
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
-from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
-from tiflow.spec.parse import master_work
+from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
-from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
-from tiflow.views.records import CheckpointInfo, Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
+from tiflow.views.records import Ended, JobEvent, JobInfo, TaskInfo
 from tiflow.views.stacks import TaskStack
 from tiflow.views.steps import JobSteps, job_steps
 
@@ -169,7 +166,7 @@ class Job(HasFuture[R_co]):
             wait_s = min(max(due_s - time.monotonic(), 0), api.WAIT_MS_MAX / 1_000)
             ended = call(api.WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
             for job in ended:
-                if job.state == "succeeded" and job.succeeded == job.total and not job.long_running:
+                if job.state == "succeeded" and job.succeeded == job.total:
                     yield job  # `info` would have nothing to add
                     return
             now_s = time.monotonic()
@@ -215,8 +212,8 @@ class Job(HasFuture[R_co]):
 
         Args:
             spec: Include the description of the job, without its items.
-            details: Return a `tiflow.types.JobDetails`, with the description, the errors of tasks, the steps of a
-                workflow, and the checkpoints of a long-running job. No pickles are loaded.
+            details: Return a `tiflow.types.JobDetails`, with the description, the errors of tasks and the steps of a
+                workflow. No pickles are loaded.
             steps_from: Number of the first step to include, or -N for the last N steps.
             steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
             steps_state: Only include steps in this state, such as "failed".
@@ -230,18 +227,7 @@ class Job(HasFuture[R_co]):
         if job.durable:
             with suppress(FailedPrecondition):  # the steps have expired
                 found = replace(found, steps=self._steps(steps_from, steps_limit, steps_state))
-        if job.long_running:
-            with suppress(PermissionDenied):  # viewers cannot list them
-                found = replace(found, checkpoints=self._checkpoints())
         return found
-
-    def _checkpoints(self) -> tuple[CheckpointInfo, ...]:
-        request = api.ListCheckpoints(api.CheckpointOwner(self.id, self.uid), limit=LIST_MAX)
-        found = page = self._client._masters.call(request)
-        while len(page) == LIST_MAX:
-            page = self._client._masters.call(replace(request, after=page[-1].key))
-            found += page
-        return tuple(one.info for one in found)
 
     def _steps(self, start: int, limit: int, state: StepState = "") -> JobSteps:
         if start < 0:
@@ -385,7 +371,7 @@ class Job(HasFuture[R_co]):
 
         Args:
             index: Index of the task. Default: the first task that is running.
-            group: Name of the task's group, or of a member. Default with `index`: the first group.
+            group: Name of the task's group. Default with `index`: the first group.
 
         Raises:
             NotFound: The task does not exist.
@@ -420,8 +406,7 @@ class Job(HasFuture[R_co]):
     def pause(self, *, reason: str = "") -> JobInfo:
         """Stop starting the job's tasks, and record the `reason` in its history. Has no effect on an ended job.
 
-        Tasks that are already on an executor run to completion. The job master and workers of a long-running job
-        are stopped, and resume from their checkpoints after `resume`.
+        Tasks that are already on an executor run to completion.
         """
         return self._client._masters.call(api.PauseJob(self.id, reason, self.uid))
 
@@ -439,7 +424,7 @@ class Job(HasFuture[R_co]):
         dry_run: bool = False,
         progress: bool = False,
     ) -> JobInfo:
-        """Rerun the failed and canceled tasks of an ended job, or restart a long-running job.
+        """Rerun the failed and canceled tasks of an ended job.
 
         Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The job's
         deadline and failure counts are reset.
@@ -447,11 +432,8 @@ class Job(HasFuture[R_co]):
         A workflow continues from its failed step, using the current version of its app. This method first waits for
         an executor to check that this version is compatible with the kept steps. `JobInfo.repair` shows the version.
 
-        The members of a long-running job continue from their checkpoints. Running members are stopped first, and
-        members that are waiting to restart after a failure start immediately.
-
         Args:
-            group: Only retry tasks of this group, or only restart this member. Default: all.
+            group: Only retry tasks of this group. Default: all.
             tasks: Only retry the tasks with these indexes in `group`. Default: all tasks.
             same_version: Continue a workflow with its existing code instead of the current version.
             from_step: Also repeat the step with this number or name, and all later steps. Child workflows, and calls
@@ -463,7 +445,7 @@ class Job(HasFuture[R_co]):
         Raises:
             FailedPrecondition: The job has not ended, has no task or step to retry, is incompatible with the current
                 version, or belongs to a client process. Nothing was changed.
-            InvalidArgument, NotFound: The job has no such group, task, member or step.
+            InvalidArgument, NotFound: The job has no such group, task or step.
         """
         ranges = tuple((index, index + 1) for index in sorted(set(tasks)))
         token = ids.new_uid(self._client._rng)  # generated once, so that a repeated request has no further effect
@@ -505,33 +487,6 @@ class Job(HasFuture[R_co]):
         """Delete the job with its results, logs and files. Raises FailedPrecondition if the job has not ended."""
         self._client._masters.call(api.DeleteJob(self.id, self.uid), done_if=NotFound)
 
-    def update(self, new: JobSpec | Mapping[str, Any]) -> JobChange:
-        """Change a long-running job. Its job master restarts, and replaces workers whose declaration has changed.
-
-        Example::
-
-            job.update(tiflow.load_job("mirror.toml"))
-            job.update({"worker-count": 8})
-
-        Args:
-            new: The new description of the job, or just its complete new config. You can change the config, the
-                path, and the options for retries, timeout, grace and ulimits.
-
-        Raises:
-            InvalidArgument: The description is invalid, or the job type rejects the config. Nothing was changed.
-            FailedPrecondition: Some other setting differs, the job has no job master, or the job has succeeded.
-        """
-        if isinstance(new, Mapping):
-            old = self.info(spec=True).spec
-            assert old is not None
-            work = master_of(old)
-            new = replace(old, groups=(replace(old.groups[0], work=master_work(work.type, new, work.path)),))
-        if not isinstance(new, JobSpec):
-            raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job returned by tiflow.load_job")
-        spec = job_file.in_project(replace(new, id=self.id), "", self._client.project)
-        with ship.shipped(spec, self._client._new_upload(spec.project)) as spec:
-            return self._client._masters.call(api.UpdateJob(spec, self.uid))
-
     def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """Send a value to a workflow. The workflow receives it once, now or later, from `tiflow.signal(name)`.
 
@@ -557,26 +512,6 @@ class Job(HasFuture[R_co]):
             raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
         token = ids.new_uid(self._client._rng) if key is None else signal_token(name, key)
         self._client._masters.call(api.SendSignal(self.id, name, data, token, self.uid))
-
-    def ask(self, path: str, *, post: object = None) -> MemberReply:
-        """Send a GET or POST request to a member of the long-running job, and return its answer.
-
-        Args:
-            path: A route of the job master, or workers/NAME/PATH. It may include a query string.
-            post: POST this value as JSON, which requires the submitter role. By default, a GET request is sent.
-
-        Raises:
-            NotFound: The worker does not exist.
-            FailedPrecondition: The job has no job master, or the member is not running.
-            OutcomeUnknown: The member may or may not have handled the POST request, which is never repeated.
-        """
-        if post is None:
-            return self._client._masters.call(api.ReadMember(self.id, path, self.uid))
-        try:
-            body = json.encode(post)
-        except (TypeError, ValueError, RecursionError) as error:
-            raise InvalidArgument(f"post: cannot be sent as JSON: {error}") from None
-        return self._client._masters.call(api.PostToMember(self.id, path, body, self.uid))
 
 
 def _seconds(value: Any, key: str) -> float:

@@ -312,10 +312,7 @@ class JobReader:
             done = self._done.setdefault(group.name, bytearray())
             done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name
             self._not_run[group.name] = group.canceled + group.skipped
-        if job.long_running:
-            current = {group.name for group in job.groups if not group.canceled}
-            self._stopped = self._done.keys() - current - {MASTER_GROUP}
-        elif job.state == "succeeded":
+        if job.state == "succeeded":
             self._stopped = {group.name for group in job.groups if group.skipped}
 
 

@@ -152,22 +152,24 @@ def start_spec(
     """See `Client.start`."""
     submission.check_imported()
     check_type("from_job", from_job, str)
-    if given is None and from_job:
+    if from_job and given is not None:
+        raise InvalidArgument("from_job: starts a copy of that job, so it conflicts with spec; remove one of them")
+    if from_job:
         return _clone(client, from_job, options, dry_run=dry_run)
     spec = with_options(_spec_of(given), options)
     spec = sources.with_items(in_project(spec, options.get("project") or "", client.project))
     try:
-        return _start_or_check(client, spec, from_job, dry_run=dry_run)
+        return _start_or_check(client, spec, dry_run=dry_run)
     except InvalidField as error:
         if isinstance(given, str | os.PathLike):
             raise error.in_file(os.fspath(given)) from None
         raise
 
 
-def _start_or_check(client: Connection, spec: JobSpec, from_job: str, *, dry_run: bool) -> Job[Any] | JobInfo:
+def _start_or_check(client: Connection, spec: JobSpec, *, dry_run: bool) -> Job[Any] | JobInfo:
     upload = client._new_upload(spec.project, dry_run=dry_run)
     if not dry_run:
-        return ship_and_submit(client, spec, upload, from_job)
+        return ship_and_submit(client, spec, upload)
     with ship.shipped(replace(spec, id=spec.id or _new_id(client, name_of_job(spec))), upload) as spec:
         return client._masters.call(api.CheckJob(spec))
 
@@ -178,11 +180,7 @@ def _spec_of(given: object) -> JobSpec:
     if isinstance(given, str | os.PathLike):
         return job_file.load_job(given)
     if isinstance(given, Mapping):
-        tree = plain(given)
-        config = tree.get("config", {})
-        if not isinstance(config, dict) or not all(isinstance(key, str) for key in config):
-            raise InvalidArgument("config: must be a table whose keys are strings")
-        return job_file.parse_job(tree, "spec", Path.cwd())
+        return job_file.parse_job(plain(given), "spec", Path.cwd())
     raise InvalidArgument(
         f"spec = {given!r:.80}: must be the path of a job file, a dict with its keys, or the result of "
         "tiflow.load_job; for a function, use tiflow.task(function).start(...)"
@@ -220,7 +218,7 @@ def upload_for(client: Connection, options: Mapping[str, Any]) -> Upload:
     return client._new_upload(project or DEFAULT_PROJECT)
 
 
-def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload, from_job: str = "") -> Job[Any]:
+def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload) -> Job[Any]:
     """Send the data and the files of a job, and submit it."""
     for group in spec.groups:
         if isinstance(group.work, Python) and group.work.python and not client._has_same_python:
@@ -229,8 +227,6 @@ def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload, from_job:
     with ship.shipped(replace(spec, project=upload.project), upload, spec.id or "any") as spec:
 
         def request(id: str, token: str, at_ms: int) -> api.Request[JobInfo]:
-            if from_job:
-                return api.ContinueJob(replace(spec, id=id), from_job, token, at_ms)
             return api.SubmitJob(replace(spec, id=id), token, at_ms, own_task())
 
         return submit(client, spec.id, request, name_of_job(spec))

@@ -16,7 +16,6 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.framework.types import check_config
 from tiflow.python import calls, running, texts, versions
 from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain
 from tiflow.python.pickling import pickler
@@ -32,7 +31,6 @@ from tiflow.spec.model import (
     TASKS_PER_JOB_MAX,
     Attachment,
     Command,
-    Framework,
     JobSpec,
     Python,
     Selector,
@@ -56,9 +54,7 @@ def check(spec: JobSpec) -> None:
         raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as returned by tiflow.load_job")
     check_job(spec)
     for group in all_groups(spec):
-        if isinstance(group.work, Framework):
-            check_config(group.work)
-        elif isinstance(group.work, Command) and (group.items or group.items_from or group.has_pages):
+        if isinstance(group.work, Command) and (group.items or group.items_from or group.has_pages):
             _warn_about_script(group.name, group.work)
         if isinstance(group.work, Command):
             _warn_about_container(group.name, group.work)

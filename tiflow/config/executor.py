@@ -36,7 +36,7 @@ from tiflow.config.settings import (
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
-from tiflow.spec.model import DEVICE, DEVICE_VARIABLES, TYPE_CHARS_MAX
+from tiflow.spec.model import DEVICE, DEVICE_VARIABLES
 from tiflow.spec.parse import check_label, parse_labels, parse_resources
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
 from tiflow.spec.validate import check_resources
@@ -61,7 +61,6 @@ _OVERRIDES = SHARED_OVERRIDES | {
     "labels": "labels",
     "resources": "resources",
     "gpus": "gpus.devices",
-    "job_types": "job-types",
 }
 
 
@@ -147,7 +146,6 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     result_bytes_max: Annotated[int, rules.Between(1 << 10, 1 << 40)] = 256 << 20  #: maximum size of one result
     pass_env: tuple[str, ...] = PASS_ENV  #: environment variables that tasks inherit from the executor; ["*"]: all
     env: dict[str, str] = {}  #: additional environment variables of tasks
-    job_types: dict[str, str] = {}  #: job types in addition to the installed ones: name = "module:Class"
     worker: WorkerConfig = WorkerConfig()
     packages: PackagesConfig = PackagesConfig()
     images: ImagesConfig = ImagesConfig()
@@ -187,15 +185,12 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 
 def load_executor(path: str | None, **overrides: Any) -> ExecutorConfig:
     """Read the settings of an executor; see `load_master`. Overrides: name, join, addr, advertise_addr, data_dir,
-    slots, labels, resources and job_types (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
+    slots, labels and resources (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
     token_file, sandbox, sandbox_user, sandbox_hide, http_addr, gpus."""
     if overrides.get("labels"):
         overrides["labels"] = parse_labels(split_commas(overrides["labels"]), "--labels")
     if overrides.get("resources"):
         overrides["resources"] = parse_pairs(split_commas(overrides["resources"]), "--resources", "gpu=2")
-    if overrides.get("job_types"):
-        pairs = split_commas(overrides["job_types"])
-        overrides["job_types"] = parse_pairs(pairs, "--job-types", "primes=primes:Primes")
     config, where = load_settings(path, ExecutorConfig, overrides, _OVERRIDES)
     return check_executor(config, where)
 
@@ -285,16 +280,6 @@ def _check_tasks(config: ExecutorConfig, where: Where) -> None:
             'cgroup, for example "/sys/fs/cgroup/tiflow"'
         )
     _check_sandbox(config.sandbox, where)
-    for name, entry in config.job_types.items():
-        if not re.fullmatch(ID_CHARS, name) or len(name) > TYPE_CHARS_MAX:
-            raise InvalidArgument(
-                f"{where('job-types')}: {show(name)}: must be 1 to {TYPE_CHARS_MAX} letters, digits, '.', '_' or "
-                "'-', beginning with a letter or digit"
-            )
-        if not re.fullmatch(r"\w+(\.\w+)*:\w+", entry):
-            raise InvalidArgument(
-                f'{where("job-types")}.{name} = {show(entry)}: must be MODULE:CLASS, for example "ourjobs.tail:Tail"'
-            )
     for name, value in config.env.items():
         if not name or "=" in name or "\0" in name + value:
             raise InvalidArgument(f"{where('env')}: {show(name)} cannot be an environment variable")

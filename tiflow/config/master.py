@@ -31,7 +31,6 @@ from tiflow.config.settings import (
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
-from tiflow.spec.model import ATTEMPTS_MAX, RetryPolicy
 
 VOTE_RETRY_MS = 300  #: time that a second round of votes adds to an election
 MASTERS_MAX = 7
@@ -72,7 +71,7 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
 
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs and their checkpoints; "": none
+    url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs; "": none
     #: how long finished jobs stay in memory; after that, they are archived
     retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
     #: memory that the records of all projects may use in each master; see `sched.state.quota`
@@ -88,7 +87,7 @@ class ArchiveConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
     keep: Annotated[Duration, Between("0s", "3650d")] = Duration("7d")
     #: the same for a job that has failed or was canceled
     keep_failed: Annotated[Duration, Between("0s", "3650d")] = Duration("30d")
-    #: approximate size of all archived jobs with their checkpoints; above it, succeeded jobs expire first
+    #: approximate size of all archived jobs; above it, succeeded jobs expire first
     size_max: Annotated[Size, Between("1B", "1024TiB")] = Size("4GiB")
 
 
@@ -115,29 +114,6 @@ class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     share: float = 0.01  #: fraction of attempts that are traced
 
 
-class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """When the members of long-running jobs are started again, unless their job says otherwise."""
-
-    #: pause between the first failure and the second attempt
-    initial_interval: Annotated[Duration, Between("0s", "1h")] = Duration("1s")
-    multiplier: Annotated[float, rules.Between(1, 10, whole=False)] = 2.0  #: factor by which each further pause grows
-    #: maximum pause
-    max_interval: Annotated[Duration, Between("0s", "24h")] = Duration("1m")
-    #: maximum number of attempts of a member, including the first; 0: unlimited
-    max_try_time: Annotated[int, rules.Between(0, ATTEMPTS_MAX)] = 0
-    #: an attempt that ran at least this long before it failed resets the count; 0s: never
-    reset_interval: Annotated[Duration, Between("0s", "30d")] = Duration("1m")
-
-    def policy(self) -> RetryPolicy:
-        return RetryPolicy(
-            attempts=self.max_try_time,
-            backoff_s=self.initial_interval.seconds,
-            backoff_multiplier=self.multiplier,
-            backoff_max_s=self.max_interval.seconds,
-            backoff_reset_s=self.reset_interval.seconds,
-        )
-
-
 class HttpConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     #: host names by which clients may call the REST API, besides localhost and the masters' own host names
     allowed_hosts: tuple[str, ...] = ()
@@ -157,7 +133,6 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     restore_ignores_clock: bool = False  #: see `check_clock_for_restore`
     raft: RaftSettings = RaftSettings()
     http: HttpConfig = HttpConfig()
-    job_backoff: BackoffConfig = BackoffConfig()
     metadata: MetadataConfig = MetadataConfig()
     archive: ArchiveConfig = ArchiveConfig()
     data: DataConfig = DataConfig()

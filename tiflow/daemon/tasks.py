@@ -12,6 +12,8 @@ from functools import partial
 from typing import Any, Self, TypeVar
 from weakref import WeakKeyDictionary
 
+import structlog
+
 T = TypeVar("T")
 
 
@@ -125,8 +127,6 @@ class Scope:
         error = task.exception()
         if error is None or isinstance(error, expected):
             return
-        import structlog  # imported late, because member processes use scopes and must start fast
-
         log = structlog.get_logger()
         log.error("background_task_failed", scope=self._name, task=task.get_name(), exc_info=error)
         if on_error is not None:

@@ -13,7 +13,7 @@ class Threads:
     """Runs blocking calls in the event loop's thread pool, at most `at_once` at a time.
 
     The limit matters because a call that hangs keeps its thread even after its caller has given up. The pool is
-    small, and the projector and the checkpoint writer need it too.
+    small, and the projector needs it too.
     """
 
     def __init__(self, at_once: int) -> None:

@@ -18,5 +18,3 @@ An assignment goes through these steps:
 `linux/` wraps the operating system for all of these. The guardian and the worker processes fork, so their code
 (`guardian/`, and the packages that it imports) must not import gRPC, which starts threads.
 """
-
-MEMBER_FD_VARIABLE = "TIFLOW_MEMBER_FD"  #: environment variable: descriptor of a member's socket to the agent

@@ -38,8 +38,6 @@ from tiflow.exec.run.runner import Runner
 from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
 from tiflow.exec.worker.main import Settings
-from tiflow.framework import types
-from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.python import versions
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.options import RESERVED_ADDRESS, SERVER_OPTIONS
@@ -51,6 +49,7 @@ from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import EXECUTOR
 from tiflow.security.signed import KEY_BYTES
 from tiflow.security.tls import Credentials, Tls, add_port
+from tiflow.spec.data.blobs import PART_BYTES
 from tiflow.spec.model import AMOUNT_MAX, BLOCKED_MAX, CONTAINERS_LABEL
 from tiflow.store.holder import machine
 
@@ -149,7 +148,7 @@ class Executor:
     async def _serve_grpc(self) -> AsyncIterator[None]:
         """Serve results, logs and blobs at `addr`."""
         config, tls = self._context.config, self._startup.tls
-        message_bytes_max = BODY_BYTES_MAX + (1 << 20)  # the largest message is a request to a member, with headers
+        message_bytes_max = PART_BYTES + (1 << 20)  # the largest message has a part of a blob, with headers
         options = dict(SERVER_OPTIONS) | {"grpc.max_receive_message_length": message_bytes_max}
         if os.environ.get(RESERVED_ADDRESS) == config.addr:
             options["grpc.so_reuseport"] = 1
@@ -307,7 +306,7 @@ def _identity(startup: Startup) -> pb.Hello:
         name=config.name,
         address=config.advertise_addr or config.addr,
         slots=startup.slots,
-        labels=labels | config.labels | types.labels(config.job_types),
+        labels=labels | config.labels,
         capacity=startup.resources,
         version=__version__,
         location=location(startup.settings.data_dir),

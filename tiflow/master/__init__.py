@@ -10,7 +10,7 @@ The sub-packages are layers. Each may import only those below it:
     monitoring/     the values behind /metrics, and the export of traces
     leader/         the parts that exist only during a term: placement, dispatch, executor leases, schedules
     events/         streams of changes, for `tiflow events` and the dashboard
-    archive/        ended jobs, checkpoints, backups, and the copy of job metadata in MySQL
+    archive/        ended jobs, backups, and the copy of job metadata in MySQL
     blobs/          which machines hold which data, and the copies that the leader orders
     views/          converts records of the state to the values that clients see
     sessions/       the leader's stream to one executor, and the arithmetic of leases

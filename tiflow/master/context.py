@@ -1,6 +1,6 @@
 """The context of all request handlers: the parts of this master, the current leader, and the state."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextvars import ContextVar
 
 from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied
@@ -15,7 +15,6 @@ from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.master.replica.replica import Replica
 from tiflow.raft.node import ReadStart
 from tiflow.rpc import api
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Placement
 from tiflow.security.principal import EXECUTOR, Caller
@@ -54,7 +53,6 @@ class Context:
         self.secrets = secrets
         self.other_masters = other_masters
         self.comparison = comparison
-        self.retry = replica.config.job_backoff.policy()  #: the default for job masters
         self._leader: Leader | None = None
         self._archive: Archive | None = None
         self.stale_archive: Callable[[], Archive | None] = lambda: None
@@ -74,7 +72,6 @@ class Context:
 
     def _on_applied(self) -> None:
         if self._leader is not None:
-            self._leader.members.notify()
             self._leader.watchers.notify()
 
     @property
@@ -131,13 +128,7 @@ class Context:
         job = self.state.job_of(uid)
         if self._leader is None or job is None:
             return None
-        if job.spec.framework:
-            return self._leader.members.progress(uid)
         return self._leader.progress.of_job(job)
-
-    def member_samples(self) -> Iterable[tuple[str, str, pb.Sample]]:
-        """Return (job id, name of the member, metric) for all running members; nothing on a follower."""
-        return self._leader.members.samples() if self._leader is not None else ()
 
     def begin_read(self) -> ReadStart:
         """See `RaftNode.begin_read`."""

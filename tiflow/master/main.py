@@ -149,7 +149,7 @@ class _Master:
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
         self._holder.awaited_copies = 1  # until the leader answers: this master may replace one that had blobs
         raft.on_applied(self._join_history)
-        storage = StorageService(context, copy, directory, restore=restore)
+        storage = StorageService(context, copy, restore=restore)
         context.stale_archive = storage.stale_archive
         raft.on_applied(self._upgrade_timer.update)
         self._feed = Feed(machine, context.archived, self._feed_status)
@@ -188,7 +188,6 @@ class _Master:
         await context.raft.start()
         stack.push_async_callback(context.raft.stop)
         self._upgrade_timer.update()
-        self._services.storage.open()
         if context.state.revision:
             self._join_history()
         stack.push_async_callback(self._services.read_relay.channels.close)

@@ -1,12 +1,11 @@
-"""Jobs in SQL tables and checkpoints in files: everything that a master stores outside its log.
+"""Jobs in SQL tables: everything that a master stores outside its log.
 
 The same tables (`tables`) exist in two places:
 
 - Each master has the *archive*, a SQLite file with the ended jobs that have left the replicated state
-  (`archive_file`). Masters copy the archive from each other, and into backups, in pages of `job_records`. Large
-  checkpoints are stored as separate files next to it (`value_files`).
+  (`archive_file`). Masters copy the archive from each other, and into backups, in pages of `job_records`.
 - The optional *metadata database*, usually MySQL, is a mirror. It contains every job, running or ended, with its
-  events and its newest checkpoints, but without results and steps. It keeps jobs after they expire on the masters.
+  events, but without results and steps. It keeps jobs after they expire on the masters.
 
 `queries` reads jobs from either place. Only the leader writes to the mirror: the `projector` asks its source what has
 changed since the position that the database has recorded, and `writer` stores these changes (`records`) together with

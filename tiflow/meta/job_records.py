@@ -3,17 +3,16 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, groupby
-from typing import Any, Final
+from typing import Final
 
 import sqlalchemy as sa
 from msgspec import Struct
 from msgspec.structs import asdict
 
 from tiflow.meta.records import EventRow, JobRow
-from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOBS, TABLES_OF_A_JOB
-from tiflow.meta.writer import checkpoint_row, delete_rows, read_archives, write_archives, write_rows
+from tiflow.meta.tables import JOB_ARCHIVES, JOB_EVENTS, JOBS, TABLES_OF_A_JOB
+from tiflow.meta.writer import delete_rows, read_archives, write_archives, write_rows
 from tiflow.sched.query.blobs import Use
-from tiflow.sched.state.model import Saved
 from tiflow.spec.data.blobs import Key
 
 PAGE_JOBS: Final = 200
@@ -23,7 +22,7 @@ PAGE_BYTES: Final = 2 << 20  #: a page ends with the job that exceeds this size
 class JobRecord(Struct, frozen=True, omit_defaults=True):
     """The rows to add for a job, or the job's deletion.
 
-    If `job` is set, the body and the checkpoints replace all earlier ones. Writing a record twice changes nothing.
+    If `job` is set, the body replaces the earlier one. Writing a record twice changes nothing.
     This class is part of the backup format.
     """
 
@@ -31,38 +30,32 @@ class JobRecord(Struct, frozen=True, omit_defaults=True):
     job: JobRow | None = None  #: without the spec, because the body already contains it
     events: tuple[EventRow, ...] = ()
     body: bytes = b""  #: see JOB_ARCHIVES
-    checkpoints: tuple[Saved, ...] = ()  #: with their values
     deleted: bool = False
     blobs: tuple[tuple[Key, Use], ...] = ()  #: the blobs that `job` uses. Only the masters' archive stores them
 
 
 def read_records(connection: sa.Connection, uids: Sequence[int]) -> list[JobRecord]:
     """Return the records of these jobs, in order, until a page is full. A job without rows is marked `deleted`."""
-    sizes: Counter[int] = Counter()
-    for column in (JOB_ARCHIVES.c.body, JOB_CHECKPOINTS.c.value):
-        uid = column.table.c.uid
-        query = sa.select(uid, sa.func.sum(sa.func.length(column))).where(uid.in_(uids)).group_by(uid)
-        sizes.update({row[0]: int(row[1]) for row in connection.execute(query)})
+    column = JOB_ARCHIVES.c
+    query = sa.select(column.uid, sa.func.sum(sa.func.length(column.body))).where(column.uid.in_(uids))
+    sizes = Counter({row[0]: int(row[1]) for row in connection.execute(query.group_by(column.uid))})
     before = accumulate((sizes[uid] for uid in uids), initial=0)
     uids = [uid for uid, size in zip(uids, before, strict=False) if size < PAGE_BYTES]
-
-    def rows(table: sa.Table) -> Iterable[Any]:
-        return connection.execute(sa.select(table).where(table.c.uid.in_(uids)).order_by(*table.primary_key))
 
     jobs = {
         row["uid"]: JobRow(**row) for row in connection.execute(JOBS.select().where(JOBS.c.uid.in_(uids))).mappings()
     }
     bodies = read_archives(connection, uids)
-    events, saved = defaultdict(list), defaultdict(list)
-    for row in rows(JOB_EVENTS):
+    events = defaultdict(list)
+    for row in connection.execute(
+        JOB_EVENTS.select().where(JOB_EVENTS.c.uid.in_(uids)).order_by(*JOB_EVENTS.primary_key)
+    ):
         events[row.uid].append(EventRow(*row))
-    for row in rows(JOB_CHECKPOINTS):
-        saved[row.uid].append(saved_of(row))
 
     def record(uid: int) -> JobRecord:
         if uid not in jobs and not events[uid]:
             return JobRecord(uid, deleted=True)
-        return JobRecord(uid, jobs.get(uid), tuple(events[uid]), bodies.get(uid, b""), tuple(saved[uid]))
+        return JobRecord(uid, jobs.get(uid), tuple(events[uid]), bodies.get(uid, b""))
 
     return [record(uid) for uid in uids]
 
@@ -76,16 +69,8 @@ def write_records(connection: sa.Connection, records: Iterable[JobRecord]) -> No
             _add(connection, list(same))
 
 
-def saved_of(row: Any) -> Saved:
-    """Convert a row of JOB_CHECKPOINTS."""
-    return Saved(row.key, len(row.value), row.attempt, row.updated_at_ms, row.value)
-
-
 def _add(connection: sa.Connection, records: list[JobRecord]) -> None:
     write_rows(connection, JOB_EVENTS, [asdict(event) for record in records for event in record.events])
     write_rows(connection, JOBS, [asdict(record.job) for record in records if record.job is not None])
     newest = {record.uid: record for record in records if record.job is not None}
     write_archives(connection, {uid: record.body for uid, record in newest.items()})
-    delete_rows(connection, (JOB_CHECKPOINTS,), newest)
-    checkpoints = [checkpoint_row(uid, saved) for uid, record in newest.items() for saved in record.checkpoints]
-    write_rows(connection, JOB_CHECKPOINTS, checkpoints)

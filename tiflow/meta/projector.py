@@ -45,20 +45,14 @@ class Source(Protocol):
     def origin(self) -> str:
         """Return `State.origin`."""
 
-    def restart(self) -> None:
-        """Note that the database may lack the checkpoints of earlier batches."""
-
-    async def batch(self, after: Position, refused: Collection[int]) -> Batch:
-        """Return the next changes after a position, without the checkpoints of the `refused` jobs."""
+    async def batch(self, after: Position) -> Batch:
+        """Return the next changes after a position."""
 
     async def version(self, uid: int) -> JobVersion | None:
         """Return the complete job, or None if the masters do not have it."""
 
     async def unknown(self, uids: Collection[int]) -> list[int]:
         """Return the uids of the jobs that the masters do not have."""
-
-    def read_value(self, file: str) -> bytes:
-        """Return a large checkpoint of the last batch or version. This method blocks, and runs in a thread."""
 
 
 class Projector:
@@ -79,7 +73,7 @@ class Projector:
         self.refused: dict[int, str] = {}
         self.revert_note = ""
         self._url = shown(engine.url)
-        self._store = Store(engine, cluster_id, term, source.read_value)
+        self._store = Store(engine, cluster_id, term)
         self._source = source
         self._wakeup = Wakeup()
         self._logged_event = ""  #: the log event that has reported `error`
@@ -104,7 +98,6 @@ class Projector:
         # after a restore, the history has no id until the first command
         while not all(history.id for history in self._source.histories()):
             await self._wakeup.wait(PAUSE_S)
-        self._source.restart()
         while True:
             try:
                 batch = await self._step()
@@ -126,7 +119,7 @@ class Projector:
             histories, origin = self._source.histories(), self._source.origin()
             self._set_position(await asyncio.to_thread(self._store.claim, histories, origin))
             self._check_at_s = now_s + CHECK_INTERVAL_S
-        batch = await self._source.batch(self.position, self.refused.keys())
+        batch = await self._source.batch(self.position)
         if batch != Batch(self.position, next_fence=batch.next_fence):
             await self._write_batch(batch)
         if batch.is_cut:
@@ -156,7 +149,6 @@ class Projector:
             )
             log.warning("metadata_reverted", url=self._url, reason=self.revert_note)
             self._is_compared = False
-            self._source.restart()
         self.position = found
 
     async def _write(self, batch: Batch) -> None:
@@ -168,7 +160,7 @@ class Projector:
         """Write a batch. Return "" on success, or the reason if the database rejected the batch's contents."""
         try:
             await self._write(batch)
-        except (sa.exc.DBAPIError, OSError) as error:
+        except sa.exc.DBAPIError as error:
             if is_outage(error):
                 raise
             return reason(error)
@@ -226,7 +218,6 @@ class Projector:
         self.error = reason(error)
         self.contacted = True
         self._check_at_s = 0.0
-        self._source.restart()
         match error:
             case sa.exc.SQLAlchemyError() | OSError() | Unavailable():
                 event, level, bug = "metadata_unavailable", logging.WARNING, None

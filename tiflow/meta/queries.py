@@ -8,12 +8,9 @@ from typing import Any, TypeVar
 import sqlalchemy as sa
 from msgspec import msgpack
 
-from tiflow.base.parts import in_parts
 from tiflow.errors import Unavailable
-from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS, saved_of
 from tiflow.meta.records import EventRow, JobRow
 from tiflow.meta.tables import (
-    JOB_CHECKPOINTS,
     JOB_EVENTS,
     JOBS,
     PROJECTION,
@@ -24,12 +21,11 @@ from tiflow.meta.tables import (
 from tiflow.meta.writer import chunks, read_archives
 from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import ArchivedJob, Saved
+from tiflow.sched.state.model import ArchivedJob
 from tiflow.sched.state.snapshot import decode_state
 from tiflow.spec import names
 from tiflow.spec.model import NOTIFICATION
 from tiflow.views.job_filter import STATES, JobFilter
-from tiflow.views.records import Checkpoint
 
 LIMIT_MAX = 1_000
 SUBMISSIONS_PER_PAGE = 10_000
@@ -199,36 +195,6 @@ class History:
         """Return all unfinished jobs, the oldest first."""
         query = sa.select(*_COLUMNS).where(JOBS.c.state.not_in(TERMINAL)).order_by(JOBS.c.uid)
         return self._read(lambda connection: _job_rows(connection, query))
-
-    def checkpoints(self, uid: int, key: str | None = None) -> list[Saved]:
-        """Return all checkpoints of a job, or the one with `key`."""
-        query = sa.select(JOB_CHECKPOINTS).where(JOB_CHECKPOINTS.c.uid == uid)
-        if key is not None:
-            query = query.where(JOB_CHECKPOINTS.c.key == key)
-        return self._read(lambda connection: list(map(saved_of, connection.execute(query))))
-
-    def checkpoint_infos(self, uid: int) -> list[Checkpoint]:
-        """Return all checkpoints of a job without their values, ordered by key."""
-        table = JOB_CHECKPOINTS.c
-        query = sa.select(table.key, sa.func.length(table.value), table.attempt, table.updated_at_ms)
-        query = query.where(table.uid == uid).order_by(table.key)
-        rows = self._read(lambda connection: connection.execute(query).all())
-        return [Checkpoint(key, b"", size, attempt, at_ms) for key, size, attempt, at_ms in rows]
-
-    def checkpoint_page(self, uid: int, after_key: str) -> list[Saved]:
-        """Return the next checkpoints of a job, ordered by key. An empty list means that there are no more."""
-        table = JOB_CHECKPOINTS.c
-        later = table.uid == uid, table.key > after_key
-        sizes = sa.select(table.key, sa.func.length(table.value)).where(*later).order_by(table.key).limit(PAGE_JOBS)
-
-        def work(connection: sa.Connection) -> list[Saved]:
-            page = next(in_parts(connection.execute(sizes).all(), lambda row: row[1], PAGE_BYTES), None)
-            if page is None:
-                return []
-            query = sa.select(JOB_CHECKPOINTS).where(*later, table.key <= page[-1].key).order_by(table.key)
-            return list(map(saved_of, connection.execute(query)))
-
-        return self._read(work)
 
     def _read(self, work: Callable[[sa.Connection], T]) -> T:
         try:

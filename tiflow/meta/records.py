@@ -2,7 +2,6 @@
 
 from msgspec import Struct
 
-from tiflow.sched.state.model import Saved
 from tiflow.spec.model import Millis
 
 
@@ -17,7 +16,6 @@ class JobRow(Struct, frozen=True, kw_only=True):
     token: str = ""
     job_key: str = ""  #: `Job.key`
     failures_reported: int = 0
-    from_uid: int = 0  #: the job whose checkpoints this one starts with; 0: none
     priority: int
     total: int  #: number of tasks
     succeeded: int
@@ -29,7 +27,7 @@ class JobRow(Struct, frozen=True, kw_only=True):
     kept_until_ms: Millis = 0  #: when the job expires according to its `keep`; 0: it has no `keep`, or has not ended
     mod_revision: int  #: 0: the database has rejected the job, so the row is only a placeholder
     #: Approximate size of the job in the archive of the masters; 0: it is not archived. An archived job is always
-    #: written with all its events and checkpoints, so this also shows that the database has the whole job.
+    #: written with all its events, so this also shows that the database has the whole job.
     archived_bytes: int = 0
     info: bytes | None = None  #: msgpack of `JobInfo` if the job has ended
 
@@ -50,11 +48,9 @@ class JobVersion(Struct, frozen=True):
     """The changes to a job, for the metadata database. Writing a version twice changes nothing."""
 
     uid: int
-    job: JobRow | None = None  #: None: only events or checkpoints have changed
+    job: JobRow | None = None  #: None: only events have changed
     events: tuple[EventRow, ...] = ()
     archive: bytes | None = None  #: see JOB_ARCHIVES; None: the job has not ended
-    checkpoints: dict[str, Saved | None] = {}  #: by key; None deletes the checkpoint
-    has_all_checkpoints: bool = False  #: whether `checkpoints` lists all checkpoints of the job
 
 
 class Position(Struct, frozen=True):

@@ -69,7 +69,6 @@ JOBS = sa.Table(
     sa.Column("token", _text(128), nullable=False),
     sa.Column("job_key", _name(32), nullable=False),
     sa.Column("failures_reported", sa.Integer, nullable=False),
-    sa.Column("from_uid", sa.BigInteger, nullable=False),
     sa.Column("priority", sa.Integer, nullable=False),
     sa.Column("total", sa.BigInteger, nullable=False),
     sa.Column("succeeded", sa.BigInteger, nullable=False),
@@ -96,16 +95,6 @@ JOB_EVENTS = sa.Table(
     sa.Column("message", _TEXT, nullable=False),
     sa.Column("by_whom", _text(255), nullable=False),  # who caused the event; "": tiflow itself, or unknown
 )
-JOB_CHECKPOINTS = sa.Table(
-    "job_checkpoints",
-    METADATA,
-    sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
-    sa.Column("key", _name(255), primary_key=True),
-    sa.Column("value", _BYTES, nullable=False),
-    sa.Column("attempt", sa.Integer, nullable=False),  # attempt of the job master that wrote the value
-    sa.Column("updated_at_ms", sa.BigInteger, nullable=False),
-    sa.Column("file", _name(128), nullable=False),  # name of the value's file on the masters; "": the value is small
-)
 
 #: The archived state of each job that has ended: a snapshot that contains only this job, compressed with zlib. It is
 #: split into parts, numbered from 0, that each fit into one statement.
@@ -118,7 +107,7 @@ JOB_ARCHIVES = sa.Table(
 )
 
 #: All tables whose rows belong to a job and are keyed by its uid.
-TABLES_OF_A_JOB = (JOBS, JOB_EVENTS, JOB_CHECKPOINTS, JOB_ARCHIVES)
+TABLES_OF_A_JOB = (JOBS, JOB_EVENTS, JOB_ARCHIVES)
 TERMINAL = tuple(sorted(str(state) for state in JOB_TERMINAL))
 UNFINISHED = tuple(sorted(str(state) for state in JobState if state not in JOB_TERMINAL))
 

@@ -1,6 +1,6 @@
 """The transactions of the projector, and the statements that they share with the archive. All functions block."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
 from typing import Any
@@ -14,18 +14,17 @@ from tiflow.meta import schema
 from tiflow.meta.records import Batch, JobVersion, Position
 from tiflow.meta.tables import (
     JOB_ARCHIVES,
-    JOB_CHECKPOINTS,
     JOB_EVENTS,
     JOBS,
     PROJECTION,
     TABLES_OF_A_JOB,
     UNFINISHED,
 )
-from tiflow.sched.state.model import History, Saved
+from tiflow.sched.state.model import History
 
 #: maximum number of uids in one statement: SQLite accepts 32,766 variables, and MySQL limits packets
 CHUNK_ROWS = 500
-PART_BYTES = 4 << 20  #: maximum size of a row of JOB_ARCHIVES, and of the checkpoints in one statement
+PART_BYTES = 4 << 20  #: maximum size of a row of JOB_ARCHIVES
 
 
 class ForeignWriter(Exception):
@@ -40,12 +39,10 @@ class Store:
     and so does a transaction on a database that was reverted to a backup.
     """
 
-    def __init__(self, engine: sa.Engine, cluster_id: str, term: int, read_value: Callable[[str], bytes]) -> None:
-        """`read_value` returns the value of a checkpoint from the name of its file."""
+    def __init__(self, engine: sa.Engine, cluster_id: str, term: int) -> None:
         self._engine = engine
         self._cluster_id = cluster_id
         self._term = term
-        self._read_value = read_value
         self._migrated = False
 
     def claim(self, histories: Sequence[History] = (), origin: str = "") -> Position:
@@ -118,7 +115,6 @@ class Store:
             if connection.execute(guard.values(asdict(batch.to))).rowcount != 1:
                 return False
             _write_jobs(connection, batch.written)
-            self._write_checkpoints(connection, batch.written)
             delete_rows(connection, TABLES_OF_A_JOB, batch.deleted)
         return True
 
@@ -133,33 +129,6 @@ class Store:
     def _uids(self, condition: sa.ColumnElement[bool]) -> list[int]:
         with self._engine.connect() as connection:
             return list(connection.scalars(sa.select(JOBS.c.uid).where(condition)))
-
-    def _write_checkpoints(self, connection: sa.Connection, versions: Sequence[JobVersion]) -> None:
-        table = JOB_CHECKPOINTS.c
-        changes: dict[int, dict[str, Saved | None]] = {}
-        replaced = []
-        for version in versions:
-            if version.has_all_checkpoints:
-                changes[version.uid] = {}
-                replaced.append(version.uid)
-            changes.setdefault(version.uid, {}).update(version.checkpoints)
-        for uids in chunks(replaced):
-            stored = sa.select(table.uid, table.key, table.file).where(table.uid.in_(uids))
-            for uid, key, file in connection.execute(stored):
-                saved = changes[uid].setdefault(key, None)
-                if saved is not None and file and file == saved.file:  # a large value is not sent twice
-                    del changes[uid][key]
-        puts: list[tuple[int, Saved]] = []
-        for uid, values in changes.items():
-            puts += [(uid, saved) for saved in values.values() if saved is not None]
-            for keys in chunks(key for key, saved in values.items() if saved is None):
-                connection.execute(JOB_CHECKPOINTS.delete().where(table.uid == uid, table.key.in_(keys)))
-        for part in in_parts(puts, lambda put: put[1].size, PART_BYTES, CHUNK_ROWS):
-            rows = [checkpoint_row(uid, saved) for uid, saved in part]
-            for row in rows:
-                if row["file"]:
-                    row["value"] = self._read_value(row["file"])
-            write_rows(connection, JOB_CHECKPOINTS, rows)
 
 
 def _is_in_past(row: Any, histories: Sequence[History]) -> bool:
@@ -189,17 +158,6 @@ def read_projection(engine: sa.Engine) -> tuple[str, Position] | None:
     if row is None:
         return None
     return row.cluster_id, Position(row.revision, row.archived)
-
-
-def checkpoint_row(uid: int, saved: Saved) -> dict[str, Any]:
-    return {
-        "uid": uid,
-        "key": saved.key,
-        "value": saved.value,
-        "attempt": saved.attempt,
-        "updated_at_ms": saved.at_ms,
-        "file": saved.file,
-    }
 
 
 def write_archives(connection: sa.Connection, bodies: dict[int, bytes]) -> None:

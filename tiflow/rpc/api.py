@@ -55,17 +55,14 @@ from tiflow.views.events import EventBatch
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ClusterOverview, Overview, Problem
 from tiflow.views.records import (
-    Checkpoint,
     EventPage,
     ExecutorInfo,
-    JobChange,
     JobInfo,
     JobPage,
     JobStory,
     JobUpdate,
     LimitInfo,
     MasterInfo,
-    MemberReply,
     PoolInfo,
     ProjectInfo,
     ScheduleInfo,
@@ -101,7 +98,6 @@ class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_un
 
     right: ClassVar[Right]  #: who may call the method. Every subclass must declare it
     reads: ClassVar[bool] = False  #: whether the method is read-only, so that its outcome is never unknown
-    repeatable: ClassVar[bool] = True  #: whether the request may be sent again if its outcome is unknown
     #: whether a healthy master may need longer than the usual time limit of an attempt
     is_slow: ClassVar[bool] = False
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
@@ -271,7 +267,7 @@ class ResumeJob(Request[JobInfo], frozen=True):
 
 
 class RetryJob(Request[JobInfo], frozen=True):
-    """Run the tasks of an ended job again, except those that succeeded, or restart members of a long-running job."""
+    """Run the tasks of an ended job again, except those that succeeded."""
 
     right = Right(SUBMITTER, job="id")
     id: Text
@@ -296,45 +292,6 @@ class UpgradeJob(Request[JobInfo], frozen=True):
     #: whether the reply may be an unfinished check job, which has no `repair`. The caller then waits for the check
     #: and repeats the request
     returns_check: bool = False
-
-
-class ReadMember(Request[MemberReply], frozen=True):
-    """Send a GET request to a member of a framework job."""
-
-    right = Right(VIEWER, job="id")
-    reads = True
-    id: Text
-    path: Text  #: the part of the URL after /api/v1/jobs/ID/, including the query
-    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
-
-
-class PostToMember(Request[MemberReply], frozen=True):
-    """Send a POST request to a member of a framework job."""
-
-    right = Right(SUBMITTER, is_audited=True, job="id")
-    repeatable = False
-    id: Text
-    path: Text  #: see `ReadMember`
-    body: Annotated[bytes, Meta(max_length=1 << 20)] = b""  #: JSON
-    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
-
-
-class UpdateJob(Request[JobChange], frozen=True):
-    """Change the description of the framework job `spec.id`."""
-
-    right = Right(SUBMITTER, job="spec.id", spec="spec")
-    spec: JobSpec
-    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
-
-
-class ContinueJob(Request[JobInfo], frozen=True):
-    """Submit a framework job that starts from the checkpoints of a job that has ended."""
-
-    right = Right(SUBMITTER, submits=True, job="from_id", spec="spec")
-    spec: JobSpec
-    from_id: Text
-    token: Text
-    token_at_ms: AtMs
 
 
 class WatchJob(Request[JobUpdate], frozen=True):
@@ -538,75 +495,6 @@ class RenewClient(Request[PoolInfo], frozen=True):
     uid: Count
     #: further jobs whose leases are renewed; those outside of the caller's projects are ignored
     others: Annotated[tuple[Count, ...], Meta(max_length=RENEWED_JOBS_MAX)] = ()
-
-
-# ---- requests from a job master. `attempt` is the job master's own attempt
-
-
-class StartWorkers(Request[None], frozen=True):
-    right = Right(also=(EXECUTOR,), uid="uid")
-    uid: Count
-    attempt: Count
-    group: GroupSpec
-    number: Count = 0  #: sequence number of the request, used to recognize late duplicates
-    settled: Count = 0  #: all requests with lower numbers are finished
-
-
-class StopWorkers(Request[None], frozen=True):
-    right = Right(also=(EXECUTOR,), uid="uid")
-    uid: Count
-    attempt: Count
-    group: Text
-    forget: bool = False  #: whether to drop the group if its worker has ended
-    number: Count = 0
-    settled: Count = 0
-
-
-class CheckpointOwner(Struct, frozen=True, forbid_unknown_fields=True):
-    """The owner of checkpoints: the job master (without a name) or a worker.
-
-    An attempt that reads or writes fences all earlier attempts. Attempt 0 is read-only and fences nothing.
-    """
-
-    job_id: Text
-    uid: Count = 0
-    name: Text = ""
-    attempt: Count = 0
-
-
-#: An executor may use checkpoints (and call FindMember) only for an attempt that is currently placed on it.
-_CHECKPOINTS = Right(SUBMITTER, also=(EXECUTOR, TASK), repeats=True, job="holder.job_id", uid="holder.uid")
-
-
-class PutCheckpoint(Request[None], frozen=True):
-    right = _CHECKPOINTS
-    holder: CheckpointOwner
-    key: Text
-    value: bytes
-
-
-class GetCheckpoint(Request[Checkpoint | None], frozen=True):
-    right = _CHECKPOINTS
-    reads = True
-    holder: CheckpointOwner
-    key: Text
-
-
-class DeleteCheckpoint(Request[None], frozen=True):
-    right = _CHECKPOINTS
-    holder: CheckpointOwner
-    key: Text
-
-
-class ListCheckpoints(Request[tuple[Checkpoint, ...]], frozen=True):
-    """Return checkpoints without their values, sorted by key."""
-
-    right = _CHECKPOINTS
-    reads = True
-    holder: CheckpointOwner
-    prefix: Text = ""
-    after: Text = ""
-    limit: Count = 1_000
 
 
 # ---- schedules
@@ -929,7 +817,7 @@ class BackupCluster(Request[bytes], frozen=True):
     right = Right(ADMIN, is_audited=True)
     reads = True
     streams = True
-    state_only: bool = False  #: whether to leave out the archive and the large checkpoints
+    state_only: bool = False  #: whether to leave out the archive
     as_file: bool = False  #: whether the parts form the file when concatenated; such a stream cannot start over
 
 
@@ -1072,15 +960,6 @@ class GetTicket(Request[bytes], frozen=True):
     reads = True
     uid: Count
     executor: Text  #: uid of the executor
-
-
-class FindMember(Request[tuple[str, bytes]], frozen=True):
-    """Return the address of a member's executor, and a ticket with which `holder` can call that executor."""
-
-    right = Right(also=(EXECUTOR,), uid="holder.uid")
-    reads = True
-    holder: CheckpointOwner
-    group: Text
 
 
 class FoundOutputs(Struct, frozen=True):
@@ -1335,24 +1214,6 @@ class ReadArchive(Request[bytes], frozen=True):
     anywhere = True
     cluster_id: Text
     after: Count
-
-
-class WriteValue(Request[None], frozen=True):
-    """Store the value of a large checkpoint durably."""
-
-    right = MASTERS_ONLY
-    anywhere = True
-    cluster_id: Text
-    name: Text
-    value: bytes
-
-
-class ReadValue(Request[bytes | None], frozen=True):
-    right = MASTERS_ONLY
-    reads = True
-    anywhere = True
-    cluster_id: Text
-    name: Text
 
 
 METHODS: dict[str, type[Request[Any]]] = {

@@ -28,7 +28,7 @@ class ReadItemsReply(_message.Message):
     def __init__(self, items: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ExecutorMessage(_message.Message):
-    __slots__ = ("hello", "heartbeat", "events", "goodbye", "draining", "kept", "held", "report", "progress", "step_calls")
+    __slots__ = ("hello", "heartbeat", "events", "goodbye", "draining", "kept", "held", "progress", "step_calls")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
@@ -36,7 +36,6 @@ class ExecutorMessage(_message.Message):
     DRAINING_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
-    REPORT_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STEP_CALLS_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
@@ -46,10 +45,9 @@ class ExecutorMessage(_message.Message):
     draining: Draining
     kept: Kept
     held: Held
-    report: Report
     progress: Progress
     step_calls: StepCalls
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., step_calls: _Optional[_Union[StepCalls, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., step_calls: _Optional[_Union[StepCalls, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "reads_more", "key", "machine")
@@ -238,41 +236,6 @@ class Kept(_message.Message):
     job_uids: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, job_uids: _Optional[_Iterable[int]] = ...) -> None: ...
 
-class Report(_message.Message):
-    __slots__ = ("placement", "index", "status", "samples", "status_age_ms", "stuck")
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
-    INDEX_FIELD_NUMBER: _ClassVar[int]
-    STATUS_FIELD_NUMBER: _ClassVar[int]
-    SAMPLES_FIELD_NUMBER: _ClassVar[int]
-    STATUS_AGE_MS_FIELD_NUMBER: _ClassVar[int]
-    STUCK_FIELD_NUMBER: _ClassVar[int]
-    placement: int
-    index: int
-    status: bytes
-    samples: _containers.RepeatedCompositeFieldContainer[Sample]
-    status_age_ms: int
-    stuck: str
-    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ..., status: _Optional[bytes] = ..., samples: _Optional[_Iterable[_Union[Sample, _Mapping]]] = ..., status_age_ms: _Optional[int] = ..., stuck: _Optional[str] = ...) -> None: ...
-
-class Sample(_message.Message):
-    __slots__ = ("name", "value", "labels", "kind")
-    class LabelsEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    VALUE_FIELD_NUMBER: _ClassVar[int]
-    LABELS_FIELD_NUMBER: _ClassVar[int]
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    name: str
-    value: float
-    labels: _containers.ScalarMap[str, str]
-    kind: str
-    def __init__(self, name: _Optional[str] = ..., value: _Optional[float] = ..., labels: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ...) -> None: ...
-
 class Progress(_message.Message):
     __slots__ = ("tasks",)
     TASKS_FIELD_NUMBER: _ClassVar[int]
@@ -320,7 +283,7 @@ class StepAnswer(_message.Message):
     def __init__(self, id: _Optional[int] = ..., reply: _Optional[bytes] = ...) -> None: ...
 
 class LeaderMessage(_message.Message):
-    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "members", "ended", "blocked", "step_answer", "access", "more")
+    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "ended", "blocked", "step_answer", "access", "more")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
@@ -330,7 +293,6 @@ class LeaderMessage(_message.Message):
     REDIRECT_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
-    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
     STEP_ANSWER_FIELD_NUMBER: _ClassVar[int]
@@ -345,59 +307,12 @@ class LeaderMessage(_message.Message):
     redirect: Redirect
     refused: Refused
     deleted: Deleted
-    members: Members
     ended: Ended
     blocked: Blocked
     step_answer: StepAnswer
     access: Access
     more: _containers.RepeatedCompositeFieldContainer[LeaderMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
-
-class Members(_message.Message):
-    __slots__ = ("job_uid", "whole", "members", "placement", "term", "more")
-    JOB_UID_FIELD_NUMBER: _ClassVar[int]
-    WHOLE_FIELD_NUMBER: _ClassVar[int]
-    MEMBERS_FIELD_NUMBER: _ClassVar[int]
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
-    TERM_FIELD_NUMBER: _ClassVar[int]
-    MORE_FIELD_NUMBER: _ClassVar[int]
-    job_uid: int
-    whole: bool
-    members: _containers.RepeatedCompositeFieldContainer[Member]
-    placement: int
-    term: int
-    more: bool
-    def __init__(self, job_uid: _Optional[int] = ..., whole: bool = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., placement: _Optional[int] = ..., term: _Optional[int] = ..., more: bool = ...) -> None: ...
-
-class Member(_message.Message):
-    __slots__ = ("name", "kind", "state", "attempt", "failures", "losses", "executor", "address", "error", "status", "result", "last_end", "digest")
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    STATE_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    FAILURES_FIELD_NUMBER: _ClassVar[int]
-    LOSSES_FIELD_NUMBER: _ClassVar[int]
-    EXECUTOR_FIELD_NUMBER: _ClassVar[int]
-    ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    ERROR_FIELD_NUMBER: _ClassVar[int]
-    STATUS_FIELD_NUMBER: _ClassVar[int]
-    RESULT_FIELD_NUMBER: _ClassVar[int]
-    LAST_END_FIELD_NUMBER: _ClassVar[int]
-    DIGEST_FIELD_NUMBER: _ClassVar[int]
-    name: str
-    kind: str
-    state: str
-    attempt: int
-    failures: int
-    losses: int
-    executor: str
-    address: str
-    error: str
-    status: bytes
-    result: bytes
-    last_end: str
-    digest: bytes
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., attempt: _Optional[int] = ..., failures: _Optional[int] = ..., losses: _Optional[int] = ..., executor: _Optional[str] = ..., address: _Optional[str] = ..., error: _Optional[str] = ..., status: _Optional[bytes] = ..., result: _Optional[bytes] = ..., last_end: _Optional[str] = ..., digest: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "access", "histories", "store_dir")
@@ -797,65 +712,3 @@ class LogChunk(_message.Message):
     end: int
     at_ms: int
     def __init__(self, stream: _Optional[str] = ..., data: _Optional[bytes] = ..., attempt: _Optional[int] = ..., end: _Optional[int] = ..., at_ms: _Optional[int] = ...) -> None: ...
-
-class DeliverRequest(_message.Message):
-    __slots__ = ("job_uid", "sender", "attempt", "to", "first", "messages")
-    JOB_UID_FIELD_NUMBER: _ClassVar[int]
-    SENDER_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    TO_FIELD_NUMBER: _ClassVar[int]
-    FIRST_FIELD_NUMBER: _ClassVar[int]
-    MESSAGES_FIELD_NUMBER: _ClassVar[int]
-    job_uid: int
-    sender: str
-    attempt: int
-    to: str
-    first: int
-    messages: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, job_uid: _Optional[int] = ..., sender: _Optional[str] = ..., attempt: _Optional[int] = ..., to: _Optional[str] = ..., first: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ...) -> None: ...
-
-class DeliverReply(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class AskMemberRequest(_message.Message):
-    __slots__ = ("job_uid", "to", "method", "path", "query", "headers", "body")
-    class HeadersEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    JOB_UID_FIELD_NUMBER: _ClassVar[int]
-    TO_FIELD_NUMBER: _ClassVar[int]
-    METHOD_FIELD_NUMBER: _ClassVar[int]
-    PATH_FIELD_NUMBER: _ClassVar[int]
-    QUERY_FIELD_NUMBER: _ClassVar[int]
-    HEADERS_FIELD_NUMBER: _ClassVar[int]
-    BODY_FIELD_NUMBER: _ClassVar[int]
-    job_uid: int
-    to: str
-    method: str
-    path: str
-    query: str
-    headers: _containers.ScalarMap[str, str]
-    body: bytes
-    def __init__(self, job_uid: _Optional[int] = ..., to: _Optional[str] = ..., method: _Optional[str] = ..., path: _Optional[str] = ..., query: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., body: _Optional[bytes] = ...) -> None: ...
-
-class AskMemberReply(_message.Message):
-    __slots__ = ("status", "headers", "body")
-    class HeadersEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    STATUS_FIELD_NUMBER: _ClassVar[int]
-    HEADERS_FIELD_NUMBER: _ClassVar[int]
-    BODY_FIELD_NUMBER: _ClassVar[int]
-    status: int
-    headers: _containers.ScalarMap[str, str]
-    body: bytes
-    def __init__(self, status: _Optional[int] = ..., headers: _Optional[_Mapping[str, str]] = ..., body: _Optional[bytes] = ...) -> None: ...

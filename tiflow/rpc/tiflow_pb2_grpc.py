@@ -6,7 +6,8 @@ from tiflow.rpc import tiflow_pb2 as tiflow_dot_rpc_dot_tiflow__pb2
 
 
 class SessionsStub(object):
-    """The protocol between masters and executors, and the services of executors. Those of masters for clients are in api.py.
+    """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
+    to clients are in api.py.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -25,7 +26,8 @@ class SessionsStub(object):
 
 
 class SessionsServicer(object):
-    """The protocol between masters and executors, and the services of executors. Those of masters for clients are in api.py.
+    """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
+    to clients are in api.py.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -52,7 +54,8 @@ def add_SessionsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Sessions(object):
-    """The protocol between masters and executors, and the services of executors. Those of masters for clients are in api.py.
+    """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
+    to clients are in api.py.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -130,16 +133,6 @@ class ExecutorStub(object):
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsReply.FromString,
                 )
-        self.Deliver = channel.unary_unary(
-                '/tiflow.internal.Executor/Deliver',
-                request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.DeliverRequest.SerializeToString,
-                response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.DeliverReply.FromString,
-                )
-        self.AskMember = channel.unary_unary(
-                '/tiflow.internal.Executor/AskMember',
-                request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberRequest.SerializeToString,
-                response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberReply.FromString,
-                )
         self.Attempts = channel.unary_unary(
                 '/tiflow.internal.Executor/Attempts',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.SerializeToString,
@@ -163,35 +156,35 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FetchStored(self, request, context):
-        """A result in the shared store, for a client that cannot reach the store.
+        """Returns a result from the shared store, for a client that cannot reach the store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Identify(self, request, context):
-        """Shows a client whether an address leads to the executor that it expects.
+        """Lets a client check whether an address leads to the executor that it expects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OwnLog(self, request, context):
-        """The newest lines that the executor itself has logged.
+        """Returns the newest lines of the executor's own log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Inspect(self, request, context):
-        """What the executor knows about its machine: spec.diagnosis.HostInfo as msgpack.
+        """Describes the executor's machine, as msgpack of spec.diagnosis.HostInfo.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListFiles(self, request, context):
-        """The output files of a job on this executor.
+        """Lists the output files of a job on this executor.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -204,42 +197,29 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Output(self, request, context):
-        """The output of a client's calls on this executor: the newest MiB and, with `follow`, all further output.
+        """Returns the output of a client's calls on this executor: the newest MiB and, with `follow`, all later output.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadItems(self, request, context):
-        """The items of a schedule's next run, for the leader: the names of files that match a pattern, or the lines of a file.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Deliver(self, request, context):
-        """Delivers messages to a member of a framework job on this executor. Returns when the member has acknowledged them.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def AskMember(self, request, context):
-        """An HTTP request to the routes of a member.
+        """Returns the items for a schedule's next run to the leader: the names of files that match a pattern, or the lines
+        of a file.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Attempts(self, request, context):
-        """Ended attempts of a job on this executor: a msgpack array of spec.attempts.Attempt.
+        """Returns the ended attempts of a job on this executor, as a msgpack array of spec.attempts.Attempt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Stack(self, request, context):
-        """Where a running Python task is: views.stacks.TaskStack as msgpack.
+        """Returns the stack of a running Python task, as msgpack of views.stacks.TaskStack.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -292,16 +272,6 @@ def add_ExecutorServicer_to_server(servicer, server):
                     servicer.ReadItems,
                     request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsRequest.FromString,
                     response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsReply.SerializeToString,
-            ),
-            'Deliver': grpc.unary_unary_rpc_method_handler(
-                    servicer.Deliver,
-                    request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.DeliverRequest.FromString,
-                    response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.DeliverReply.SerializeToString,
-            ),
-            'AskMember': grpc.unary_unary_rpc_method_handler(
-                    servicer.AskMember,
-                    request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberRequest.FromString,
-                    response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberReply.SerializeToString,
             ),
             'Attempts': grpc.unary_unary_rpc_method_handler(
                     servicer.Attempts,
@@ -474,40 +444,6 @@ class Executor(object):
         return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/ReadItems',
             tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsReply.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
-    def Deliver(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/Deliver',
-            tiflow_dot_rpc_dot_tiflow__pb2.DeliverRequest.SerializeToString,
-            tiflow_dot_rpc_dot_tiflow__pb2.DeliverReply.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
-    def AskMember(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/AskMember',
-            tiflow_dot_rpc_dot_tiflow__pb2.AskMemberRequest.SerializeToString,
-            tiflow_dot_rpc_dot_tiflow__pb2.AskMemberReply.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

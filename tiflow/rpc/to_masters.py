@@ -1,6 +1,6 @@
 """Calls from a client to the masters, with retries until one of them answers.
 
-Commands are idempotent, so a call with an unknown outcome is repeated, unless it is not `repeatable`. A master that
+Commands are idempotent, so a call with an unknown outcome is repeated. A master that
 is not the leader returns the leader's address (NotLeader), which is tried next. A follower can also forward calls to
 the leader. Forwarding takes time, so a client that makes many calls looks for the leader in the background.
 """
@@ -205,7 +205,7 @@ class MasterChannel:
             metadata = self.metadata(address)
             try:
                 channel = self.channel(address)
-                limit_s = attempts.attempt_s() if kind.repeatable and not kind.is_slow else self.timeout_s
+                limit_s = self.timeout_s if kind.is_slow else attempts.attempt_s()
                 if kind.is_frequent:
                     reply = channel.exchange(api.path(kind), data, limit_s, metadata)
                 else:
@@ -213,10 +213,6 @@ class MasterChannel:
             except CallError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
-                if not kind.repeatable:
-                    failure = from_rpc_error(error, write=True)
-                    if isinstance(failure, OutcomeUnknown):
-                        raise OutcomeUnknown(f"{failure}; check whether the request has taken effect") from None
                 try:
                     attempts.failed(address, error, write=write)
                 except TiflowError as verdict:

@@ -57,8 +57,6 @@ _OPERATE = Right(OPERATOR)
 _ADMINISTER = Right(ADMIN)
 _SCRAPE = Right(VIEWER, also=(METRICS,), shows_all=True)
 _READ_EXECUTOR = Right(VIEWER, uid="job_uid")
-_CALL_MEMBER = Right(also=(EXECUTOR,), uid="job_uid")
-_CHANGE_MEMBER = Right(SUBMITTER, is_audited=True, job="id")
 
 RIGHTS: Final = {
     # ---- the session of an executor with the leader
@@ -71,8 +69,6 @@ RIGHTS: Final = {
     "Executor/Logs": _READ_EXECUTOR,
     "Executor/Output": _READ_EXECUTOR,
     "Executor/OwnLog": _ADMINISTER,
-    "Executor/Deliver": _CALL_MEMBER,
-    "Executor/AskMember": _CALL_MEMBER,
     "Executor/ReadItems": MASTERS_ONLY,
     "Executor/Attempts": MASTERS_ONLY,
     "Executor/Stack": MASTERS_ONLY,
@@ -99,14 +95,7 @@ RIGHTS: Final = {
     "POST /login": Right(VIEWER, is_audited=True),
     "POST /logout": _OPEN,
     "GET /metrics": _SCRAPE,
-    "GET /metrics/jobs": _SCRAPE,
     "GET /openapi.json": _VIEW,
-    # ---- the routes of job masters and workers
-    "GET /api/v1/jobs/{id}/{path}": Right(VIEWER, job="id"),
-    "POST /api/v1/jobs/{id}/{path}": _CHANGE_MEMBER,
-    "PUT /api/v1/jobs/{id}/{path}": _CHANGE_MEMBER,
-    "PATCH /api/v1/jobs/{id}/{path}": _CHANGE_MEMBER,
-    "DELETE /api/v1/jobs/{id}/{path}": _CHANGE_MEMBER,
     # ---- REST. These routes call the methods of `rpc.api`, whose rights check projects and are audited
     "GET /api/v1/jobs": _VIEW,
     "POST /api/v1/jobs": _SUBMIT,
@@ -127,7 +116,6 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/timeline": _VIEW,
     "GET /api/v1/jobs/{id}/events": _VIEW,
     "GET /api/v1/jobs/{id}/grid": _VIEW,
-    "GET /api/v1/jobs/{id}/checkpoints": _SUBMIT,
     "GET /api/v1/jobs/{id}/logs": _VIEW,
     "GET /api/v1/jobs/{id}/stack": _VIEW,
     "GET /api/v1/jobs/{id}/result": _VIEW,

@@ -21,7 +21,6 @@ class Ticket(Struct, frozen=True, array_like=True):
     expires_at_ms: int  #: according to the leader's clock
     #: revision of the last revocation that the leader had seen; a later one invalidates the ticket
     revoked_revision: int
-    member: tuple[str, int] | None = None  #: name and attempt of the member that may call; None for a read ticket
     project: str = ""  #: the project whose blobs the caller may read and write; if set, `job_uid` is 0
 
 

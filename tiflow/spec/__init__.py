@@ -15,6 +15,5 @@ in `model`, which are sent to the leader and stored in the log.
     follow_ups, notifications  what `on_failure` and `on_success` start
     cron, selectors, placeholders, packages, images, secrets, gangs
                                validation rules for these parts of a job
-    update                     which changes a long-running job accepts
     failures                   how the exceptions of user code are described
 """

@@ -7,8 +7,9 @@ from contextlib import suppress
 from tiflow.errors import redact
 from tiflow.spec.model import ERROR_CHARS_MAX, RetryPolicy
 
+CANCELED, DRAINED = "canceled", "drained"
 #: what a stopped function or command can be told; see `CurrentAttempt.stop_reason`
-STOP_REASONS = ("canceled", "timeout", "preempted", "drained", "shutdown", "gang")
+STOP_REASONS = (CANCELED, "timeout", "preempted", DRAINED, "shutdown", "gang")
 
 
 class CannotRun(Exception):
@@ -16,7 +17,7 @@ class CannotRun(Exception):
 
 
 def stop_reason_for_task(reason: str) -> str:
-    """Return one of STOP_REASONS. The leader has further reasons, which only the members of job types know."""
+    """Return one of STOP_REASONS. The leader may give no reason, and a newer leader may have further reasons."""
     return reason if reason in STOP_REASONS else "canceled"
 
 

@@ -1,7 +1,7 @@
 """The rules for groups with `gang`, whose tasks start together and restart together."""
 
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import Framework, GroupSpec, Python
+from tiflow.spec.model import GroupSpec, Python
 
 GANG_TASKS_MAX = 1_000  #: a single log entry places the whole gang
 GANG_BROKEN = "gang"  #: the reason that the leader gives when it stops the other members after one did not succeed
@@ -28,7 +28,7 @@ def gang_variables(size: int, host: str, port: int) -> dict[str, str]:
 def check_gang(group: GroupSpec, at: str = "") -> None:
     """Raise InvalidField unless the tasks of a group can start together."""
     key, work = f"{at}gang", group.work
-    if isinstance(work, Framework) or (isinstance(work, Python) and (work.durable or work.attached)):
+    if isinstance(work, Python) and (work.durable or work.attached):
         raise InvalidField(key, "applies only to start_map, commands and job files; remove it", True)
     if group.count > GANG_TASKS_MAX:
         reason = f"must have at most {GANG_TASKS_MAX} tasks, got {group.count}; let each task start several processes"

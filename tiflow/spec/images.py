@@ -5,7 +5,7 @@ import re
 from msgspec.structs import replace
 
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL, Command, Framework, GroupSpec, Selector
+from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL, Command, GroupSpec, Selector
 
 NAME_CHARS_MAX = 512
 
@@ -47,8 +47,6 @@ def check_image(group: GroupSpec, at: str = "") -> None:
     """Raise InvalidField unless the tasks of a group can run in its image."""
     key = f"{at}image"
     full_name(group.image, key)
-    if isinstance(group.work, Framework):
-        raise InvalidField(key, "does not apply to the members of a long-running job; remove it", group.image)
     if group.packages is not None:
         reason = "conflicts with packages; install the packages in the image, or remove one of the options"
         raise InvalidField(key, reason, group.image)

@@ -1,6 +1,6 @@
 """Job files: the description of a job in TOML. REST takes the same keys in JSON.
 
-    function = "wordcount:count_words"   # or argv = ["gzip", "{item}"], or a job type: type = "fake" with [config]
+    function = "wordcount:count_words"   # or argv = ["gzip", "{item}"]
     items-glob = "*.txt"                 # or items = [...], items-file = "paths.txt", or count = 10
     retries = 2                          # any of `options.Options`, with dashes
     max-failures = 5
@@ -34,17 +34,14 @@ from tiflow.spec.images import with_selector
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
-    MASTER_GROUP,
     STDLIB,
     After,
     Command,
     Files,
-    Framework,
     GroupSpec,
     JobSpec,
     Python,
     Work,
-    advertised,
     is_automatic,
 )
 from tiflow.spec.names import project_in
@@ -54,7 +51,6 @@ from tiflow.spec.options import (
     COMMAND,
     FOLLOW_UPS,
     JOB_KINDS,
-    JOB_TYPE,
     SCHEDULE_KINDS,
     START,
     WORKFLOW,
@@ -65,7 +61,6 @@ from tiflow.spec.options import (
     plain,
     with_call_options,
 )
-from tiflow.spec.parse import master_work
 
 
 class AfterFile(Struct, frozen=True, forbid_unknown_fields=True):
@@ -104,8 +99,6 @@ JobFile = _with_keys(
     "JobFile",
     GroupFile,
     JOB_KINDS,
-    ("type", str, ""),
-    ("config", dict[str, Any], {}),
     ("group", tuple[GroupFile, ...], ()),  # type: ignore[valid-type]
 )
 _OWN_KEYS = [field.replace("_", "-") for field in TasksFile.__struct_fields__]
@@ -170,11 +163,7 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
     except msgspec.ValidationError as error:
         raise type_error(error, tree, lambda key: f"{path}: {key}") from None
     at = f"{path}: "
-    if file.config and not file.type:
-        raise InvalidArgument(f"{at}config: applies only to job types; remove it, or set type")
-    if file.type:
-        groups = [_job_master(file, tree, at, directory)]
-    elif file.group:
+    if file.group:
         _refuse_keys(tree, _OWN_KEYS, at, "has no effect outside of [[group]]; move it into the groups that need it")
         groups = []
         for position, group in enumerate(file.group):
@@ -185,7 +174,7 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
     given = _checked(tree, JOB_KINDS, START, at)
     if id:
         given["id"] = id
-    return with_job_options(JobSpec("", tuple(groups), open=bool(file.type)), given, directory, at, depth)
+    return with_job_options(JobSpec("", tuple(groups)), given, directory, at, depth)
 
 
 def with_dashes(tree: Mapping[str, Any]) -> dict[str, Any]:
@@ -217,7 +206,7 @@ def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
     groups = []
     for group in spec.groups:
         place = _place_of(group.work)
-        check_options(given, place._replace(is_retried=place.is_retried or group.retry.attempts is not None))
+        check_options(given, place._replace(is_retried=group.retry.attempts is not None))
         if CALL_KINDS.keys().isdisjoint(given):
             groups.append(group)
             continue
@@ -301,8 +290,6 @@ def _checked(table: Mapping[str, Any], kinds: Mapping[str, Kind], place: Place, 
 def _place_of(work: Work) -> Place:
     if isinstance(work, Command):
         return COMMAND
-    if isinstance(work, Framework):
-        return JOB_TYPE
     if isinstance(work, Python) and work.durable:
         return WORKFLOW
     return START
@@ -378,18 +365,6 @@ def _after(file: TasksFile, at: str, above: Sequence[TasksFile]) -> tuple[After,
     if len(named) < len(tables) and not others:
         raise InvalidArgument(f"{at}after: without a group it means the groups above; move this [[group]] down")
     return (*named, *(After(name, one.on) for one in tables if one.group is None for name in others))
-
-
-def _job_master(file: Any, tree: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
-    """Return the group of the job master, with which a long-running job starts."""
-    others = [key for key in ("group", *_OWN_KEYS) if key != "path"]
-    reason = f"has no effect with type = {show(file.type)}, which names a long-running job type; remove one of them"
-    _refuse_keys(tree, others, at, reason)
-    if directory is None:
-        _check_absolute(file, tree, at)
-    work = master_work(file.type, file.config, _import_path(file.path or (), directory), at=at)
-    group = _with_table(GroupSpec(MASTER_GROUP, work), tree, at, directory)
-    return replace(group, selectors=(*group.selectors, advertised(file.type)))
 
 
 def _work(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None) -> Work:

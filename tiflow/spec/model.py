@@ -50,7 +50,6 @@ RESOURCES_MAX = 32  #: resources that a group needs or an executor has
 AMOUNT_MAX = 1 << 53  #: amount of a resource, and of reported usage
 LABEL_CHARS_MAX = 256  #: length of the value of a label
 REGEX_CHARS_MAX = 256
-TYPE_CHARS_MAX = 32  #: length of the name of a job type, as in the metadata database
 SELECTORS_MAX = 32  #: selectors per group
 TOKEN_CHARS_MAX = 128  #: length of submission tokens, executor uids and boot ids
 
@@ -183,38 +182,17 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     checks: CheckedRun | None = None  #: if set, this workflow runs no steps and only records a `steps.Verdict`
 
 
-class Framework(Record, frozen=True, tag="framework", tag_field="work"):
-    """A member of a framework job: the job master, or a worker that it has started (`tiflow.framework`).
-
-    Each member runs in its own process, on an executor that has the job type installed.
-    """
-
-    type: Annotated[Id, Length(1, TYPE_CHARS_MAX)]
-    kind: OptionalId = ""  #: kind of worker, chosen by the job master; "" for the job master itself
-    #: For the job master, its configuration in msgpack. A worker's configuration is in its item, and this field holds
-    #: the digest of the worker's declaration, by which the job master recognizes the worker.
-    config: bytes = b""
-    path: tuple[str, ...] = ()  #: put in front of sys.path
-
-
-Work: TypeAlias = Command | Python | Framework
-MASTER_GROUP = "master"  #: name of the group whose only task is the job master
+Work: TypeAlias = Command | Python
+MASTER_GROUP = "master"  #: name of the group whose only task runs the function of a workflow
 GROUP_LABEL = "group"  #: the label that holds the name of an executor's `ExecutorGroup`
 CONTAINERS_LABEL = "containers"  #: set on executors that can run tasks with an image
 IMAGES_LABEL = "images.allowed"  #: the patterns of the setting with this name, separated by spaces
 IMAGES_LABEL_CHARS_MAX = 4_096
-TYPE_LABEL = "job-type."  #: prefix of the labels for the job types that an executor has installed
-
-
-def advertised(type: str) -> Selector:
-    """Return a selector for executors that have a job type installed."""
-    return Selector(TYPE_LABEL + type, "exists")
 
 
 def is_automatic(label: str) -> bool:
     """Whether executors set this label automatically."""
-    names = ("python", "sandbox", "sandbox.kernel", CONTAINERS_LABEL, IMAGES_LABEL)
-    return label in names or label.startswith(TYPE_LABEL)
+    return label in ("python", "sandbox", "sandbox.kernel", CONTAINERS_LABEL, IMAGES_LABEL)
 
 
 class ExecutorGroup(NamedTuple):
@@ -229,9 +207,8 @@ class ExecutorGroup(NamedTuple):
 class RetryPolicy(Record, frozen=True):
     """The rules for retries of failed tasks.
 
-    Fields that are None are filled in when the job is submitted: from DEFAULT_RETRY for tasks, from DURABLE_RETRY for
-    the function of a workflow, and from `[job-backoff]` in the masters' settings for job masters. Workers inherit the
-    values of their job master.
+    Fields that are None are filled in when the job is submitted: from DEFAULT_RETRY for tasks, and from DURABLE_RETRY
+    for the function of a workflow.
     """
 
     #: attempts per task, including the first one; attempts that were lost with their executor do not count. 0 means
@@ -243,9 +220,6 @@ class RetryPolicy(Record, frozen=True):
     backoff_multiplier: Annotated[float | None, Between(1, 10, whole=False)] = None
     #: longest delay, in seconds
     backoff_max_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
-    #: run time in seconds after which an attempt counts as healthy. If it fails later, failures are counted from 1
-    #: again; 0 means never
-    backoff_reset_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
     #: the exit codes of commands, or the exception types of functions, that are retried; () means all failures. A
     #: type is "module:QualName" or a bare name, and includes its subclasses. TASK_FAILED adds crashes and timeouts
     retry_on: Annotated[tuple[int | str, ...], Length(0, RETRY_ON_MAX)] = ()
@@ -278,11 +252,9 @@ class RetryPolicy(Record, frozen=True):
 
 _GROWTH_STEPS_MAX = 1_000  #: even with a multiplier near 1, the backoff stops growing after this many failures
 
-DEFAULT_RETRY = RetryPolicy(1, 1.0, 2.0, 300.0, 0.0)  #: for tasks and commands
-#: default for job masters and workers, which may run for years: a failure must not end them
-MEMBER_RETRY = RetryPolicy(0, 1.0, 2.0, 60.0, 60.0)
+DEFAULT_RETRY = RetryPolicy(1, 1.0, 2.0, 300.0)  #: for tasks and commands
 #: for crashes of a workflow function. The count of crashes is reset after each step
-DURABLE_RETRY = RetryPolicy(10, 0.1, 2.0, 10.0, 0.0)
+DURABLE_RETRY = RetryPolicy(10, 0.1, 2.0, 10.0)
 
 
 class PlacementPolicy(Record, frozen=True):
@@ -296,7 +268,7 @@ class PlacementPolicy(Record, frozen=True):
     #: label, for example "zone", over whose values the tasks are distributed evenly. Executors without the label
     #: count as one more value
     spread_over: OptionalId = ""
-    #: tasks of the group, or workers of one kind, that may run on an executor at the same time; 0 means unlimited
+    #: tasks of the group that may run on an executor at the same time; 0 means unlimited
     max_per_executor: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
 
 
@@ -548,7 +520,7 @@ class JobSpec(Record, frozen=True):
     #: how long the job is kept after it ends; None uses `[archive]` in the masters' settings
     keep_ms: Annotated[Millis | None, Between(0, KEEP_MS_MAX)] = None
     project: Id = DEFAULT_PROJECT  #: project whose quotas and share of the slots the job uses
-    #: whether groups can be added while the job runs, as in long-running jobs and in the jobs that hold a client's
+    #: whether groups can be added while the job runs, as in workflows and in the jobs that hold a client's
     #: `submit` calls
     open: bool = False
     #: time without a request from the client after which the job fails; 0 if the job does not depend on a client
@@ -578,13 +550,8 @@ class JobSpec(Record, frozen=True):
         return self.groups[0].scheduled
 
     @property
-    def framework(self) -> bool:
-        """Whether this is a long-running job, whose job master starts and stops the workers."""
-        return bool(self.groups) and isinstance(self.groups[0].work, Framework)
-
-    @property
     def durable(self) -> bool:
-        """Whether the job is a workflow, that is, its job master is a `tiflow.workflow` function."""
+        """Whether the job is a workflow, that is, its first task runs a `tiflow.workflow` function."""
         if not self.groups:
             return False
         work = self.groups[0].work
@@ -593,7 +560,7 @@ class JobSpec(Record, frozen=True):
     @property
     def is_map(self) -> bool:
         """Whether the result of the job is a list. A map returns a list even if it has a single item."""
-        if self.is_call or self.durable or self.framework:
+        if self.is_call or self.durable:
             return False
         if len(self.groups) != 1:
             return True
@@ -610,7 +577,7 @@ class JobSpec(Record, frozen=True):
     @property
     def is_pool(self) -> bool:
         """Whether a client adds groups to the job while it runs, as `submit` and `map` do."""
-        return self.open and not (self.framework or self.durable)
+        return self.open and not self.durable
 
 
 #: reason of a failure, as reported by the processes of a task

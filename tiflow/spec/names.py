@@ -10,7 +10,7 @@ import re
 from contextvars import ContextVar
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.model import DEFAULT_PROJECT, Command, Framework, JobSpec, Python
+from tiflow.spec.model import DEFAULT_PROJECT, Command, JobSpec, Python
 
 #: the current project of the caller whose request a master is handling; "" if the caller has no current project
 current_project: ContextVar[str] = ContextVar("current_project", default=DEFAULT_PROJECT)
@@ -79,15 +79,13 @@ def shown(key: str, current: str | None = None) -> str:
 
 
 def name_of_job(spec: JobSpec) -> str:
-    """Return the name of the function, the program or the job type of a job's first group."""
+    """Return the name of the function or the program of a job's first group."""
     work = spec.groups[0].work if spec.groups else None
     match work:
         case Python():
             return function_name(work.deployed or work.function)
         case Command(argv=(program, *_)):
             return program.rpartition("/")[2]
-        case Framework():
-            return work.type
     return ""
 
 

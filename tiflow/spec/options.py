@@ -66,8 +66,8 @@ class Options(TypedDict, total=False):
     """
 
     #: The number of times a call is retried after an exception, a non-zero exit code, a crash or a timeout. The
-    #: default is 0, and -1 retries forever. Long-running jobs retry forever by default. A call whose executor is lost
-    #: always runs again, and this does not count as a retry.
+    #: default is 0, and -1 retries forever. A call whose executor is lost always runs again, and this does not count
+    #: as a retry.
     retries: int | None
     #: The exception types to retry, including their subclasses, or the exit codes to retry for a command. By default,
     #: all failures are retried. With this option, nothing else is retried: timeouts and crashes are retried only if
@@ -76,8 +76,8 @@ class Options(TypedDict, total=False):
     #: The delay before the first retry, as a duration. The delay doubles with each retry, up to `backoff_max`. The
     #: default is 1 second. This option requires `retries`.
     backoff: Duration | None
-    #: The longest delay between two attempts, as a duration. The default is 5 minutes (1 minute for long-running
-    #: jobs), or `backoff` if that is longer. This option requires `retries`.
+    #: The longest delay between two attempts, as a duration. The default is 5 minutes, or `backoff` if that is
+    #: longer. This option requires `retries`.
     backoff_max: Duration | None
     #: The maximum run time of each attempt, as a duration. An attempt that runs longer is stopped and counts as a
     #: failure. By default, there is no limit.
@@ -438,10 +438,6 @@ WORKFLOW = Place(
     "set it on the tasks of the workflow instead; deadline limits the time of the whole workflow",
 )
 DEPLOY = WORKFLOW._replace(options=WORKFLOW.options | frozenset(SCHEDULE_KINDS))
-JOB_TYPE = Place(
-    "a long-running job", _RETRY | _NEEDS | _FILES | {"timeout"} | _JOB - {"delay", "unique"}, is_retried=True
-)
-WORKER = Place("a worker", _RETRY | _NEEDS, is_retried=True)
 
 
 def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[str], str] = str) -> dict[str, Any]:

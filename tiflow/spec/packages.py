@@ -4,7 +4,7 @@ import re
 
 from tiflow.errors import redact
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import Blob, Framework, GroupSpec, Packages
+from tiflow.spec.model import Blob, GroupSpec, Packages
 from tiflow.spec.rules import check_fields
 
 #: The blob of a group is a msgpack map of files. INDEX has the URL of the default index that SETTINGS name
@@ -41,8 +41,6 @@ def check_packages(group: GroupSpec, packages: Packages, at: str) -> None:
     """Raise InvalidField unless the packages of a group are valid."""
     key = f"{at}packages"
     check_fields(packages, f"{key}.")
-    if isinstance(group.work, Framework):
-        raise InvalidField(key, "has no effect in long-running jobs; install their packages with the job type")
     if sum(map(bool, (packages.requirements, packages.file, packages.prebuilt))) > 1:
         raise InvalidField(key, "only one of requirements, file and prebuilt can be set")
     for text in (*packages.requirements, packages.file, packages.prebuilt):

@@ -1,4 +1,4 @@
-"""Parses selectors, resources, labels and configurations from job files, settings and arguments."""
+"""Parses selectors, resources and labels from job files, settings and arguments."""
 
 import os
 import re
@@ -6,16 +6,12 @@ from collections.abc import Iterable, Mapping
 from decimal import Decimal
 from typing import Any
 
-import msgspec
-from msgspec import msgpack
-
 from tiflow.base.paths import absolute
 from tiflow.base.values import SIZE_UNITS, parse_pairs, show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import (
     AMOUNT_MAX,
     LABEL_CHARS_MAX,
-    Framework,
     Packages,
     Selector,
 )
@@ -43,24 +39,6 @@ def parse_selector(text: str, key: str) -> Selector:
         f'{key} = "{text}": is not a selector; write "zone=eu", "disk!=hdd", "zone in eu|us", "node~e[0-9]+" for a '
         'regular expression, or "gpu" for a label that must exist'
     )
-
-
-def master_work(type: str, config: Mapping[str, Any], path: tuple[str, ...] = (), *, at: str = "") -> Framework:
-    """Return the work of a job master. `at` is a prefix for keys in errors.
-
-    Raises:
-        InvalidArgument: The config is not a table that msgpack can encode. Its content is checked later, by
-            `tiflow.framework.types.check_config`.
-    """
-    if not isinstance(config, Mapping) or not all(isinstance(key, str) for key in config):
-        raise InvalidArgument(f"{at}config: must be a table whose keys are strings")
-    try:
-        encoded = msgpack.encode(dict(config))
-    except (TypeError, OverflowError, ValueError, msgspec.MsgspecError) as error:
-        raise InvalidArgument(
-            f"{at}config cannot be encoded ({error}); use None, bool, int, float, str, bytes, lists and dicts"
-        ) from None
-    return Framework(type, config=encoded, path=path)
 
 
 def parse_resources(amounts: Mapping[str, Any], key: str) -> dict[str, int]:

@@ -255,9 +255,9 @@ class Crash(Record, frozen=True):
 class StepRequest(Record, frozen=True):
     """A request from one of a workflow's processes to the leader. It is safe to repeat.
 
-    The job master sends it to begin steps, and receives the steps that have changed. The task of a step sends it with
-    an `outcome` to end the step. Without an `outcome`, the task receives its own step, followed by the steps it
-    needs.
+    The workflow function sends it to begin steps, and receives the steps that have changed. The task of a step sends
+    it with an `outcome` to end the step. Without an `outcome`, the task receives its own step, followed by the steps
+    it needs.
     """
 
     #: the last known `Step.order`; for the task of a step, the number of steps received so far
@@ -265,13 +265,13 @@ class StepRequest(Record, frozen=True):
     begin: Annotated[tuple[StepSpec, ...], Meta(max_length=BEGIN_MAX)] = ()
     outcome: Outcome | None = None  #: the outcome of the only step in `begin`, or of the task's own step
     group: GroupSpec | None = None  #: has a task for each step in `begin`
-    #: whether the only task of `group` already failed once in the job master, which counts as an attempt
+    #: whether the only task of `group` already failed once in the workflow's process, which counts as an attempt
     has_failed: bool = False
     child: JobSpec | None = None  #: the job of the only step in `begin`
     awaits: Annotated[int, Meta(ge=ANY, le=1 << 32)] = 0  #: a step whose end the reply must include; 0 for none
     #: how long the process waits for that step. After this time, the job is suspended and the process must exit
     linger_ms: Annotated[int, Meta(ge=0, le=LINGER_MS_MAX)] = 0
-    #: how long the step of `outcome` or `has_failed` ran in the job master
+    #: how long the step of `outcome` or `has_failed` ran in the workflow's process
     run_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
     need: Need | None = None  #: with `awaits`, the job also resumes once its project has this much quota free
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
@@ -279,17 +279,17 @@ class StepRequest(Record, frozen=True):
 
 
 class StepReply(Record, frozen=True):
-    steps: tuple[Step, ...] = ()  #: by `order`, for the job master
+    steps: tuple[Step, ...] = ()  #: by `order`, for the workflow function
     more: bool = False  #: whether more steps did not fit into the reply
     must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
     error: str = ""  #: why the request was rejected
     is_full: bool = False  #: whether the request hit a limit, and so may succeed after steps have ended
     need: Need | None = None  #: if that limit is a quota, the amounts that did not fit into it
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
-    crash: Crash | None = None  #: for the job master, until the step is recorded
-    losses: int = 0  #: for the job master: how often it was lost with its executor since its last step began
+    crash: Crash | None = None  #: for the workflow function, until the step is recorded
+    losses: int = 0  #: for the workflow function: how often it was lost with its executor since its last step began
     cancel_order: int = 0  #: see `Job.cancel_order`
-    renewals: tuple[Renewal, ...] = ()  #: for the job master, with its first steps
+    renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
 
 
 class RunInput(Record, frozen=True):

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data import packs
-from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
+from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, items_count
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
 from tiflow.spec.gangs import check_gang
@@ -36,7 +36,6 @@ from tiflow.spec.model import (
     Call,
     Command,
     Files,
-    Framework,
     GroupSpec,
     JobSpec,
     Python,
@@ -110,9 +109,8 @@ def _check_one(spec: JobSpec) -> None:
         _check_call(spec, spec.call)
     if spec.delay_ms and spec.start_at_ms:
         raise InvalidField("delay", "must be either a duration or a time")
-    if spec.framework or spec.is_pool or spec.client_ttl_ms:
-        check_starts_at_once(spec, "a long-running job or submitted calls", "remove it")
-    _check_framework(spec)
+    if spec.is_pool or spec.client_ttl_ms:
+        check_starts_at_once(spec, "submitted calls", "remove it")
     _check_durable(spec)
     _check_after(spec.groups, places)
     tasks = sum(group.count for group in spec.groups)
@@ -218,7 +216,7 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     if group.calls_per_worker > 1:
         _check_shared_process(group, at)
     is_workflow = isinstance(group.work, Python) and group.work.durable and group.name == MASTER_GROUP
-    if group.preemptible and (is_workflow or isinstance(group.work, Framework)):
+    if group.preemptible and is_workflow:
         raise InvalidField(f"{at}preemptible", "applies only to tasks and commands; remove it", True)
     if group.gang:
         check_gang(group, at)
@@ -236,8 +234,6 @@ def check_group(group: GroupSpec, at: str = "") -> None:
 
 
 def _check_limits(group: GroupSpec, at: str) -> None:
-    if isinstance(group.work, Framework):
-        raise InvalidField(f"{at}limit", "does not apply to the members of a long-running job; remove it")
     if group.items_from and any(use.limit.key and len(use.keys) != 1 for use in group.limits):
         reason = "cannot have a key per item if a schedule reads the items at each run; list the items in the job"
         raise InvalidField(f"{at}limit", reason)
@@ -260,16 +256,12 @@ def _check_work(group: GroupSpec, at: str) -> None:
             raise InvalidField(
                 f"{at}argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
             )
-    elif isinstance(work, Python):
+    else:
         by_name = not (work.functions or work.durable)  # a durable one may be pickled in its `code`
         if by_name and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
             raise InvalidField(
                 f"{at}function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
             )
-    elif bool(group.items) != bool(work.kind):
-        raise InvalidField(f"{at}items", "must be set for workers, as their configs, and not for a job master")
-    elif not work.kind:
-        check_values(work.config, f"{at}config")
 
 
 _is_function = re.compile(r"{0}(\.{0})*:{0}(\.{0})*".format(r"[^\W\d]\w*")).fullmatch
@@ -417,10 +409,10 @@ def check_files(group: GroupSpec, at: str = "") -> None:
         raise InvalidField(f"{at}stdin", "applies only to commands; pass the data as an item, or in inputs")
     if "\0" in files.stdin_file:
         raise InvalidField(f"{at}stdin_file", "must be the name of a file", files.stdin_file)
-    if group.is_attached or isinstance(work, Framework):
+    if group.is_attached:
         for pattern in files.inputs:
             if placeholders.has_any(pattern):
-                reason = "submitted calls and long-running jobs have no items; list the files explicitly"
+                reason = "submitted calls have no items; list the files explicitly"
                 raise InvalidField(f"{at}inputs", reason, pattern)
 
 
@@ -441,26 +433,6 @@ def _check_retry_on(group: GroupSpec, key: str) -> None:
 
 
 _is_exception = re.compile(r"([\w.]+:[\w.<>]+)|[^\W\d]\w*").fullmatch
-
-
-def _check_framework(spec: JobSpec) -> None:
-    """Raise InvalidField if a job has members of a framework job without being a valid one.
-
-    A framework job is open, starts with its job master as the only task, and does not depend on a client.
-    """
-    members = [group for group in spec.groups if isinstance(group.work, Framework)]
-    if not members:
-        return
-    master = members[0]
-    assert isinstance(master.work, Framework)
-    if len(spec.groups) > 1 or master.name != MASTER_GROUP or master.count != 1 or master.work.kind:
-        raise InvalidField(
-            "groups",
-            f"a long-running job must have a single group, {MASTER_GROUP}, with one task: the job master, which "
-            "starts the workers",
-        )
-    if not spec.open or spec.client_ttl_ms:
-        raise InvalidField("open", "must be true for a long-running job, and client_ttl_ms must be 0")
 
 
 def _check_durable(spec: JobSpec) -> None:

@@ -1,7 +1,7 @@
 """Helpers for tests that need no cluster.
 
-`eager` runs tasks and workflows in this process. `Job` and `run` test a job type on a simulated clock. Each name is
-loaded when it is first used, so importing this package costs nothing.
+`eager` runs tasks and workflows in this process. Each name is loaded when it is first used, so importing this package
+costs nothing.
 """
 
 # eager_client    `eager`: the client that takes the place of all others, and its runner
@@ -10,23 +10,19 @@ loaded when it is first used, so importing this package costs nothing.
 # eager_steps     records the steps of a workflow for the real replay, as the leader does
 # eager_stack     the thread in which the function of a workflow can wait
 # recordings      `record` and `replay`: try new code on the steps of a real run
-# job_types       simulates masters, executors and the network for job masters and workers
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from tiflow.testing.eager_client import EagerClient, eager
-    from tiflow.testing.job_types import Job, run
     from tiflow.testing.recordings import record, replay
 
-__all__ = ["EagerClient", "Job", "eager", "record", "replay", "run"]
+__all__ = ["EagerClient", "eager", "record", "replay"]
 
 _MODULES = {
     "EagerClient": "eager_client",
     "eager": "eager_client",
-    "Job": "job_types",
-    "run": "job_types",
     "record": "recordings",
     "replay": "recordings",
 }

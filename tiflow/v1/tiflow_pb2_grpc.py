@@ -45,7 +45,7 @@ class JobsServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def StartJob(self, request, context):
-        """Starts a job, which is on the disks of a majority of the masters when this returns. After UNAVAILABLE or
+        """Starts a job. When this returns, the job is on disk on a majority of the masters. After UNAVAILABLE or
         DEADLINE_EXCEEDED, repeat the request with the same `idempotency_key`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -67,15 +67,15 @@ class JobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def WatchJob(self, request, context):
-        """Sends the job now and after each change. The last message is the ended job, with its result. After UNAVAILABLE,
-        call it again.
+        """Sends the job immediately and after each change. The last message is the ended job, with its result. After
+        UNAVAILABLE, repeat the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelJob(self, request, context):
-        """Cancels a job. A job that has ended does not change.
+        """Cancels a job. Has no effect on a job that has ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -236,7 +236,7 @@ class ClusterServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListMasters(self, request, context):
-        """Works without a leader, too.
+        """Works even when there is no leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.views.records import CheckpointInfo, Ended, JobEvent, JobInfo, TaskInfo, TaskStep
+from tiflow.views.records import Ended, JobEvent, JobInfo, TaskInfo, TaskStep
 from tiflow.views.steps import JobSteps
 from tiflow.views.usage import Usage
 
@@ -71,11 +71,10 @@ class JobErrors(Struct, frozen=True):
 
 
 class JobDetails(JobInfo, frozen=True):
-    """The state of a job with its errors, steps and checkpoints, from `Job.info(details=True)`."""
+    """The state of a job with its errors and steps, from `Job.info(details=True)`."""
 
     errors: JobErrors = JobErrors((), 0)  #: failed tasks of the job, grouped by error
     steps: JobSteps | None = None  #: a page of the steps of a workflow; None for other jobs, and after they expire
-    checkpoints: tuple[CheckpointInfo, ...] = ()  #: checkpoints of a long-running job; requires the submitter role
 
 
 class JobHistory(Struct, frozen=True):

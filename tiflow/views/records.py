@@ -4,12 +4,11 @@ Masters create them, and clients return them unchanged: from the Python API, and
 field needs a default, which clients see when an older master answers. Clients ignore fields that they do not know.
 """
 
-from typing import Annotated, Any
+from typing import Annotated
 
-from msgspec import Meta, Struct, msgpack
+from msgspec import Meta, Struct
 
-from tiflow.base.terminal import span
-from tiflow.spec.model import NOTIFICATION, JobSpec, Millis
+from tiflow.spec.model import JobSpec, Millis
 from tiflow.views.schedule_grid import ScheduleGrid
 from tiflow.views.usage import GpuUsage, Usage
 
@@ -19,13 +18,10 @@ _Amount = Annotated[int, Meta(ge=0, le=10**18)] | Annotated[float, Meta(ge=0, le
 
 
 class Progress(Struct, frozen=True):
-    """The progress of a piece of work, as reported by a task or by the job master of a long-running job."""
+    """The progress of a piece of work, as reported by a task."""
 
     done: _Amount  #: amount of work that is done
     total: _Amount | None  #: total amount of work, which may be an estimate; None if it is unknown
-    unit: str = ""  #: unit of the amounts, such as "rows". Only job masters report it
-    label: str = ""  #: name of the work, such as "copying". Only job masters report it
-    left_s: _Amount | None = None  #: estimated time remaining. Only job masters report it
     message: str = ""  #: what a task is doing
 
     @property
@@ -35,19 +31,12 @@ class Progress(Struct, frozen=True):
             return None
         return int(100 * self.done / max(self.total, self.done))
 
-    @property
-    def estimate(self) -> str:
-        """The time that is left, as text; "" if it is unknown."""
-        if self.left_s is None:
-            return ""
-        return f"about {span(max(1, round(self.left_s)))} left"
-
     def __str__(self) -> str:
-        """For example `copying 250 of 1,000 rows (25%), about 12s left`."""
+        """For example `250 of 1,000 (25%), copying`."""
         amounts = " of ".join(_number(one) for one in (self.done, self.total) if one is not None)
         share = "" if self.percent is None else f"({self.percent}%)"
-        words = " ".join(filter(None, (self.label, amounts, self.unit, share)))
-        return ", ".join(filter(None, (words, self.estimate, " ".join(self.message.split()))))
+        words = " ".join(filter(None, (amounts, share)))
+        return ", ".join(filter(None, (words, " ".join(self.message.split()))))
 
 
 def _number(amount: float) -> str:
@@ -70,47 +59,6 @@ class GroupProgress(Struct, frozen=True):
     skipped: int = 0
     cpu_s: float = 0.0  #: CPU time of all attempts that have ended
     memory_bytes: int = 0  #: peak resident memory of a single attempt; 0 if unknown
-
-
-class MemberInfo(Struct, frozen=True):
-    """The state of the job master or of a worker of a long-running job."""
-
-    name: str  #: name of the worker, or "master" for the job master
-    state: str  #: one of "waiting", "placed", "running", "stuck", "succeeded", "failed" or "canceled"
-    attempt: int  #: number of the current or next attempt; 0 if the member has ended
-    executor: str = ""  #: name of the executor that runs the member; "" if none does
-    status: dict[str, Any] = {}  #: status that the member reported last
-    error: str = ""  #: why the member is stuck, or the error of its latest failure; "" if there was none
-    status_age_s: float | None = None  #: seconds since the member reported its status; None if it has not
-
-
-class MemberReply(Struct, frozen=True):
-    """The response of a job master or a worker to a request."""
-
-    status: int  #: HTTP status
-    body: bytes  #: body of the response
-
-
-class JobChange(Struct, frozen=True):
-    """The outcome of `Job.update`."""
-
-    id: str  #: job id
-    state: str  #: state of the job
-    changed: tuple[str, ...] = ()  #: keys of the job file that have changed, for example "config.workers"
-    #: whether the job master has yet to check the new `[config]`, because it is not running or `path` has changed.
-    #: The job master checks the config when it starts, and the job fails if the config is rejected
-    unchecked: bool = False
-
-
-def decode_status(report: bytes) -> dict[str, Any]:
-    """Decode the status that a member reported. Values other than tables are returned as `{"status": value}`."""
-    try:
-        status = msgpack.decode(report) if report else {}
-    except (ValueError, RecursionError) as error:
-        return {"unreadable": str(error)}
-    if isinstance(status, dict):
-        return {key if isinstance(key, str) else repr(key): value for key, value in status.items()}
-    return {"status": status}
 
 
 class FollowUpInfo(Struct, frozen=True):
@@ -152,9 +100,9 @@ class Explanation(Struct, frozen=True):
     candidates: int  #: number of executors that could run a task now
     summary: str  #: the reasons in one sentence
     #: category of the reason. If `held` is set, this is "paused", "delay", "dependency", "quota" (the project's slot
-    #: quota), "limit", "room" (the project has no space for more values), "backoff", "secret", "step" (of a workflow)
-    #: or "job-master". Otherwise it is "executors" if no executor can run a task now, or "placement" if tasks are
-    #: about to be placed
+    #: quota), "limit", "room" (the project has no space for more values), "backoff", "secret" or "step" (of a
+    #: workflow). Otherwise it is "executors" if no executor can run a task now, or "placement" if tasks are about to
+    #: be placed
     cause: str = ""
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
@@ -189,7 +137,7 @@ class JobInfo(Struct, frozen=True):
     uid: int = 0  #: unique number of the submission; a later job with the same id gets a different uid
     #: one of "waiting", "running", "pausing", "paused", "canceling", "canceled", "succeeded" or "failed"
     state: str = ""
-    #: one of "command", "python", "calls", "workflow" or "notification", or the job type of a long-running job
+    #: one of "command", "python", "calls", "workflow" or "notification"
     type: str = ""
     project: str = ""  #: project whose quotas the job uses
     groups: tuple[GroupProgress, ...] = ()  #: progress of each group of tasks
@@ -201,7 +149,6 @@ class JobInfo(Struct, frozen=True):
     error: str = ""  #: why the job failed early. `Job.info` also reports the error of the first failed task here
     #: task counts for the `submit` calls that are no longer listed in `groups`
     dropped: GroupProgress = GroupProgress()
-    members: tuple[MemberInfo, ...] = ()  #: job master and workers of a long-running job; only from `Job.info`
     revision: int = 0  #: revision of the last change
     result_rows: int = 0  #: number of task completions that have been recorded
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
@@ -222,7 +169,7 @@ class JobInfo(Struct, frozen=True):
     #: otherwise
     function: str = ""
     version: str = ""  #: for a call by name, the app version that the last attempt used; "" before the first attempt
-    #: the newest report of the running task, workflow or job master. None if there is none, and for jobs with several
+    #: the newest report of the running task or workflow. None if there is none, and for jobs with several
     #: tasks, whose reports are in `TaskInfo.progress`
     progress: Progress | None = None
     start_at_ms: Millis | None = None  #: time at which the job's `delay` ends; None if the job has no delay
@@ -257,16 +204,6 @@ class JobInfo(Struct, frozen=True):
     def durable(self) -> bool:
         """Whether the job is a workflow. The task counts of a workflow do not indicate its progress."""
         return self.type == "workflow"
-
-    @property
-    def long_running(self) -> bool:
-        """Whether the job has a job master."""
-        return self.type not in ("python", "command", "calls", "workflow", NOTIFICATION, "")
-
-    @property
-    def has_members(self) -> bool:
-        """Whether the job adds tasks while it runs, as workflows and long-running jobs do."""
-        return self.type not in ("command", "python", "calls", NOTIFICATION)
 
     @property
     def ended(self) -> bool:
@@ -617,7 +554,7 @@ class MasterInfo(Struct, frozen=True):
     differs: str = ""  #: how this master's state differs from the other masters' state; "" if it does not
     #: pairs of a revision and a digest of the state at that revision, oldest first. They are used to compare masters
     marks: tuple[tuple[int, int], ...] = ()
-    missing: int = 0  #: number of archived jobs and large checkpoints that are not on this master's disk yet
+    missing: int = 0  #: number of archived jobs that are not on this master's disk yet
     #: whether this leader is still searching the metadata database for the jobs of a lost cluster
     restoring: bool = False
     clock_at_ms: Millis = 0  #: the master's wall-clock time when it answered
@@ -681,29 +618,6 @@ class HoldInfo(Struct, frozen=True):
     new_masters: tuple[str, ...] = ()  #: additional addresses at which executors look for masters
     #: names of executors that have not confirmed the hold, and so may stop their tasks
     unconfirmed: tuple[str, ...] = ()
-
-
-class CheckpointInfo(Struct, frozen=True):
-    """A checkpoint of a long-running job, without its value."""
-
-    key: str  #: key under which the checkpoint was saved
-    size_bytes: int  #: size of the saved value
-    attempt: int  #: number of the attempt that saved the checkpoint
-    updated_at_ms: int  #: time at which the checkpoint was last saved
-
-
-class Checkpoint(Struct, frozen=True):
-    """A key-value pair of a job."""
-
-    key: str
-    value: bytes  #: b"" in a listing
-    size: int  #: length of the value in bytes
-    attempt: int  #: attempt that wrote the value
-    updated_at_ms: Millis
-
-    @property
-    def info(self) -> CheckpointInfo:
-        return CheckpointInfo(self.key, self.size, self.attempt, self.updated_at_ms)
 
 
 class LimitKey(Struct, frozen=True):

@@ -13,7 +13,7 @@ def without_leader(value: Any) -> Any:
         case list() | tuple():
             return [without_leader(one) for one in value]
         case JobInfo():
-            return replace(value, waiting=None, members=None)
+            return replace(value, waiting=None)
         case ExecutorInfo():
             return replace(value, connected=None, unhealthy=None, stuck=None, trouble=None)
     return value

@@ -7,13 +7,13 @@ from msgspec import Struct, json
 from msgspec.structs import asdict, replace
 
 from tiflow.base.counting import VALUES_MAX, has_too_many_values
-from tiflow.base.masking import masked, masked_config
+from tiflow.base.masking import masked
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
-from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
+from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Selector
 from tiflow.views import stale
 from tiflow.views.job_filter import STATES
-from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
+from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo
 from tiflow.web.route import Parameters
 
 OUR_TYPES = {"FakeJob": "fake"}
@@ -57,9 +57,7 @@ class Job(JobInfo, frozen=True):
     error: JobError | None = None  # type: ignore[assignment]
     spec: dict[str, Any] | None = None  # type: ignore[assignment]
     waiting: tuple[str, ...] | None = ()  # type: ignore[assignment]
-    members: tuple[MemberInfo, ...] | None = ()  # type: ignore[assignment]
     config: bytes = b""  #: JSON
-    detail: bytes = b""  #: JSON of the status of the job master
     selectors: tuple[EngineSelector, ...] = ()
 
 
@@ -81,25 +79,15 @@ class Master(MasterInfo, frozen=True):
 
 
 def job_view(info: JobInfo) -> Job:
-    members = tuple(map(_as_json, info.members))
-    more: dict[str, Any] = {
-        "type": _THEIR_TYPES.get(info.type, info.type),
-        "error": None,
-        "members": members,
-        "detail": b"",
-    }
+    more: dict[str, Any] = {"type": _THEIR_TYPES.get(info.type, info.type), "error": None}
     if info.error:
         code = "JOB_FAILED" if info.state == "failed" else "TASK_FAILED"
         more["error"] = JobError(code, info.error)
-    if members:
-        more["detail"] = json.encode(members[0].status)
     if info.type in _THEIR_TYPES:
         more["state"] = _THEIR_STATES.get(info.state, info.state)
     if info.spec is not None:
         more["spec"] = masked(info.spec)
         for group in info.spec.groups[:1]:
-            if isinstance(group.work, Framework):
-                more["config"] = json.encode(masked_config(group.work.config))
             more["selectors"] = tuple(
                 EngineSelector(label=one.key, target=one.values[0], op=one.op.title())  # type: ignore[arg-type]
                 for one in group.selectors
@@ -162,11 +150,3 @@ def _check_toml_size(data: bytes) -> None:
     dots = max(line.count(b".") for line in data.split(b"\n"))
     if values * dots > TOML_STEPS_MAX:
         raise InvalidArgument(f"config: has a line with {dots} dots, which is too many; split it, or use JSON")
-
-
-def _as_json(member: MemberInfo) -> MemberInfo:
-    try:
-        json.encode(member.status)
-    except (TypeError, ValueError, RecursionError) as error:  # msgpack supports types that JSON does not
-        return replace(member, status={"unreadable": str(error)})
-    return member

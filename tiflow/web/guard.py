@@ -19,7 +19,7 @@ from tiflow.web.errors import NotJson, error_response, request_id
 ANY_HOST_PATHS = ("/healthz", "/readyz", "/metrics")  #: probes and Prometheus may use any host name
 PAGES = ("/", "/docs")  #: the only documents that may run scripts
 _PAGE_POLICY = b"default-src 'self'; base-uri 'none'; form-action 'none'; object-src 'none'; frame-ancestors 'none'"
-#: `sandbox` gives a job master's page a separate origin, so that the page cannot call the API as the viewer
+#: `sandbox` gives any other response, such as a task's output, a separate origin, so that it cannot call the API
 _POLICY = b"sandbox; frame-ancestors 'none'"
 _ADDED_HEADERS = ((b"x-content-type-options", b"nosniff"), (b"cross-origin-resource-policy", b"same-origin"))
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::[0-9]*)?")

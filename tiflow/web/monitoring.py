@@ -14,7 +14,7 @@ from tiflow.daemon.histogram import Histogram
 from tiflow.daemon.metrics import CONTENT_TYPE, MetricsPage
 
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
-REQUEST_SERIES_MAX: Final = 300  #: job masters can answer with any status code
+REQUEST_SERIES_MAX: Final = 300  #: bounds the combinations of method, route and status
 
 
 def health_routes(readiness: Callable[[], Mapping[str, Any]]) -> list[Route]:

@@ -117,7 +117,7 @@ class Call(Struct):
     query: Any
     body: Any
     headers: Mapping[str, str]
-    without_leader: bool = False  #: whether a follower is answering; it knows no sessions or members
+    without_leader: bool = False  #: whether a follower is answering; it knows no sessions
     may_be_stale: bool = False  #: whether the follower answers if the leader does not
     raw_body: bytes = b""
 

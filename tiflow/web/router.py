@@ -13,36 +13,22 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from tiflow.errors import NotFound
 from tiflow.web import openapi
 from tiflow.web.errors import WrongMethod, error_response
-from tiflow.web.members import METHODS, MemberRoutes
 from tiflow.web.route import PREFIX, MasterApi, ReplicaPosition, RestRoute
 from tiflow.web.routes import ROUTES
 
 RouteGate = Callable[[str, ASGIApp, Scope, Receive, Send], Awaitable[None]]  #: `WebGate.serve`
 
 
-class _OtherMethods(routing.Route):
-    """Answers 405. Without it, a wrong method would reach the routes of job masters."""
-
-    def __init__(self, path: str, allowed: str) -> None:
-        async def refuse(request: Request) -> Response:
-            return _wrong_method(request, allowed)
-
-        super().__init__(path, refuse, methods=())
-
-
 def application(routes: list[routing.Route], gate: RouteGate) -> Starlette:
     """Put each route behind the gate."""
     for route in routes:
-        if not isinstance(route, _OtherMethods):
-            route.app = partial(gate, route.path_format, route.app)
+        route.app = partial(gate, route.path_format, route.app)
     app = Starlette(routes=routes, exception_handlers={404: _no_route, 405: _no_route})
     app.router.redirect_slashes = False  # behind a proxy, the redirect would point to the wrong address
     return app
 
 
-def api_routes(
-    master: MasterApi, members: MemberRoutes, position: Callable[[], ReplicaPosition]
-) -> list[routing.Route]:
+def api_routes(master: MasterApi, position: Callable[[], ReplicaPosition]) -> list[routing.Route]:
     async def serve(by_method: dict[str, RestRoute], request: Request) -> Response:
         route = by_method["GET" if request.method == "HEAD" else request.method]
         return await route.serve(master, request, position())
@@ -54,8 +40,6 @@ def api_routes(
     for route in ROUTES:
         paths.setdefault(PREFIX + route.path, {})[route.method] = route
     routes = [routing.Route(path, partial(serve, found), methods=list(found)) for path, found in paths.items()]
-    routes += [_OtherMethods(path, ", ".join(found)) for path, found in paths.items()]
-    routes.append(routing.Route(PREFIX + "jobs/{id}/{path:path}", members.__call__, methods=METHODS))
     return [*routes, routing.Route("/openapi.json", document)]
 
 

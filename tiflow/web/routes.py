@@ -114,8 +114,6 @@ ROUTES = (
     RestRoute("GET", "jobs/{id}/events", "List the history of a job", jobs.list_events, jobs.Events, Paging),
     RestRoute("GET", "jobs/{id}/grid", "Get the states of all tasks of a group", events.get_grid,
               (events.GRID,), events.GridQuery),
-    RestRoute("GET", "jobs/{id}/checkpoints", "List checkpoints", jobs.list_checkpoints, jobs.Checkpoints,
-              Paging),
     RestRoute("GET", "jobs/{id}/logs", "Read the output of a task", logs.get_logs,
               (downloads.TEXT, logs.EVENTS), logs.LogQuery, errors=(410,)),
     direct("GET", "jobs/{id}/stack", "Get the stack of a running Python task", api.GetStack, (409,)),

@@ -53,8 +53,8 @@ RISKS_SHOWN = 20  #: without --keys, every waiting call of an app with a secret 
 def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], verify: bool, keys: Path | None) -> int:
     """Back up the cluster to FILE, or verify a backup.
 
-    A backup contains jobs, schedules, projects, executors, archived jobs and checkpoints, and the code and data of
-    unfinished jobs and schedules. It contains no keys. For regular backups, see [backup] in the masters' settings.
+    A backup contains jobs, schedules, projects, executors and archived jobs, and the code and data of unfinished jobs
+    and schedules. It contains no keys. For regular backups, see [backup] in the masters' settings.
 
     To move a cluster without losing any change, stop all masters and back up each of them with --offline, which also
     saves the large results of ended jobs. Leave the executors running, because code and data are read from them. If
@@ -206,7 +206,7 @@ def _disk_errors(path: Path | str) -> Iterator[None]:
     "--data-from",
     metavar="FILE",
     multiple=True,
-    help="Another backup from which to take only code, data and checkpoints. May be repeated.",
+    help="Another backup from which to take only code and data. May be repeated.",
 )
 @click.option(
     "--allow-loss",
@@ -288,7 +288,7 @@ def show_facts(facts: dict[str, Any], findings: "Findings", *, is_refused: bool 
     if is_refused:
         result = "refused"
     archive = f"without {findings.lacks}" if findings.lacks else "included"
-    facts = facts | {"archive_and_checkpoints": archive}
+    facts = facts | {"archive": archive}
     losses = [one for one in findings.problems if one.is_loss]
     risks = [one for one in findings.problems if not one.is_loss]
     risks.sort(key=lambda one: one.kind == "job")  # many jobs must not hide a missing CA

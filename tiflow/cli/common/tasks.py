@@ -1,4 +1,4 @@
-"""The option `--task`: INDEX, GROUP/INDEX or the name of a member, as tiflow prints task names."""
+"""The option `--task`: INDEX or GROUP/INDEX, as tiflow prints task names."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -24,9 +24,7 @@ class TaskType(click.ParamType):  # type: ignore[type-arg]  # generic since clic
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Task:
         if isinstance(value, Task):
             return value
-        group, slash, index = str(value).rpartition("/")
-        if not slash and index[:1].isalnum() and not index.isdigit():  # a member is the only task of its group
-            return Task(index, 0)
+        group, _, index = str(value).rpartition("/")
         if not (index.isascii() and index.isdigit() and len(index) < 10):
             self.fail(f"{value!r} is not a task; use INDEX or GROUP/INDEX, for example main/3", param, ctx)
         return Task(group, int(index))

@@ -8,7 +8,7 @@ COMMANDS = {
     "Run": {
         "run": ("job.run:run", "Run a job file, a deployed function or a command."),
         "wait": ("job.control:wait", "Wait for jobs to end."),
-        "signal": ("job.signals:signal", "Send a signal to a workflow, or a request to a long-running job."),
+        "signal": ("job.signals:signal", "Send a signal to a workflow."),
     },
     "Inspect": {
         "list": ("job.listing:list_", "List jobs."),
@@ -23,9 +23,8 @@ COMMANDS = {
         "cancel": ("job.control:cancel", "Cancel jobs."),
         "pause": ("job.control:pause", "Pause jobs."),
         "resume": ("job.control:resume", "Resume paused jobs."),
-        "retry": ("job.control:retry", "Retry failed tasks, or restart long-running jobs."),
+        "retry": ("job.control:retry", "Retry failed tasks."),
         "upgrade": ("job.control:upgrade", "Move waiting workflows to the current version."),
-        "update": ("job.run:update", "Change the settings of a long-running job."),
         "delete": ("job.control:delete", "Delete jobs that have ended."),
     },
 }

@@ -66,9 +66,7 @@ def cancel(reason: str, force: bool, **options: Any) -> int:
 def pause(reason: str, **options: Any) -> int:
     """Pause jobs: start no new tasks. Running tasks finish.
 
-    The job's state is `pausing` while tasks are still running, and then `paused`. Its timeouts keep running. The job
-    master and the workers of a long-running job are stopped, and continue from their checkpoints when the job is
-    resumed.
+    The job's state is `pausing` while tasks are still running, and then `paused`. Its timeouts keep running.
 
     \b
     Examples:
@@ -113,7 +111,7 @@ def resume(reason: str, **options: Any) -> int:
 def retry(
     group: str, tasks: tuple[Task, ...], same_version: bool, from_step: str | None, waits: bool, **options: Any
 ) -> int:
-    """Retry the failed tasks of jobs that have ended, or restart long-running jobs.
+    """Retry the failed tasks of jobs that have ended.
 
     Tasks that failed or were canceled run again, and so do the groups that were skipped because of them. Tasks that
     succeeded keep their results. Functions of an app run with the app's current version; other jobs keep their code.
@@ -126,9 +124,6 @@ def retry(
     If later steps reacted to the failure, for example in a `finally` block, use --from to repeat them too. --from 2.3
     continues the child workflow of step 2 at its step 3, and also repeats the parent's steps that reacted to the
     child's failure. `tiflow job get` prints the command for a failed run or child.
-
-    The members of a long-running job are stopped if they are running, and continue from their checkpoints. Use --task
-    to restart only one member.
 
     \b
     Examples:
@@ -268,7 +263,7 @@ def _wait(jobs: Sequence[Job[Any]], as_list: bool, timeout_s: float | None) -> i
 
         job = by_id[id]
         left_s = timeout_s and max(0.0, began_s + timeout_s - time.monotonic())
-        progress = not given().quiet and (sys.stderr.isatty() or job.info().long_running)
+        progress = not given().quiet and sys.stderr.isatty()
         try:
             info = job.wait(left_s, progress=progress)
         except TimeoutError:

@@ -24,13 +24,13 @@ from tiflow.cli.common.output import (
 )
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
-from tiflow.cli.job.text import acknowledged_by, cell, cell_text, long_cell, task_name, took
+from tiflow.cli.job.text import acknowledged_by, long_cell, task_name, took
 from tiflow.spec.steps import StepState
 from tiflow.views.attempts import ErrorGroup, JobDetails
 from tiflow.views.records import FollowUpInfo, JobInfo
 from tiflow.views.steps import JobSteps, StepInfo
 
-SHOWN_MEMBERS, SHOWN_CHECKPOINTS, SHOWN_ERRORS, SHOWN_EXECUTORS = 100, 20, 5, 3
+SHOWN_ERRORS, SHOWN_EXECUTORS = 5, 3
 LAST_STEPS, PAGE_STEPS = 20, 1_000
 
 
@@ -51,8 +51,7 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None, steps_stat
     each task. ENDED-CPU and ENDED-MEMORY are the total CPU time and the peak memory of the attempts that have ended.
 
     Failed tasks are grouped by their errors. If no executor can run a task, a table shows how many executors each
-    condition excludes. The output also includes the steps of a workflow, and the members and checkpoints of a
-    long-running job.
+    condition excludes. The output also includes the steps of a workflow.
 
     \b
     Examples:
@@ -76,21 +75,17 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None, steps_stat
 
 
 def _describe(id: str) -> JobDescription:
-    from tiflow.base.masking import masked, masked_config
-    from tiflow.spec.update import master_of
+    from tiflow.base.masking import masked
 
     spec = connect().job(id).info(spec=True).spec
     assert spec is not None
     shown = masked(spec)
     for group in shown["groups"]:
         del group["items"]  # masters do not send the items, and [] would suggest that there are none
-    return JobDescription(id, shown, masked_config(master_of(spec).config) if spec.framework else None)
+    return JobDescription(id, shown)
 
 
 def _show_job(info: JobDetails) -> None:
-    from tiflow.views.job_status import JobStatus
-
-    status = JobStatus.of(info)
     repeats_task = any(info.error.strip() == one.example.strip() for one in info.errors.errors)
     fields = [
         ("id", info.id),
@@ -111,7 +106,6 @@ def _show_job(info: JobDetails) -> None:
         ("started", when(info.started_at_ms)),
         ("ended", when(info.ended_at_ms)),
         ("took", took(info)),
-        ("status", status.summary),
         ("progress", info.progress),
         *_usage_fields(info),
         ("result", info.result),
@@ -124,22 +118,17 @@ def _show_job(info: JobDetails) -> None:
         fields.append(_follow_up(info.follow_up))
     if given().is_stale and not info.ended:
         fields.append(("waiting", "unknown without a leader"))
-    if given().is_stale and info.long_running:
-        fields.append(("members", "unknown without a leader"))
     print_fields((name, value) for name, value in fields if value != "-")
     echo()
-    if info.members:
-        _show_members(info)
-    elif info.steps is not None:
+    if info.steps is not None:
         _show_steps(info.id, info.steps)
     else:
         _show_groups(info)
     _show_conditions(info)
-    _show_checkpoints(info)
-    if info.failed and not info.has_members:
+    if info.failed and not info.durable:
         echo()
     if info.traceback:
-        echo(f"\n{info.traceback.rstrip()}" if info.has_members else info.traceback.rstrip())
+        echo(f"\n{info.traceback.rstrip()}" if info.durable else info.traceback.rstrip())
     print_errors(info, err=False)
 
 
@@ -159,7 +148,7 @@ def _usage_fields(info: JobInfo) -> list[tuple[str, str]]:
 
 def print_errors(info: JobDetails, *, err: bool) -> None:
     """Print the failed tasks of a job grouped by their errors, and the command that shows their output."""
-    if info.has_members:  # the job's own error is more useful, because a failed step may be harmless
+    if info.durable:  # the job's own error is more useful, because a failed step may be harmless
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")
             if info.retry_advice:
@@ -230,16 +219,6 @@ def _show_conditions(info: JobInfo) -> None:
             )
 
 
-def _show_checkpoints(info: JobDetails) -> None:
-    shown = info.checkpoints if is_wide() else info.checkpoints[:SHOWN_CHECKPOINTS]
-    if shown:
-        echo()
-        rows = [(one.key, size(one.size_bytes), one.attempt, when(one.updated_at_ms)) for one in shown]
-        print_table(("CHECKPOINT", "SIZE", "ATTEMPT", "UPDATED"), rows)
-    if len(shown) < len(info.checkpoints):
-        echo(f"… {len(info.checkpoints)} in total; -o wide shows all")
-
-
 def _show_steps(job_id: str, page: JobSteps) -> None:
     print_table(
         ("STEP", "KIND", "NAME", "STATE", "ATTEMPT", "TASK", "LINE", "BEGAN", "WAITED", "RAN", "ARGUMENTS", "RESULT"),
@@ -292,7 +271,7 @@ def _step_result(step: StepInfo) -> str:
 
 
 def _show_spec(job: JobDescription) -> None:
-    print_fields(_flat({**job.spec, "groups": None, "open": None, "config": job.config}))
+    print_fields(_flat({**job.spec, "groups": None, "open": None}))
     for group in job.spec["groups"]:
         echo()
         print_fields(_flat({"group": group["name"], **group["work"], **group, "name": None, "work": None}))
@@ -303,7 +282,7 @@ def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
     for key, value in table.items():
         if isinstance(value, dict):
             yield from _flat(value, f"{prefix}{key}.")
-        elif value or prefix.startswith("config.") or (value == 0 and key in ("attempts", "priority")):
+        elif value or (value == 0 and key in ("attempts", "priority")):
             yield prefix + key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
@@ -312,30 +291,3 @@ def _follow_up(info: FollowUpInfo) -> tuple[str, str]:
         return "follow-up", f"{info.id or 'job'} ({info.state})\n{info.reason}".strip()
     lines = f"{info.state}, {plural(info.attempts, 'attempt')}", info.reason, f"tiflow job logs {info.id}"
     return "notification", "\n".join(filter(None, lines))
-
-
-def _status_cell(status: dict[str, Any]) -> str:
-    summary = status.get("summary")
-    if isinstance(summary, str) and summary and not is_wide():
-        return cell_text(summary)
-    return " ".join(f"{key}={cell(value)}" for key, value in status.items()) or "-"
-
-
-def _show_members(info: JobInfo) -> None:
-    print_table(
-        ("MEMBER", "STATE", "ATTEMPT", "EXECUTOR", "REPORTED", "STATUS", "LAST ERROR"),
-        [
-            (
-                one.name,
-                one.state,
-                one.attempt or "-",
-                one.executor or "-",
-                "-" if one.status_age_s is None else f"{span(one.status_age_s)} ago",
-                _status_cell(one.status),
-                cell_text(one.error) or "-",
-            )
-            for one in info.members[:SHOWN_MEMBERS]
-        ],
-    )
-    if len(info.members) > SHOWN_MEMBERS:
-        echo(f"… {len(info.members)} in total; --json shows all")

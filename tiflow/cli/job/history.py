@@ -33,7 +33,7 @@ DRAWN_MAX = 100
 
 @command(reads=True, stale=True)
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--task", type=TaskType(), help="Show the attempts of this task or member, with their resources.")
+@click.option("--task", type=TaskType(), help="Show the attempts of this task, with their resources.")
 @click.option(
     "--chart", is_flag=True, help="Draw a timeline of the attempts. Prints a table if stdout is not a terminal."
 )

@@ -166,7 +166,7 @@ class LogPrinter:
 
 
 def _attempts(history: JobHistory) -> dict[tuple[Task, int], None]:
-    """Return the attempts that were placed, in order. The history may lack the first attempts of the job master."""
+    """Return the attempts that were placed, in order. The history may lack the first attempts of a workflow."""
     placed = [step for step in history.tasks if step.executor]
     first = next((step.attempt for step in placed if step.group == MASTER_GROUP), 2) if history.omitted else 1
     attempts = [(Task(MASTER_GROUP, 0), attempt) for attempt in range(1, first)]

@@ -26,7 +26,7 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 
 @command(follows=True)
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--task", type=TaskType(), help="Only this task, or member of a long-running job.")
+@click.option("--task", type=TaskType(), help="Only this task.")
 @click.option(
     "--step", type=click.IntRange(1, 1 << 32), metavar="N", help="Print the output of this step of a workflow."
 )
@@ -178,11 +178,9 @@ def _first_failed(job: Job[Any], info: JobInfo, group: str) -> list[TaskInfo]:
 
 
 def _main_task(info: JobInfo, group: str) -> Task | None:
-    """Return the job master or the only task; None for other jobs."""
+    """Return the only task; None for other jobs."""
     groups = [one for one in groups_of(info, group) if one.total]
-    if info.long_running and not group:
-        note("output of the job master; choose a worker with --task, or --all")
-    elif sum(one.total for one in groups) != 1:
+    if sum(one.total for one in groups) != 1:
         return None
     return Task(groups[0].name, 0)
 

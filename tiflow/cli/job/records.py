@@ -20,7 +20,6 @@ class JobDescription(Struct, frozen=True):
 
     id: str
     spec: dict[str, Any]
-    config: Any  #: the config of a long-running job; None for other jobs
 
 
 class ResultRecord(Struct, frozen=True):

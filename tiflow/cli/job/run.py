@@ -1,4 +1,4 @@
-"""`tiflow job run` and `tiflow job update`."""
+"""`tiflow job run`."""
 
 import os
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from tiflow.cli.common import job_file
-from tiflow.cli.common.command import Command, command
+from tiflow.cli.common.command import Command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB, SCHEDULE
 from tiflow.cli.common.options import dry_run_option, given
@@ -46,7 +46,7 @@ class _RunCommand(Command):
 )
 @job_file.project_option
 @job_file.set_options
-@click.option("--from", "from_job", type=JOB, metavar="ID", help="Run a copy of this job, or continue it.")
+@click.option("--from", "from_job", type=JOB, metavar="ID", help="Run a copy of this job.")
 @click.option("--schedule", type=SCHEDULE, metavar="NAME", help="Start a run of this schedule now.")
 @click.option("-d", "--detach", is_flag=True, help="Print the id of the job, and do not wait for it.")
 @output_option
@@ -72,8 +72,7 @@ def run(
 
     A COMMAND runs without a shell, and its output is printed while it runs.
 
-    --from ID runs all tasks of an earlier job again. A long-running job instead continues from the checkpoints of job
-    ID, with the settings in FILE if you pass one.
+    --from ID runs all tasks of an earlier job again.
 
     --schedule follows the schedule's overlap rule, and works even if the schedule is paused. Running a FUNCTION that
     has a cron schedule, without arguments or options, also counts as a run of that schedule.
@@ -101,8 +100,8 @@ def run(
         raise click.UsageError("specify a job file, a deployed function, -- COMMAND, or --from ID")
     is_command = bool(after_dashes) and not words
     is_file = bool(words) and _is_file(words[0])
-    if from_job and (words or after_dashes) and not is_file:
-        raise click.UsageError("--from can only be combined with a job file")
+    if from_job and (words or after_dashes):
+        raise click.UsageError("--from runs a copy of a job unchanged; remove the other arguments")
     if is_file and (words[1:] or after_dashes):
         raise click.UsageError(
             f"the job file {words[0]} takes no arguments; to run it as a command, put -- before it"
@@ -118,7 +117,7 @@ def run(
                 if dry_run:
                     _show_check(connect().start(spec, project=project or None, dry_run=True))
                     return 0
-                job = connect().start(spec, project=project or None, from_job=from_job or "")
+                job = connect().start(spec, project=project or None)
         elif schedule:
             job = _trigger(qualified(schedule, project))
         elif from_job:
@@ -178,15 +177,9 @@ def _with_items(described: JobSpec) -> JobSpec:
 
 
 def _start_from(old_id: str, job_id: str, sets: Sequence[str]) -> Job[Any]:
-    from msgspec.structs import replace
-
     if sets:
         raise click.UsageError("--set, --on-failure and --on-success need a job file or a command")
-    client = connect()
-    old = client.job(old_id).info(spec=True)
-    if old.long_running and old.spec is not None:
-        return client.start(replace(old.spec, id=job_id), from_job=old.id, project=old.project)
-    return client.start(from_job=old.id, id=job_id or None)
+    return connect().start(from_job=old_id, id=job_id or None)
 
 
 def _trigger(schedule: str) -> Job[Any]:
@@ -233,8 +226,7 @@ def _start_function(name: str, words: Sequence[str], job_id: str, sets: Sequence
 def _show_check(info: JobInfo) -> None:
     if print_data(info):
         return
-    tasks = "" if info.long_running else f" with {plural(info.total, 'task')}"
-    echo(f"would start job {info.id}{tasks} in project {info.project}")
+    echo(f"would start job {info.id} with {plural(info.total, 'task')} in project {info.project}")
     for one in info.explanations:
         if one.cause == "placement":
             room = f"{one.candidates} of {one.executors} executors have room"
@@ -293,35 +285,3 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
     if total > SHOWN_RESULTS and (shown or info.succeeded):
         echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
     return True
-
-
-@command()
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.argument("file", type=click.Path())
-@job_file.project_option
-@job_file.set_options
-def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
-    """Apply the settings in FILE to a long-running job.
-
-    The job master validates the new [config] first, and nothing changes if it rejects the config. Otherwise the job
-    master restarts, and then starts, stops and replaces workers as needed. You can also change path, retries,
-    backoff, timeout, grace and [ulimits].
-
-    \b
-    Example: tiflow job update mirror mirror.toml
-    """
-    spec, project = job_file.load(file, job_id, project, sets)
-    with job_file.errors_name(file):
-        change = connect().job(qualified(job_id, project)).update(spec)
-    if print_data(change):
-        return
-    job_id = change.id
-    if change.changed:
-        echo(f"updated job {job_id}: {', '.join(change.changed)}")
-    else:
-        echo(f"job {job_id} is up to date")
-    if change.unchecked:
-        echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
-    remedy = {"paused": "resume", "failed": "retry", "canceled": "retry"}.get(change.state)
-    if remedy:
-        echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)

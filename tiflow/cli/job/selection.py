@@ -233,7 +233,7 @@ def _extent(jobs: Sequence[JobInfo]) -> str:
 def _check(action: Action, found: Job[Any]) -> JobInfo:
     """Return the job if the action would change it. Raises FailedPrecondition otherwise."""
     job = found.info()
-    if job.state not in action.states and not (action.verb == "retry" and job.long_running and not job.ended):
+    if job.state not in action.states:
         raise FailedPrecondition(f"would not {action.verb} job {job.id}, which is {job.state}")
     action.check(job)
     return job

@@ -16,7 +16,7 @@ _OUTCOMES = {"succeeded": "succeeded", "failed": "failed", "canceled": "was canc
 def verdict(info: JobInfo) -> str:
     """Return one sentence about how a job has ended."""
     outcome = f"job {info.id} {_OUTCOMES.get(info.state, f'is {info.state}')}"
-    if info.has_members or info.total == 1:  # workers and steps come and go, so their number is not meaningful
+    if info.durable or info.total == 1:  # steps come and go, so their number is not meaningful
         outcome += f" after {took(info)}"
         if info.state == "failed" and info.error:
             outcome += f": {info.error.strip()}"
@@ -58,10 +58,6 @@ def took(info: JobInfo | RunInfo) -> str:
 
 def task_name(task: Attempt | ErrorGroup | Result | StepInfo | TaskStack | Task | TaskInfo) -> str:
     return f"{task.group}/{task.index}"
-
-
-def cell(value: object) -> str:
-    return cell_text(value if isinstance(value, str) else repr(value))
 
 
 def long_cell(text: str) -> str:

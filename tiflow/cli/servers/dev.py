@@ -68,7 +68,6 @@ _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary 
     metavar="PORT",
     help="First port to use, or 0 for any free ports. Default: 10240, with free ports replacing any in use.",
 )
-@click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
 @click.option(
     "--sandbox",
     type=click.Choice(SANDBOX_LEVELS),
@@ -90,7 +89,6 @@ def dev(
     executors: int,
     slots: int,
     port_base: int | None,
-    job_types: str,
     sandbox: str | None,
     opens: bool,
     master_config: str | None,
@@ -136,7 +134,7 @@ def dev(
             _delete_cluster(directory)
         stop = _StopSignals()
         children = _plan(directory, masters, executors, port_base)
-        cluster = Cluster(directory, children, slots, job_types, master_config, sandbox or "basic")
+        cluster = Cluster(directory, children, slots, master_config, sandbox or "basic")
         if sandbox in ("user", "strict"):
             _let_tasks_pass(directory, children, stack)
         reserved = _reserve_ports(cluster.children, stack)
@@ -192,7 +190,6 @@ class Cluster:
     directory: Path
     children: Sequence[Child]
     slots: int
-    job_types: str = ""  #: as for `tiflow executor`
     master_config: str | None = None
     sandbox: str = "basic"
 
@@ -332,13 +329,12 @@ class Cluster:
     def _arguments(self, child: Child) -> list[str]:
         own = ["--addr", child.addr, "--name", child.name, "--data-dir", str(self.directory / child.name)]
         if child.kind == "executor":
-            types = ["--job-types", self.job_types] if self.job_types else []
             has_project = Path.cwd().is_relative_to(self.directory)
             private = [self.directory / one.name for one in self.children] if has_project else [self.directory]
             sandbox = [f"--sandbox={self.sandbox}", *(f"--sandbox-hide={path}" for path in private)]
             if child is not next(one for one in self.children if one.kind == "executor"):
                 own += ["--gpus", "none"]  # two executors would hand out the same devices
-            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types, *sandbox]
+            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *sandbox]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]
         config = ["--config", self.master_config] if self.master_config else []

@@ -23,7 +23,6 @@ from tiflow.cli.common.no_pickles import refuse_pickles
 @click.option(
     "--slots", type=int, metavar="N", help="Number of tasks to run at the same time. Default: one per core."
 )
-@click.option("--job-types", metavar="T=M:C,...", multiple=True, help="Job types, for example primes=primes:Primes.")
 @click.option("--sandbox", metavar="LEVEL", help="Isolation of tasks: off, basic, user or strict. Default: basic.")
 @click.option(
     "--sandbox-hide", metavar="PATH", multiple=True, help="Additional path to hide from tasks. May be repeated."

@@ -112,8 +112,6 @@ class Admin:
     def drain(self, name: str, *, deadline: Duration | None = None) -> ExecutorInfo:
         """Stop placing tasks on an executor until `undrain` is called, even if the executor restarts.
 
-        The members of long-running jobs are moved to other executors at once.
-
         Args:
             name: Name of the executor.
             deadline: Time after which running tasks are stopped and placed elsewhere. This does not count as a

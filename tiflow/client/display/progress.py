@@ -4,7 +4,6 @@ import time
 from collections.abc import Iterable, Iterator
 
 from tiflow.client.display.progress_bar import ProgressBar
-from tiflow.views.job_status import JobStatus
 from tiflow.views.records import JobInfo
 
 LINE_EVERY_S = 3.0
@@ -12,13 +11,8 @@ LINE_EVERY_S_MAX = 60.0  #: the pause between lines grows to this, because a job
 FORGET_S = 60.0  #: a message is printed again after being absent this long; a retry hides a message only briefly
 
 
-def follow(updates: Iterable[JobInfo], *, retries: bool = True) -> JobInfo:
-    """Show the updates of a job until they end, and return the last one.
-
-    Args:
-        updates: One or more results of `Job.info`.
-        retries: Show the errors of the members of a long-running job.
-    """
+def follow(updates: Iterable[JobInfo]) -> JobInfo:
+    """Show one or more results of `Job.info` until they end, and return the last one."""
     began_s = due_from_s = time.monotonic()
     seen_s: dict[str, float] = {}
     info = None
@@ -32,9 +26,9 @@ def follow(updates: Iterable[JobInfo], *, retries: bool = True) -> JobInfo:
             pause_s = min(LINE_EVERY_S_MAX, max(LINE_EVERY_S, (now_s - began_s) / 10))
             is_due = now_s - due_from_s >= pause_s
             # Most reasons for waiting last only a moment, so they are shown only when a line is due.
-            is_idle = is_due and (info.has_members or not info.running)
+            is_idle = is_due and (info.durable or not info.running)
             seen_s = {message: at_s for message, at_s in seen_s.items() if now_s - at_s < FORGET_S + pause_s}
-            for message in _messages(info, is_idle, retries):
+            for message in _messages(info, is_idle):
                 if message not in seen_s:
                     bar.say(message)
                 seen_s[message] = now_s
@@ -70,28 +64,20 @@ def how_far(info: JobInfo) -> str:
 
 def _measure(info: JobInfo) -> tuple[float, float | None, str]:
     """Return how much is done, the total if there is one, and a description."""
-    status = JobStatus.of(info)
-    reported = "; ".join(str(part) for part in (info.progress, status.summary) if part)
-    text = f"{info.state}: {reported or counts(info)}"
+    text = f"{info.state}: {info.progress or counts(info)}"
     if info.progress:
         return info.progress.done, info.progress.total, text
     if info.explanations and not info.running:
         text += f"; waits for {info.explanations[0].waits_for}"
-    if info.has_members:
+    if info.durable:
         return 0, None, text
     return _ended(info), info.total, text
 
 
-def _messages(info: JobInfo, is_idle: bool, retries: bool) -> Iterator[str]:
+def _messages(info: JobInfo, is_idle: bool) -> Iterator[str]:
     yield from info.preparing
-    for member in info.members:
-        if retries and member.error and member.attempt and member.state != "stuck":
-            yield f"{member.name} is retried (attempt {member.attempt}): {member.error.strip()}"
-    reasons = list(JobStatus.of(info).waiting)
-    if is_idle and not info.preparing:
-        reasons += info.waiting[:1]
-    for reason in reasons:
-        yield f"waiting: {reason}"
+    if is_idle and info.waiting and not info.preparing:
+        yield f"waiting: {info.waiting[0]}"
 
 
 def _ended(info: JobInfo) -> int:

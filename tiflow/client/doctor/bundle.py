@@ -104,7 +104,7 @@ def _without_task_output(reply: Any) -> Any:
     last line that the task printed, which may reveal its environment."""
     if isinstance(reply, JobPage):
         jobs = (replace(job, command="", arguments="") for job in reply.jobs)
-        return [replace(job, error=job.error and MASK, waiting=(), members=(), spec=None) for job in jobs]
+        return [replace(job, error=job.error and MASK, waiting=(), spec=None) for job in jobs]
     if isinstance(reply, Overview):
         problems = (replace(one, reason=MASK) if one.kind == "job" else one for one in reply.problems)
         return replace(reply, problems=tuple(problems))

@@ -131,10 +131,10 @@ class Skip(Struct, frozen=True):
 
 
 class Terminate(Struct, frozen=True):
-    """Ask the process in the slot to stop. A member receives a message with the reason, other processes SIGTERM."""
+    """Ask the process in the slot to stop."""
 
     slot: int
-    reason: str  #: one of `STOP_REASONS`; for a member, a `StopReason`
+    reason: str  #: one of `STOP_REASONS`
 
 
 class Cancel(Struct, frozen=True):

@@ -61,7 +61,6 @@ from tiflow.spec.model import (
     NOT_STARTED,
     STOPPED_WITH_GANG,
     Command,
-    Framework,
     KeptResult,
     Python,
     Result,
@@ -504,7 +503,7 @@ class Agent:
         last_line: str = "",
         **used: Unpack[Used],
     ) -> list[Action]:
-        """Report the end of a command or member and free its slot.
+        """Report the end of a command and free its slot.
 
         An empty `error` means success. `last_line` is the last line of its stderr."""
         actions = self._check_lease(now)
@@ -706,17 +705,10 @@ class Agent:
     # ---- shutdown
 
     def drain(self, now: float) -> list[Action]:
-        """Start no more tasks, release the waiting ones, and stop members, which would run forever."""
+        """Start no more tasks, and release the waiting ones."""
         actions = self._check_lease(now)
         self.draining = True
         actions += self._release_waiting()
-        for placement in list(self._placements.values()):
-            if isinstance(placement.assignment.spec.work, Framework):
-                placement.ending, placement.stop_reason = (
-                    placement.ending or "released",
-                    placement.stop_reason or "drained",
-                )
-                actions += self._stop(placement, now)
         return actions
 
     def release(self, now: float, *, at_once: bool = False) -> list[Action]:
@@ -975,7 +967,7 @@ class Agent:
         return Run(slot, self._number, assignment, start, stop, items, devices)
 
     def _batch_tasks(self, assignment: Assignment) -> int:
-        if isinstance(assignment.spec.work, Command | Framework) or assignment.spec.gang:
+        if isinstance(assignment.spec.work, Command) or assignment.spec.gang:
             return 1
         return self._paces.batch_tasks(pace_key(assignment))
 

@@ -1,6 +1,6 @@
 """Storage of task results: small ones are part of the report, larger ones are stored here or in a shared store.
 
-Worker processes and members import this.
+Worker processes import this.
 """
 
 import errno

@@ -12,7 +12,6 @@ import signal
 from collections.abc import Callable
 from typing import Never
 
-from tiflow.exec import MEMBER_FD_VARIABLE
 from tiflow.exec.data import unpacking
 from tiflow.exec.guardian.protocol import StartCommand, Unpack
 from tiflow.exec.linux import procs
@@ -35,7 +34,7 @@ def become(
     """Replace this process by the program of a command.
 
     Args:
-        fds: The descriptors of stdout, stderr, the socket to the agent (members only), and the file with secrets.
+        fds: The descriptors of stdout, stderr and the file with secrets.
         usual_files: The soft limit on open files, unless `command` has a limit.
         enter_box: Restricts this process. Raises OSError.
         bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
@@ -49,11 +48,7 @@ def become(
             os.dup2(fd, number)
         env = command.env
         if command.has_secrets:
-            *fds, secrets = fds
-            env |= marshal.loads(os.pread(secrets, os.fstat(secrets).st_size, 0))
-        if len(fds) > 2:
-            os.set_inheritable(fds[2], True)
-            env |= {MEMBER_FD_VARIABLE: str(fds[2])}
+            env |= marshal.loads(os.pread(fds[2], os.fstat(fds[2]).st_size, 0))
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
             procs.set_handler(signum, procs.DEFAULT_HANDLER)
         limits = command.ulimits

@@ -63,7 +63,7 @@ class Unpack(Struct, frozen=True):
 
 
 class StartCommand(Message, frozen=True):
-    """Execute a program. Descriptors: stdout and stderr, a member's socket to the agent, and a file with secrets."""
+    """Execute a program. Descriptors: stdout, stderr and a file with secrets."""
 
     token: str
     box: BoxSpec

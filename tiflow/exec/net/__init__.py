@@ -5,7 +5,7 @@ stream, and heartbeats and reports leave on it. If the stream breaks, tasks keep
 the leader again, until the lease expires.
 
 The executor also has a gRPC port of its own. Masters and clients read large results, output files and logs there,
-and other executors fetch blobs and send messages to members.
+and other executors fetch blobs.
 
     session      finds the leader, renews the lease, passes the leader's messages to the runner, and sends reports
     pace         the intervals and timeouts of a session

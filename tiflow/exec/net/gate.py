@@ -12,10 +12,10 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET
 from tiflow.rpc.server import Connections, Uploads
 from tiflow.security import rights
-from tiflow.security.principal import EXECUTOR, MASTER, USER, VIEWER, Principal
+from tiflow.security.principal import MASTER, USER, VIEWER, Principal
 from tiflow.security.signed import Ticket, read_ticket
 
-_READER, _MEMBER = Principal(USER, "with a ticket", VIEWER), Principal(EXECUTOR, "with a ticket")
+_READER = Principal(USER, "with a ticket", VIEWER)
 _ENDED = "the ticket is no longer valid; get a new one from the leader"
 
 
@@ -29,8 +29,7 @@ class Gate:
         self._is_insecure = is_insecure
         self._revoked_revision = 0
         self._leader_ms = 0
-        #: one for readers, which can also read through a master, and one for members
-        self._uploads = Uploads(), Uploads()
+        self._uploads = Uploads()
         self._following: dict[asyncio.Timeout, Ticket] = {}
 
     def take_access(self, access: pb.Access) -> None:
@@ -87,14 +86,12 @@ class Gate:
     async def _read(self, method: str, context: Any, ticket: Ticket) -> Any:
         """Return the request, if the ticket allows it."""
         right = _ticket_right(method)
-        rights.check(_MEMBER if ticket.member else _READER, method, right)
-        request = await self._uploads[bool(ticket.member)].read(context)
+        rights.check(_READER, method, right)
+        request = await self._uploads.read(context)
         if right.uid and attrgetter(right.uid)(request) != ticket.job_uid:
             raise PermissionDenied(f"{method}: the ticket is for another job")
         if right.project and attrgetter(right.project)(request) != ticket.project:
             raise PermissionDenied(f"{method}: the ticket is not for the data of this project")
-        if type(request) is pb.DeliverRequest and (request.sender, request.attempt) != ticket.member:
-            raise PermissionDenied(f"{method}: the ticket is for another sender")
         return request
 
     def _is_valid(self, ticket: Ticket) -> bool:

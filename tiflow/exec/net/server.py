@@ -1,4 +1,4 @@
-"""The gRPC server of an executor: large results, output files and logs, and requests to members."""
+"""The gRPC server of an executor: large results, output files and logs."""
 
 import asyncio
 import hashlib
@@ -64,18 +64,10 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._attempts = context.ended_attempts
         self._guardian = context.guardian
         self._runner = runner
-        self._members = runner.members
         self._blobs = blobs
         self._item_readers = asyncio.Semaphore(ITEM_READERS_MAX)
         self._lister = ThreadPoolExecutor(4, thread_name_prefix="tiflow-files")
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
-
-    async def Deliver(self, request: pb.DeliverRequest, context: _Context) -> pb.DeliverReply:
-        await self._members.deliver(request)
-        return pb.DeliverReply()
-
-    async def AskMember(self, request: pb.AskMemberRequest, context: _Context) -> pb.AskMemberReply:
-        return await self._members.ask(request)
 
     async def Attempts(self, request: pb.AttemptsRequest, context: _Context) -> pb.Chunk:
         return pb.Chunk(data=await self._attempts.read(request))

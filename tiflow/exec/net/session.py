@@ -50,7 +50,6 @@ KEPT_S = 60.0  #: how often to list the jobs with files here; the leader replies
 KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_limits`
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
 BUSY_FLUSH_S = 0.02  #: the same interval while every slot has a next task waiting
-STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
 PROGRESS_S = 0.25  #: interval at which the progress of running tasks is read
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name stays in use
 GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
@@ -137,7 +136,7 @@ class Session:
         self._closing = False
         self.is_open = False  #: whether a leader has welcomed the current stream
         self._sent_unhealthy = ""
-        runner.on_change, runner.members.on_report = self._on_change, self._wake.set
+        runner.on_change = self._on_change
         runner.workers.step_calls.on_call = self._wake.set
 
     async def run(self) -> None:
@@ -357,7 +356,6 @@ class Session:
         self._context.cluster.masters = tuple(welcome.masters or self._masters)
         self._context.boxes.set_masters(self._context.cluster.masters)
         self._context.masters.follow(address, self._masters)
-        self._runner.members.resend_all()
         self._context.progress.resend_all()
         self._context.usage.resend()
         self._runner.workers.step_calls.resend_all()
@@ -382,11 +380,11 @@ class Session:
         """Send heartbeats and reports, starting with the unacknowledged batches of the previous stream."""
         for batch in list(self._agent.outbox.in_flight.values()):
             await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
-        kept_at = status_at = progress_at = now()
+        kept_at = progress_at = now()
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the placements
         last_beat_at = float("-inf")
         sent_draining = False
-        members, steps, asked_at = self._runner.members, self._runner.workers.step_calls, float("-inf")
+        steps, asked_at = self._runner.workers.step_calls, float("-inf")
         while True:
             if self._agent.draining and not sent_draining:
                 sent_draining = True
@@ -414,15 +412,8 @@ class Session:
             for progress in self._context.progress.take_messages():  # before the ends of their placements
                 await stream.write(pb.ExecutorMessage(progress=progress))
             outbox = self._agent.outbox
-            # also before the end of a member is reported: the leader ignores later reports
-            if members.has_unsent and (now() >= status_at or outbox.sendable):
-                status_at = now() + STATUS_S
-                for report in members.take_reports():
-                    await stream.write(pb.ExecutorMessage(report=report))
             beat_at = last_beat_at + self._pace.interval_s
             wait_s = beat_at - now()
-            if members.has_unsent:
-                wait_s = min(wait_s, status_at - now())
             if self._agent.busy_slots:
                 wait_s = min(wait_s, progress_at - now())
             if steps.has_unsent:
@@ -550,9 +541,6 @@ class Session:
                 self._agent.acknowledge(message.events_ack.seq)
                 self._journal.trim(self._agent.outbox)
                 self._on_change()
-            case "members":
-                self._check_term(message.members.term)
-                self._runner.members.take_rows(message.members)
             case "deleted" if message.deleted.secrets:
                 self._runner.workers.end_with_secrets(set(message.deleted.secrets))
             case "deleted":

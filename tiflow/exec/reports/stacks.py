@@ -24,8 +24,8 @@ _TITLE = re.compile(r"(Thread|Coroutine) 0x(\w{1,16}) \[(.*)\] \(most recent cal
 _FRAME = re.compile(r'  File "(.{0,1000})", line (\S{1,10}) in (.*)')
 _TIFLOW_DIRECTORY = re.compile(r'^  File "(.{0,1000}/)tiflow/exec/worker/\w+\.py"', re.MULTILINE)
 _STANDARD_FILE = re.compile(r"(?:.*/python3\.\w+/|<frozen )(.*)")
-#: modules that call user code: the ones that tracebacks omit, and the ones that run members, threads and event loops
-_STARTERS = (*LEADING_FRAMES, "tiflow.framework.", "tiflow.daemon.", "threading.", "concurrent.", "selectors.")
+#: modules that call user code: the ones that tracebacks omit, and the ones that run threads and event loops
+_STARTERS = (*LEADING_FRAMES, "tiflow.daemon.", "threading.", "concurrent.", "selectors.")
 
 _locks: WeakKeyDictionary[Box, asyncio.Lock] = WeakKeyDictionary()  #: all readers of a box share its pipes
 

@@ -5,10 +5,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
 
     runner              performs actions, routes events, and keeps the timer
     driver              the interface of all kinds of work
-    programs            the base of the two drivers whose tasks are one program each
     commands            the driver of commands
-    member_driver       the driver of job masters and workers of job types (members)
-    members             serves the calls and messages of members; `liveness` decides when a member is stuck
     python              the driver of Python tasks
     shared              the driver of async calls that share worker processes
     worker_pool         forks, reuses and ends worker processes
@@ -22,6 +19,6 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     sampler             measures the CPU and the memory of running attempts
     job_data            removes what deleted jobs have left
 
-An unexpected exception while serving a member or storing the outputs of a task is logged and fails that task. Any
+An unexpected exception while storing the outputs of a task is logged and fails that task. Any
 other unexpected exception stops the executor, because its state may be inconsistent.
 """

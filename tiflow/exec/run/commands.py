@@ -3,30 +3,40 @@
 import asyncio
 import codecs
 import contextlib
+import errno
+import itertools
 import os
+import signal
 import struct
 import tempfile
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 from msgspec import msgpack
 
-from tiflow.exec.agent.actions import Action, Run
+from tiflow.exec.agent.actions import Action, Perform, Run
+from tiflow.exec.agent.outbox import Used
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist
-from tiflow.exec.data.results import ResultTooLarge, ResultWriter
+from tiflow.exec.data.logs import LastLine
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
+    StartCommand,
     StartFailed,
+    Unpack,
 )
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.procs import now
-from tiflow.exec.run.programs import Outcome, ProgramDriver, ProgramProcess
-from tiflow.exec.worker import task_paths
+from tiflow.exec.run.driver import Driver, Position, identity_variables
+from tiflow.exec.run.pipes import OutputPipes, open_log
+from tiflow.exec.worker import streams, task_paths
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import item_text
 from tiflow.spec.failures import cut, stop_reason_for_task
-from tiflow.spec.model import EXECUTOR_FAULT, Command, Result
+from tiflow.spec.model import ERROR_CHARS_MAX, EXECUTOR_FAULT, NOT_STARTED, Command, Result
 
 COMMAND_CHARS_MAX = 6 << 20  #: limit of Linux on arguments and environment together
 STOP_FILE_VARIABLE = "TIFLOW_STOP_FILE"  #: names the file that appears, with the reason, when a command is stopped
@@ -89,14 +99,47 @@ class StdoutResult:
         self._file.close()
 
 
-class CommandProcess(ProgramProcess):
-    """A command, whose stdout is also kept as its result if `has_result` is set."""
+class CommandProcess:
+    """The agent's end of a command: its working directory, the pipes of its output, and its stdout as a result."""
 
     def __init__(self, context: ExecutorContext, token: str, run: Run, *, has_result: bool = False) -> None:
-        super().__init__(context, token, run)
+        self.token = token
+        self.run = run
+        self.started = now()
+        self.box = context.boxes.take(token, run.assignment.gid)
+        self.box.write_token(run)
+        self.work_dir = self.box.work_dir
+        self._boxes = context.boxes
+        self.last_line = LastLine()
+        self._masks = [run.assignment.mask() for _ in streams.NAMES]
+        self._logs = [open_log(context, run, run.start, stream) for stream in streams.NAMES]
+        self._pipes = OutputPipes(self._copy)
+        self.child_fds = [*self._pipes.write_ends]  #: for the guardian
+        self.has_room = False  #: whether the directory exists; if not, the program fails to start with a message
+        with task_user.file_access(self.box.uid), contextlib.suppress(OSError):
+            os.mkdir(self.work_dir)
+            self.has_room = True
         self._stdout_result: StdoutResult | None = None
         if has_result:
             self._stdout_result = StdoutResult(context.settings.result_bytes_max, layout.boxes_dir(context.data_dir))
+
+    @property
+    def start_dir(self) -> str:
+        """The directory in which the command starts, inside its working directory."""
+        start = self.run.assignment.start_in_copy
+        return f"{self.work_dir}/{start}" if start else self.work_dir
+
+    def files_to_unpack(self) -> Unpack | None:
+        """Return the files that the program gets in its directory, if there are any."""
+        task, index = self.run.assignment, self.run.start
+        if not task.packs:
+            return None
+        paths = [one.path for one in task.packs if not one.stop or one.start <= index < one.stop]
+        return Unpack(paths, index, self.work_dir, task.reserve_bytes, bool(task.spec.outputs))
+
+    def note(self, text: str) -> None:
+        """Add a line to the stderr log."""
+        self._logs[-1].write(f"{text}\n".encode(errors="backslashreplace"))
 
     async def store(self, result_writer: ResultWriter) -> Result | None:
         """Store and return the result of a command that has succeeded, if it has one. Raises ResultTooLarge,
@@ -108,16 +151,89 @@ class CommandProcess(ProgramProcess):
         return NOTHING if run.assignment.spec.outputs else None
 
     def close(self, *, may_run: bool = False) -> None:
-        super().close(may_run=may_run)
+        self.read_remaining()
+        for log in self._logs:
+            log.close()
+        self._boxes.release(self.box, may_run=may_run)
         if self._stdout_result is not None:
             self._stdout_result.close()
 
-    def _on_stdout(self, data: bytes) -> None:
-        if self._stdout_result is not None:
-            self._stdout_result.write(data)
+    def read_remaining(self) -> None:
+        """Read the remaining output and close the pipes."""
+        self._pipes.close()
+        for number, mask in enumerate(self._masks):
+            self._log(number, mask.flush())
+
+    def has_left_files(self) -> bool:
+        """Return whether the working directory has files; otherwise remove it."""
+        try:
+            os.rmdir(self.work_dir)
+        except OSError as error:
+            return error.errno == errno.ENOTEMPTY
+        return False
+
+    def _copy(self, number: int) -> int:
+        """Copy available output to the log. Return the number of bytes."""
+        data = self._pipes.read(number)
+        if data:
+            self._log(number, self._masks[number].feed(data))
+            if streams.NAMES[number] == "stdout" and self._stdout_result is not None:
+                self._stdout_result.write(data)  # secrets are not masked in a result
+        return len(data)
+
+    def _log(self, number: int, data: bytes) -> None:
+        self._logs[number].write(data)
+        if streams.NAMES[number] == "stderr":
+            self.last_line.write(data)
 
 
-class CommandDriver(ProgramDriver[CommandProcess]):
+@dataclass
+class Outcome:
+    """How the task of a program has ended. See `Agent.command_ended`."""
+
+    error: str  #: empty if the task has succeeded
+    exit_code: int
+    used: Used
+    final: bool = False  #: whether a retry would not help
+    result: Result | None = None
+    last_line: str = ""  #: the last line of stderr, which is added to the error
+
+
+class CommandDriver(Driver[CommandProcess]):
+    """Each batch has one task, which ends when its program exits."""
+
+    def __init__(self, context: ExecutorContext, perform: Perform) -> None:
+        super().__init__(context, perform)
+        self._running: dict[str, CommandProcess] = {}  #: the programs that have not exited, by token
+        self._numbers = itertools.count(1)
+
+    def positions(self) -> dict[int, Position]:
+        return {slot: (one.run.number, one.run.start, one.started) for slot, one in self.busy.items()}
+
+    def count_ended(self, slot: int, number: int) -> int:
+        process = self.busy.get(slot)
+        return int(process is not None and process.run.number == number and process.token not in self._running)
+
+    def owns(self, token: str) -> bool:
+        return token in self._running
+
+    def child_ended(self, end: ChildEnded, kill_reason: str) -> None:
+        process = self._running.pop(end.token)
+        self._context.tasks.spawn(self._finish(process, end, kill_reason))
+
+    def fail_running(self, error: str) -> None:
+        for slot, process in self.busy.items():
+            self._agent.command_ended(slot, process.run.number, -signal.SIGKILL, error, False, 0, now())
+
+    def forget_all(self) -> None:
+        for process in self.busy.values():
+            self._mark_shared(process.run)
+            process.close(may_run=True)
+        self.busy.clear()
+        self._running.clear()
+
+    # ---- starting
+
     def start(self, run: Run) -> list[Action]:
         assignment, spec = run.assignment, run.assignment.spec
         assert isinstance(spec.work, Command)
@@ -126,7 +242,7 @@ class CommandDriver(ProgramDriver[CommandProcess]):
             argv, own_env, cwd = expand_command(run, variables)
         except CannotStart as error:
             return self._agent.command_ended(run.slot, run.number, 127, str(error), True, 0, now())
-        command = CommandProcess(self._context, self._new_token("c"), run, has_result=bool(spec.work.result))
+        command = CommandProcess(self._context, f"c{next(self._numbers)}", run, has_result=bool(spec.work.result))
         env = self._environment(command, own_env)
         env |= task_paths.completed(spec, command.work_dir, env, assignment.variables)
         env[STOP_FILE_VARIABLE] = layout.stop_path(command.box.path)
@@ -137,8 +253,52 @@ class CommandDriver(ProgramDriver[CommandProcess]):
         task = None
         if not (spec.work.result or spec.outputs):  # the exit code is the whole outcome
             task = (assignment.placement, run.start)
-        self._launch(command, argv, env, cwd=cwd, grace_ms=spec.grace_ms, task=task)
+        self._launch(command, argv, env, cwd=cwd, task=task)
         return []
+
+    def _environment(self, process: CommandProcess, own: dict[str, str]) -> dict[str, str]:
+        """Return the environment of a program. `own` has the variables that its job sets."""
+        run = process.run
+        env = run.assignment.base_env(self._context.settings.env)
+        env = env | self._variables(run) | process.box.variables | own
+        env |= self._gpu_variables(run) | identity_variables(run)
+        if run.start in run.assignment.traceparents:
+            env.setdefault("TRACEPARENT", run.assignment.traceparents[run.start])
+        return env
+
+    def _launch(
+        self,
+        process: CommandProcess,
+        argv: list[str],
+        env: dict[str, str],
+        *,
+        cwd: str,
+        task: tuple[int, int] | None,
+    ) -> None:
+        """Occupy the slot and have the guardian start the program, in `cwd` or else in the job's directory."""
+        run, spec = process.run, process.run.assignment.spec
+        self._outputs.reset(run.slot)
+        self.busy[run.slot] = process
+        self._running[process.token] = process
+        command = StartCommand(
+            process.token,
+            process.box.spec,
+            argv,
+            env,
+            cwd=cwd or process.start_dir,
+            directory="" if cwd else spec.directory,
+            ulimits=spec.ulimits,
+            task=task,
+            grace_ms=spec.grace_ms,
+            timeout_ms=spec.timeout_ms,
+            unpack=process.files_to_unpack(),
+            container=run.assignment.container,
+        )
+        self._context.guardian.start_command(command, process.child_fds, run.assignment.secrets)
+        for fd in process.child_fds:
+            os.close(fd)
+
+    # ---- ending
 
     def terminate(self, slot: int, reason: str) -> None:
         if slot in self.busy:
@@ -186,6 +346,58 @@ class CommandDriver(ProgramDriver[CommandProcess]):
                 outcome.exit_code = EXECUTOR_FAULT
             outcome.error = outcome.error or error
             outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
+
+    def _outcome(self, end: ChildEnded, kill_reason: str) -> Outcome:
+        """Return the outcome of a program as far as the guardian knows it."""
+        if isinstance(end, StartFailed):
+            return Outcome(end.error[:ERROR_CHARS_MAX], NOT_STARTED, Used(cpu_us=0, memory_bytes=0), end.final)
+        error = kill_reason
+        if end.exit_code and not error:
+            error = self._describe_exit(end)
+        return Outcome(error, end.exit_code, Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes))
+
+    async def _store_result(
+        self, process: CommandProcess, store: Callable[[], Awaitable[Result | None]]
+    ) -> Result | None:
+        """Store a result. A durable one waits for space until the task is stopped: the program must not rerun."""
+        run, has_waited = process.run, False
+        while self._is_current(process):
+            try:
+                return await store()
+            except OSError as error:
+                may_wait = run.assignment.spec.has_durable_result and self._agent.goes_on(run.slot, run.number)
+                if not (may_wait and is_out_of_room(error)):
+                    raise
+                if not has_waited:
+                    self._agent.end_time_limit(run.slot, run.number)
+                    process.note(f"tiflow: waiting for room: {error}")
+                has_waited = True
+            await asyncio.sleep(NO_ROOM_PAUSE_S)
+        return None
+
+    def _is_current(self, process: CommandProcess) -> bool:
+        """Return whether a process still has its slot. It loses the slot when everything is killed."""
+        return self.busy.get(process.run.slot) is process
+
+    def _close(self, process: CommandProcess) -> None:
+        del self.busy[process.run.slot]
+        process.close()
+
+    def _report(self, process: CommandProcess, outcome: Outcome, ended: float) -> None:
+        """Pass an outcome to the agent. `ended` is the time at which the program exited."""
+        actions = self._agent.command_ended(
+            process.run.slot,
+            process.run.number,
+            outcome.exit_code,
+            outcome.error,
+            outcome.final,
+            int((ended - process.started) * 1e6),
+            now(),
+            result=outcome.result,
+            last_line=outcome.last_line,
+            **outcome.used,
+        )
+        self._perform(actions)
 
 
 def _explain(command: CommandProcess, outcome: Outcome) -> None:

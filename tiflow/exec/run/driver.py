@@ -1,4 +1,4 @@
-"""The interface between the runner and the kinds of work: commands, Python functions, and members of job types."""
+"""The interface between the runner and the kinds of work: commands and Python functions."""
 
 import signal
 from abc import ABC, abstractmethod

@@ -25,11 +25,10 @@ from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
 from tiflow.exec.run.driver import Driver, Position, Process, RunningTasks
 from tiflow.exec.run.gpus import DeviceGate, ShortageReporter
-from tiflow.exec.run.member_driver import MemberDriver
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.result_copies import ResultCopies
 from tiflow.exec.run.shared import SharedDriver
-from tiflow.spec.model import Command, Framework
+from tiflow.spec.model import Command
 
 STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all
 
@@ -46,18 +45,15 @@ class Runner:
         self._guardian = context.guardian
 
         self._command_driver = CommandDriver(context, self.perform)
-        self._member_driver = MemberDriver(context, self.perform)
         self._python_driver = PythonDriver(context, self.perform)
         self._shared_driver = SharedDriver(context, self.perform, self._python_driver.workers)
         # the order matters: the Python driver owns every process in the pool that the shared driver has not taken
         self._drivers: list[Driver[Any]] = [
             self._command_driver,
-            self._member_driver,
             self._shared_driver,
             self._python_driver,
         ]
         self._slot_drivers: dict[int, Driver[Any]] = {}  #: the driver of the current or last batch, by slot
-        self.members = self._member_driver.members
         self.workers = self._python_driver.workers
         self._agent.warm_for = self.workers.warm_for
         self._agent.count_ended = self._count_ended
@@ -137,8 +133,6 @@ class Runner:
         match assignment.spec.work:
             case Command():
                 return self._command_driver
-            case Framework():
-                return self._member_driver
             case _ if assignment.worker:
                 return self._shared_driver
             case _:

@@ -189,7 +189,7 @@ class AppService:
                 next_fire_ms(timing.cron, timing.timezone, self._proposer.wall_ms())
             except InvalidArgument as error:
                 raise InvalidArgument(f"{function.target[:300]}: {error}") from None
-        job = with_retry_policy(function.job, self._context.retry)
+        job = with_retry_policy(function.job)
         return replace(function, job=changed(job, lambda spec: in_project(spec, "", project)), timing=timing)
 
     async def _make_current(

@@ -1,5 +1,4 @@
-"""The service for attempts and failures. It asks executors for their measurements, and passes
-requests on to running members."""
+"""The service for attempts and failures. It asks executors for their measurements."""
 
 import asyncio
 from collections.abc import Sequence
@@ -12,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices, next_turn
-from tiflow.errors import FailedPrecondition, Unavailable
+from tiflow.errors import FailedPrecondition
 from tiflow.master.auth.redaction import shown_tasks
 from tiflow.master.context import Context
 from tiflow.master.views import attempts as views
@@ -34,9 +33,8 @@ from tiflow.spec.failures import cut
 from tiflow.spec.model import Command
 from tiflow.spec.names import shown
 from tiflow.views.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
-from tiflow.views.records import MemberReply, TaskInfo
+from tiflow.views.records import TaskInfo
 from tiflow.views.stacks import STACK_S_MAX, TaskStack
-from tiflow.web.members import ask_member, route_to_member
 
 ASK_S = 3.0  #: for all executors together
 STACK_BYTES_MAX = 1 << 20  #: maximum size of an encoded `TaskStack`; a well-behaved executor sends far less
@@ -135,26 +133,6 @@ class AttemptService:
         examples = shown_tasks(await self._pages.with_items(job, examples), caller.principal)
         errors = (replace(one, item=task.item) for one, task in zip(found.errors, examples, strict=True))
         return replace(found, errors=tuple(errors))
-
-    async def read_member(self, request: api.ReadMember, caller: Caller) -> MemberReply:
-        return await self._ask_member(request, pb.AskMemberRequest(method="GET"))
-
-    async def post_to_member(self, request: api.PostToMember, caller: Caller) -> MemberReply:
-        headers = {"content-type": "application/json"}
-        return await self._ask_member(request, pb.AskMemberRequest(method="POST", headers=headers, body=request.body))
-
-    async def _ask_member(
-        self, request: api.ReadMember | api.PostToMember, message: pb.AskMemberRequest
-    ) -> MemberReply:
-        state, job = await self._find(request.id, request.uid)
-        if not job.spec.framework:
-            raise FailedPrecondition(f"job {job.id} has no job master; only long-running jobs answer requests")
-        path, _, message.query = request.path.removeprefix("/").partition("?")
-        try:
-            reply = await ask_member(self._channels, route_to_member(state, job.id, path, message), message)
-        except Unavailable as error:  # the client would take `Unavailable` to mean that no master is responding
-            raise FailedPrecondition(f"{error}; see `tiflow job get {shown(job.id)}`") from None
-        return MemberReply(reply.status or 200, reply.body)
 
     async def list_executor_tasks(self, request: api.ListExecutorTasks, caller: Caller) -> list[PlacedTask]:
         state = await self._context.read()

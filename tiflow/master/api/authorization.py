@@ -9,7 +9,6 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
-from tiflow.framework.port import MASTER
 from tiflow.master.context import ID_CHARS_MAX, Context
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -20,7 +19,6 @@ from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Principal
 from tiflow.security.rights import Right
 from tiflow.spec import names
-from tiflow.spec.model import MASTER_GROUP
 
 
 async def check_projects(context: Context, principal: Principal, right: Right, request: Any) -> None:
@@ -124,25 +122,8 @@ async def find_job(context: Context, id: str, uid: int) -> Job:
     raise NotFound(f"job with uid {uid} not found: it was deleted")
 
 
-def check_placed(state: State, executor: Principal, request: Any) -> None:
+def check_placed(state: State, executor: Principal, request: api.FindOutputs) -> None:
     """Raise PermissionDenied unless the attempt for which an executor calls is placed on it now."""
-    if type(request) is api.FindOutputs:
-        _check_has_inputs(state, executor, request)
-        return
-    holder = getattr(request, "holder", None) or api.CheckpointOwner("", request.uid, MASTER, request.attempt)
-    for row in state.placements_on(state.names.get(executor.name, "")):
-        if (row.uid, row.attempt) == (holder.uid, holder.attempt):
-            left = (index for index in range(row.start, row.stop) if row.has(index))
-            names = (MASTER if row.group == MASTER_GROUP else f"{row.group}/{index}" for index in left)
-            if holder.name in names:
-                return
-    raise PermissionDenied(
-        f"attempt {holder.attempt} of {holder.name[:128] or 'the job master'} of the job with uid {holder.uid} is "
-        f"not placed on {executor}"
-    )
-
-
-def _check_has_inputs(state: State, executor: Principal, request: api.FindOutputs) -> None:
     row = state.placements.get(request.placement)
     if row is not None and (row.uid, row.executor) == (request.uid, state.names.get(executor.name)):
         files = group_spec(state.jobs[row.job_id], state.groups[row.uid, row.group]).files

@@ -73,9 +73,7 @@ class ExecutorService:
         return await self._order(DrainExecutor(request.name, request.deadline_ms))
 
     async def undrain_executor(self, request: api.UndrainExecutor, caller: Caller) -> ExecutorInfo:
-        leader, info = self._context.leader, await self._order(UndrainExecutor(request.name))
-        leader.rebalancing.note_undrain(request.name)
-        return info
+        return await self._order(UndrainExecutor(request.name))
 
     async def _order(self, command: DrainExecutor | UndrainExecutor) -> ExecutorInfo:
         """Apply a command to an executor. Return the current or most recent executor with that name."""

@@ -17,7 +17,6 @@ from tiflow.master.api.hosts import HostService
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.limits import LimitService
 from tiflow.master.api.masters import MasterService
-from tiflow.master.api.members import MemberService
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.api.pools import PoolService
 from tiflow.master.api.projects import ProjectService
@@ -58,7 +57,6 @@ class Services:
         self.calls = CallService(context, self.jobs)
         self.pools = PoolService(context)
         self.repairs = RepairService(context, self.jobs)
-        self.members = MemberService(context, self.jobs, self.repairs)
         self.apps = AppService(context, self.jobs, activity)
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context, self.jobs)
@@ -94,7 +92,7 @@ class Services:
             api.CancelJob: self.jobs.cancel_job,
             api.PauseJob: self.jobs.pause_job,
             api.ResumeJob: self.jobs.resume_job,
-            api.RetryJob: self.members.retry_job,
+            api.RetryJob: self.repairs.retry_job,
             api.UpgradeJob: self.repairs.upgrade_job,
             api.DeleteJob: self.jobs.delete_job,
             api.RerunLost: self.jobs.rerun_lost,
@@ -109,21 +107,11 @@ class Services:
             api.CancelTasks: self.pools.cancel_tasks,
             api.WatchCalls: self.pools.watch_calls,
             api.RenewClient: self.pools.renew_client,
-            api.ContinueJob: self.members.continue_job,
-            api.UpdateJob: self.members.update_job,
-            api.StartWorkers: self.members.start_workers,
-            api.StopWorkers: self.members.stop_workers,
-            api.PutCheckpoint: self.members.put_checkpoint,
-            api.DeleteCheckpoint: self.members.delete_checkpoint,
-            api.GetCheckpoint: self.members.get_checkpoint,
-            api.ListCheckpoints: self.members.list_checkpoints,
             api.ListTasks: self.attempts.list_tasks,
             api.GetAttempts: self.attempts.get_attempts,
             api.GetStack: self.attempts.get_stack,
             api.GetTimeline: self.attempts.get_timeline,
             api.GetErrors: self.attempts.get_errors,
-            api.ReadMember: self.attempts.read_member,
-            api.PostToMember: self.attempts.post_to_member,
             api.ListExecutorTasks: self.attempts.list_executor_tasks,
             api.DeployApp: self.apps.deploy_app,
             api.RollbackApp: self.apps.rollback_app,
@@ -192,7 +180,6 @@ class Services:
             api.RevokeCertificates: self.tokens.revoke_certificates,
             api.GetTicket: self.tickets.get_ticket,
             api.FindOutputs: self.tickets.find_outputs,
-            api.FindMember: self.tickets.find_member,
             api.PutSecret: self.secrets.put_secret,
             api.ListSecrets: self.secrets.list_secrets,
             api.DeleteSecret: self.secrets.delete_secret,

@@ -47,7 +47,6 @@ from tiflow.sched.state.commands import (
     RetryTasks,
     SendSignal,
     SubmitJob,
-    UpdateJob,
     UpgradeJob,
 )
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job, Submission, new_groups
@@ -83,7 +82,7 @@ class JobService:
     async def submit_job(self, request: api.SubmitJob, caller: Caller) -> JobInfo:
         leader = self._context.leader
         received_at_ms = self._proposer.wall_ms() if leader.traces else 0
-        spec = with_retry_policy(request.spec, self._context.retry)
+        spec = with_retry_policy(request.spec)
         if request.waiter is not None:
             spec = leader.waits.inherit_priority(self._context.state, request.waiter, spec)
         token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
@@ -109,7 +108,7 @@ class JobService:
         return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
 
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
-        command = SubmitJob(with_retry_policy(request.spec, self._context.retry), "dry run", self._proposer.now_ms())
+        command = SubmitJob(with_retry_policy(request.spec), "dry run", self._proposer.now_ms())
         command = await self._proposer.admit(command)
         await self.check_id(command)
         state = with_job(await self._context.read(), command)
@@ -170,12 +169,10 @@ class JobService:
         info = shown_job(with_arguments(job_info(state, job), job), caller.principal)
         groups = state.groups_of(job)
         error = info.error
-        # the error of the job master is sufficient, and a workflow may have handled the errors of its steps
-        if not (job.spec.durable or (job.spec.framework and error)):
+        if not job.spec.durable:  # a workflow may have handled the errors of its steps
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.was_skipped]
         leader = self._context.reading_leader
-        members = leader.members.status(state, job) if leader and job.spec.framework else ()
         preparing = preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
         waiting += preparing
         explanations = await self._explain(job) if leader else []
@@ -198,7 +195,6 @@ class JobService:
             waiting=tuple(waiting),
             explanations=tuple(explanations),
             preparing=tuple(preparing),
-            members=tuple(members),
             progress=self._context.progress_of(job.uid),
             usage=used,
             data_bytes=data_bytes(job, groups),
@@ -334,7 +330,7 @@ class JobService:
         """Return the uid that a command is limited to, or 0 for any uid. Raises NotFound if `uid` is unknown."""
         return uid and (await self._context.find(await self._context.read(), job_id, uid))[1].uid
 
-    async def change(self, command: RetryTasks | RerunLost | UpdateJob | UpgradeJob, job_id: str) -> None:
+    async def change(self, command: RetryTasks | RerunLost | UpgradeJob, job_id: str) -> None:
         """Apply a command that can change an ended job, which may be archived."""
         leader, archive = self._context.leader, self._context.archive
         try:
@@ -451,5 +447,4 @@ class JobService:
 
 def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
     yield from leader.waits.explain(leader.term.machine.state, uid)
-    yield from leader.members.explain(uid)
     yield from leader.placer.gpus.explained(leader.term.machine.state, uid, leader.placer.explain(uid))

@@ -114,7 +114,7 @@ def project_info(state: State, name: str, blobs: BlobReplicator | None) -> Proje
         jobs=usage.jobs - usage.follow_ups,
         data_bytes_max=project.data_bytes_max,
         data_quota_bytes=data_quota(state, name),
-        data_bytes=None if blob_bytes is None else blob_bytes + usage.file_bytes,
+        data_bytes=blob_bytes,
         memory_bytes_max=project.memory_bytes_max,
         memory_quota_bytes=memory_quota(state, name),
         memory_bytes=usage.memory_bytes,

@@ -49,7 +49,18 @@ class RepairService:
         self._context = context
         self._jobs = jobs
 
-    async def retry(self, state: State, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
+    async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
+        """Continue a workflow, or retry the tasks of any other job."""
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if job.spec.durable:
+            return await self._continue(state, job, request, caller)
+        if request.same_version or request.from_step is not None:
+            raise InvalidArgument(f"job {job.id} is not a workflow; retry it without --same-version and --from")
+        if request.dry_run:
+            raise InvalidArgument(f"dry_run: job {job.id} is not a workflow, so it has no steps to check")
+        return await self._jobs.retry(job, request, caller)
+
+    async def _continue(self, state: State, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
         """Continue a workflow. `state` contains the job."""
         if job.retry_token == request.token:
             return replace(job_info(state, job), repair=Repair(version_of(job.spec)))

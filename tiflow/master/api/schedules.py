@@ -54,9 +54,7 @@ class ScheduleService:
             request = replace(request, spec=await scheduled_call(await self._context.read(), request))
         command = PutSchedule(
             request.name,
-            replace(
-                with_retry_policy(request.spec, self._context.retry), id=request.name
-            ),  # each run gets its own id
+            replace(with_retry_policy(request.spec), id=request.name),  # each run gets its own id
             cron,
             request.timezone,
             request.token,

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,32 +10,25 @@ from typing import Any
 import structlog
 from msgspec import msgpack
 
-from tiflow.daemon.eventloop import next_round
-from tiflow.daemon.tasks import Scope, first
-from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied, TiflowError
+from tiflow.daemon.tasks import Scope
+from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied
 from tiflow.master.archive import backup as backup_file
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.backup_download import as_file
-from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.scheduled_backups import ScheduledBackups
 from tiflow.master.archive.takeover import Takeover
-from tiflow.master.archive.values import Values
 from tiflow.master.blobs import for_backup
 from tiflow.master.context import Context
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
-from tiflow.meta.value_files import ValueFiles
 from tiflow.raft import backup
 from tiflow.rpc import api
 from tiflow.sched.query.blobs import deployed
-from tiflow.sched.state.commands import ReleaseFiles
 from tiflow.security.principal import Caller
 from tiflow.spec.data.blobs import Key
-
-RELEASE_S = 2.0
 
 log = structlog.get_logger()
 
@@ -44,7 +37,7 @@ class StorageService:
     """With `restore`, a new cluster takes over the jobs in the metadata database. Raises InvalidArgument if the
     settings of that database are invalid."""
 
-    def __init__(self, context: Context, copy: ArchiveCopy, directory: Path, *, restore: bool) -> None:
+    def __init__(self, context: Context, copy: ArchiveCopy, *, restore: bool) -> None:
         replica = context.replica
         config, raft = replica.config, replica.raft
         if restore and not config.metadata.url:
@@ -58,8 +51,6 @@ class StorageService:
         self._proposer = replica.proposer
         self._members = replica.config.roster_entries()[1]
         self._copy = copy
-        # twice the reserve, so that large checkpoints do not stop the log
-        self._values = Values(ValueFiles(directory, 2 * config.raft.disk_reserve_bytes), replica.machine, copy.peers)
         self._restore = restore
         self._engine = open_engine(config.metadata.url) if config.metadata.url else None  # it does not connect yet
         self._retention = Retention(
@@ -71,22 +62,17 @@ class StorageService:
         self._stale: Archive | None = None
         raft.on_applied(self._on_applied)
 
-    def open(self) -> None:
-        """Call this once Raft has locked the directory, and before the first request. Raises OSError."""
-        self._values.open()
-
     async def run(self) -> None:
-        """Keep this master's archive and its large checkpoints complete, until canceled."""
-        await first(self._copy.run(), self._values.run())
+        """Keep this master's archive complete, until canceled."""
+        await self._copy.run()
 
     def _on_applied(self) -> None:
-        self._values.notify()
         if self.archive is not None and self.archive.mirror is not None:
             self.archive.mirror.projector.wake()
 
     def missing(self) -> int:
-        """Return how many changes of the archive and large checkpoints this master still lacks."""
-        return self._copy.missing + self._values.missing
+        """Return how many changes of the archive this master still lacks."""
+        return self._copy.missing
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `MetadataInfo`, or an empty dict on a follower."""
@@ -104,12 +90,10 @@ class StorageService:
         return status | self.archive.mirror.status()
 
     def _open(self, term: int) -> Archive:
-        machine, proposer, copy, values = self._machine, self._proposer, self._copy, self._values
         mirror = None
         if self._engine is not None:
-            mirror = Mirror(self._engine, self._raft.cluster_id, term, MirrorSource(machine, copy, values))
-        checkpoints = ReplicatedCheckpoints(machine, proposer, self._raft.barrier, copy, values, mirror, term)
-        return Archive(machine, proposer, copy, checkpoints, mirror, self._retention, term)
+            mirror = Mirror(self._engine, self._raft.cluster_id, term, MirrorSource(self._machine, self._copy))
+        return Archive(self._machine, self._proposer, self._copy, mirror, self._retention, term)
 
     def stale_archive(self) -> Archive:
         """Return an archive from which a follower can read jobs and their events."""
@@ -133,30 +117,14 @@ class StorageService:
         archive = self._open(term)
         async with Scope("storage") as scope:
             if self._engine is not None:
-                takeover = Takeover(
-                    self._config,
-                    self._engine,
-                    self._raft.cluster_id,
-                    self._machine,
-                    self._proposer,
-                    archive.checkpoints,
-                )
+                takeover = Takeover(self._config, self._engine, self._raft.cluster_id, self._machine, self._proposer)
                 await takeover.run(scope, wanted=self._restore)
-            for loop in (archive.run(), self._release_files(term)):
-                scope.spawn(loop)
+            scope.spawn(archive.run())
             self.archive = archive
             try:
                 yield archive
             finally:
                 self.archive = None
-
-    async def _release_files(self, term: int) -> None:
-        """Let the masters delete the files of writes that have failed, even if no other write follows."""
-        while True:
-            await next_round(RELEASE_S)
-            if self._values.is_used and (files_from := self._values.files_from(term)):
-                with suppress(TiflowError):
-                    await self._proposer.propose(ReleaseFiles(files_from), term)
 
     def backup_cluster(self, request: api.BackupCluster, caller: Caller) -> AsyncIterator[bytes]:
         parts = self._backup_parts(state_only=request.state_only)
@@ -184,25 +152,18 @@ class StorageService:
                 async for part in _state_parts(head, slices):
                     yield part
                 return
-            until, names = state.archived, set(state.checkpoints.files)
+            until = state.archived
             jobs = [job for job in state.jobs.values() if not job.ended_at_ms]
             deferred = state.deferred.examples()
             owners = deployed(state)
-            with self._values.kept(names):
-                wanted = await for_backup.wanted_blobs(state, jobs, owners, deferred)
-                with for_backup.leased(self._context.leader.blobs.catalog, filter(wanted.get, wanted)):
-                    async for part in _state_parts(head, slices):
-                        yield part
-                    for part in backup_file.authority_parts(Path(self._config.data_dir)):
-                        yield part
-                    async for part in self._blob_parts(wanted, note_missing):
-                        yield part
-                for name in sorted(names):
-                    value = await self._values.find(name)
-                    if value is None:
-                        note_missing(f"no master has the checkpoint {name}")
-                    for part in backup_file.value_parts(name, value or b""):
-                        yield part
+            wanted = await for_backup.wanted_blobs(state, jobs, owners, deferred)
+            with for_backup.leased(self._context.leader.blobs.catalog, filter(wanted.get, wanted)):
+                async for part in _state_parts(head, slices):
+                    yield part
+                for part in backup_file.authority_parts(Path(self._config.data_dir)):
+                    yield part
+                async for part in self._blob_parts(wanted, note_missing):
+                    yield part
             position = 0
             while position < until:
                 page = await self._copy.read(partial(ArchiveFile.read, after=position, until=until), until)
@@ -226,14 +187,6 @@ class StorageService:
         self._check_master(request.cluster_id, caller)
         for part in backup_file.chunks(msgpack.encode(await self._copy.answer(request.after))):
             yield part
-
-    async def write_value(self, request: api.WriteValue, caller: Caller) -> None:
-        self._check_master(request.cluster_id, caller)
-        await self._values.receive(request.name, request.value)
-
-    async def read_value(self, request: api.ReadValue, caller: Caller) -> bytes | None:
-        self._check_master(request.cluster_id, caller)
-        return await self._values.read_own(request.name)
 
     def _check_master(self, cluster_id: str, caller: Caller) -> None:
         if not (caller.forwarded and cluster_id and cluster_id == self._raft.cluster_id):

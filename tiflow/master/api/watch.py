@@ -74,11 +74,7 @@ class Watch:
         """Wait until the state is no older than the request."""
         context = self._context
         start, job = context.begin_read(), context.state.job_of(self._uid)
-        if (
-            job is not None
-            and not (job.spec.is_pool or job.spec.framework)
-            and context.proposer.wall_ms() - job.submitted_at_ms < NEW_JOB_MS
-        ):
+        if job is not None and not job.spec.is_pool and context.proposer.wall_ms() - job.submitted_at_ms < NEW_JOB_MS:
             await context.leader.watchers.until(self._uid, self._has_results, NEW_JOB_MS / 1_000)
         await context.read(start)
 

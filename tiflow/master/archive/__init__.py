@@ -1,20 +1,19 @@
-"""The history of jobs and their checkpoints: what a master keeps on its disk, beside the replicated state.
+"""The history of jobs: what a master keeps on its disk, beside the replicated state.
 
 A job passes through up to three places. It runs in the replicated state, in memory. A few minutes after its end, a
 command moves it to the *archive*, a SQLite file on every master. When it is old, or the archive is full, another
 command *expires* it. After that it exists only in the *mirror*, the optional metadata database.
 
-Every master runs two loops. `copy` writes the changes that commands cause into the master's own archive, and fetches
-missing changes from other masters (`peers`). `values` does the same for the files that hold large checkpoints.
+Every master runs the loop of `copy`, which writes the changes that commands cause into the master's own archive, and
+fetches missing changes from other masters (`peers`).
 
 The leader has one `archive.Archive` per term. It reads, deletes and unarchives jobs for requests, and proposes the
-commands that archive and expire jobs. `checkpoints` serves the checkpoint requests through the log. With a metadata
-database, `mirror` reads expired jobs from there, and `mirror_source` tells the projector (`tiflow.meta`) what to
-write. A job expires only after the mirror has confirmed storing the job. `rows` converts jobs to table rows for
-both the archive and the mirror.
+commands that archive and expire jobs. With a metadata database, `mirror` reads expired jobs from there, and
+`mirror_source` tells the projector (`tiflow.meta`) what to write. A job expires only after the mirror has confirmed
+storing the job. `rows` converts jobs to table rows for both the archive and the mirror.
 
 There are two ways to recover from the loss of all disks. `backup` writes and restores a file with the state, the
-archive, the checkpoints and the needed blobs, which `backup_blobs` reads from their holders. `scheduled_backups` and
+archive and the needed blobs, which `backup_blobs` reads from their holders. `scheduled_backups` and
 `backup_download` deliver the file, and `backup_check` names the jobs that could not continue after its restore.
 `takeover` rebuilds the unfinished jobs from the mirror.
 

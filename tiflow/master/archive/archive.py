@@ -12,7 +12,6 @@ from msgspec import Struct, msgpack
 
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, Internal, NotFound, Rejected, TiflowError, Unavailable
-from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.rows import event_rows
@@ -21,7 +20,6 @@ from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.queries import History
 from tiflow.sched.apply.archiving.prune import PRUNE_MAX, prunable
 from tiflow.sched.apply.archiving.unarchive import unarchive_commands
-from tiflow.sched.apply.checkpoints import has_inherited
 from tiflow.sched.apply.machine import HANDLERS, Machine
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.commands import AnyCommand, DeleteArchived, ExpireArchived, PruneJobs, UnarchiveJob
@@ -89,12 +87,10 @@ class Archive:
         machine: Machine,
         proposer: Proposer,
         copy: ArchiveCopy,
-        checkpoints: ReplicatedCheckpoints,
         mirror: Mirror | None,
         retention: Retention,
         term: int,
     ) -> None:
-        self.checkpoints = checkpoints
         self.mirror = mirror
         self._machine = machine
         self._proposer = proposer
@@ -342,12 +338,11 @@ class Archive:
         if archived is None or not self._is_archived(*archived.job_ids):
             return []
         request.found_uid = archived.jobs[request.job_id].uid
-        saved = await self.read(partial(History.checkpoints, uid=request.found_uid))
 
         def commands() -> list[UnarchiveJob]:
             if request.then is not None:
                 _check_accepted(archived, request.then)
-            return unarchive_commands(archived, saved)
+            return unarchive_commands(archived)
 
         return await asyncio.to_thread(commands)
 
@@ -452,14 +447,9 @@ class Archive:
             return expired
 
     def _needed(self) -> set[int]:
-        """Return the uids of the jobs that must not expire now: jobs in the state, jobs whose checkpoints another job
-        has yet to copy, and jobs that the mirror rejects."""
-        state = self._machine.state
-        needed = set(state.job_ids)
-        for uid in state.framework:
-            job = state.jobs[state.job_ids[uid]]
-            if not has_inherited(state, job):
-                needed.add(job.from_uid)
+        """Return the uids of the jobs that must not expire now: jobs in the state, and jobs that the mirror
+        rejects."""
+        needed = set(self._machine.state.job_ids)
         if self.mirror is not None:
             needed.update(self.mirror.projector.refused)
         return needed

@@ -4,7 +4,6 @@ A backup that contains only the state uses the format of `raft.backup`. Any othe
 
     state                       the state, in the format of `raft.backup`
     authority                   the certificate of the CA, if the masters have created their own; never its key
-    checkpoints/NAME            the value of a large checkpoint
     blobs/PROJECT/SHA256/SIZE   a blob; it counts as missing if it is truncated, because its holders failed midway
     archive/POSITION            msgpack of a `Page`
 
@@ -38,7 +37,6 @@ from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.meta.archive_file import ArchiveFile, Page
 from tiflow.meta.queries import unpack_archive
 from tiflow.meta.tables import reason
-from tiflow.meta.value_files import ValueFiles, matches
 from tiflow.raft import backup
 from tiflow.raft.backup import Backup
 from tiflow.raft.storage.identity import DirectoryLock, Identity
@@ -62,10 +60,6 @@ def chunks(data: bytes) -> Iterator[bytes]:
 
 def page_parts(page: Page) -> Iterator[bytes]:
     return (b"%barchive/%020d\n%b" % (PART, page.to, chunk) for chunk in chunks(msgpack.encode(page)))
-
-
-def value_parts(name: str, value: bytes) -> Iterator[bytes]:
-    return (b"%bcheckpoints/%b\n%b" % (PART, name.encode(), chunk) for chunk in chunks(value))
 
 
 def blob_part(key: Key, data: bytes) -> bytes:
@@ -127,8 +121,6 @@ def parts_of_member(data_dir: Path, executors: backup_blobs.Executors) -> Iterat
     yield made.state
     yield from authority_parts(data_dir)
     with DirectoryLock(directory), closing(ArchiveFile(directory)) as file:
-        for name in state.checkpoints.files:  # any missing file is on another master of the majority
-            yield from value_parts(name, ValueFiles(directory).read(name) or b"")
         ended = backup_check.ended_results(state, _pages_of_member(file, state, changes))
         results = {key for _, keys in ended for key in keys}
         for key, data in backup_blobs.from_stopped_master(data_dir, state, results, made.cluster_id, executors):
@@ -166,7 +158,6 @@ class Reader:
             self.position = int(self._page_names[-1].removeprefix("archive/")) if self._page_names else 0
             self.backup = backup.decode(self._zip.read("state"), path) if self._zip else backup.load(path)
             self.authority = self._zip.read("authority") if self._zip and "authority" in self._names else b""
-            self.checkpoints = {name.partition("/")[2] for name in self._names if name.startswith("checkpoints/")}
             self.blobs = _blobs_in(self._zip) if self._zip else set()
 
     @cached_property
@@ -187,15 +178,6 @@ class Reader:
                 raise InvalidArgument(f"{self.path}: a part of its archive is missing; back up again")
             position = page.to
             yield page
-
-    def value(self, name: str) -> bytes | None:
-        if self._zip is None or f"checkpoints/{name}" not in self._names:
-            return None
-        with self._reading():
-            value = self._zip.read(f"checkpoints/{name}")
-            if not matches(name, value):
-                raise ValueError(f"wrong hash of {name}")
-        return value
 
     def blob(self, key: Key) -> Iterator[bytes]:
         """Yield the parts of a blob in `blobs`. The last part is yielded only if the hash matches."""
@@ -244,7 +226,7 @@ def _blobs_in(file: zipfile.ZipFile) -> set[Key]:
 class Findings(Struct, frozen=True):
     """What a restore from some backups would lack."""
 
-    #: describes the checkpoints and archived jobs that the masters had lost or not yet copied; may be empty
+    #: describes the archived jobs that the masters had lost or not yet copied; may be empty
     lacks: str
     problems: list[Problem]
 
@@ -263,24 +245,21 @@ def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] 
     """Check the state in `newest` against the data in all the backups. `keys` are directories that hold keys, laid
     out like a master's data directory. Without `keys`, anything that needs a key is reported, but not as a loss."""
     state, readers = newest.machine.state, (newest, *others)
-    checkpoints = {name for reader in readers for name in reader.checkpoints}
-    lacks = []
-    if values := len(state.checkpoints.files.keys() - checkpoints):
-        lacks.append(f"the values of {values} checkpoints")
+    lacks = ""
     if newest.position < state.archived:
-        lacks.append(f"up to {state.archived - newest.position} archived jobs")
+        lacks = f"up to {state.archived - newest.position} archived jobs"
     key_ids, authority = None, None
     if keys:
         key_ids = {id for one in keys for id in SecretKeys(one / SECRET_KEYS, (), Channels(None)).known}
         authority = next(filter(None, map(_authority_in, keys)), b"")
     blobs = {key for reader in readers for key in reader.blobs}
-    available = Available(blobs, checkpoints, key_ids)
+    available = Available(blobs, key_ids)
     problems = [
         *backup_check.problems(state, available),
         *backup_check.of_results(newest.backup, backup_check.ended_results(state, newest.pages()), blobs),
         *backup_check.of_authority(newest.backup.cluster_id, newest.authority, authority),
     ]
-    return Findings(" and ".join(lacks), problems)
+    return Findings(lacks, problems)
 
 
 class Restored(Struct, frozen=True):
@@ -302,8 +281,8 @@ def restore(
 ) -> Restored:
     """Create the Raft directory of a master from backups, with blobs and keys beside it; see `raft.backup.restore`.
 
-    `keys` is a directory from which secret-keys/ and tls/ are copied. The backups in `data_from` only supply blobs
-    and checkpoints. Raises WouldLose unless `allow_loss` is set, other TiflowErrors, and OSError.
+    `keys` is a directory from which secret-keys/ and tls/ are copied. The backups in `data_from` only supply blobs.
+    Raises WouldLose unless `allow_loss` is set, other TiflowErrors, and OSError.
     """
     data_dir = directory.parent
     with ExitStack() as stack:
@@ -324,7 +303,7 @@ def restore(
             _write_blobs(readers, data_dir)  # first, so that a failure leaves `directory` empty
             for path, content in key_files.items():
                 write_file(path, content)
-            _write_checkpoints_and_archive(newest, readers, directory)
+            _write_archive(newest, directory)
 
         identity = backup.restore(chosen, backups, directory, name=name, members=members, add_files=add_files)
     return Restored(identity, chosen, state, findings)
@@ -363,13 +342,7 @@ def _key_files(keys: Path, data_dir: Path) -> dict[Path, bytes]:
     return files
 
 
-def _write_checkpoints_and_archive(newest: Reader, readers: Sequence[Reader], directory: Path) -> None:
-    values = ValueFiles(directory)
-    values.open()
-    for file in newest.machine.state.checkpoints.files:
-        value = next(filter(None, (reader.value(file) for reader in readers)), None)
-        if value:
-            values.write(file, value)
+def _write_archive(newest: Reader, directory: Path) -> None:
     with closing(ArchiveFile(directory)) as archive:
         try:
             for page in newest.pages():
@@ -408,7 +381,7 @@ def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restore
         for key in reader.blobs:
             deque(reader.blob(key), maxlen=0)
         made, state = reader.backup, reader.machine.state
-        add_files = partial(_write_checkpoints_and_archive, reader, [reader], scratch)
+        add_files = partial(_write_archive, reader, scratch)
         identity = backup.restore(made, [made], scratch, name="verify", members=("verify",), add_files=add_files)
         archived = _compare(reader, scratch)
     return Restored(identity, made, state, findings), archived
@@ -416,15 +389,13 @@ def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restore
 
 def _compare(reader: Reader, scratch: Path) -> int:
     """Compare a restored directory with its backup. Return the number of archived jobs."""
-    state, jobs = reader.machine.state, set()
+    jobs = set()
 
     def check(holds: bool, what: str) -> None:
         if not holds:
             raise FailedPrecondition(f"{reader.path}: {what} is missing or different after a restore; back up again")
 
     check(backup.read_member(scratch, Machine()).state == b"".join(reader.machine.snapshot()), "the state")
-    for name in reader.checkpoints.intersection(state.checkpoints.files):
-        check(ValueFiles(scratch).read(name) is not None, f"the checkpoint file {name}")
     with closing(ArchiveFile(scratch)) as file:
         expected: dict[int, int] = {}  # checksums of the bodies, by uid
         for record in (record for page in reader.pages() for _, record in page.changes):

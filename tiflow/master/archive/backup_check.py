@@ -40,7 +40,6 @@ class Available(Struct, frozen=True):
     """The data and keys that are available to a restore, apart from the state."""
 
     blobs: Container[Key]
-    checkpoints: Container[str]  #: names of files
     key_ids: Container[str] | None  #: ids of the keys that encrypt secrets, or None if no key directory was specified
 
 
@@ -159,11 +158,6 @@ def _secrets(state: State, owner: Job | Schedule | App) -> set[str]:
 
 
 def _of_job(state: State, job: Job, available: Available) -> Iterator[Problem]:
-    saved = state.checkpoints.of(job.uid).values
-    keys = [key for key, one in saved.items() if one.file and one.file not in available.checkpoints]
-    if keys:
-        reason = f"{len(keys)} of its checkpoints are not in the backup, for example {keys[0]}"
-        yield _about(job, reason, "add the backups of other masters, or write or delete these keys after the restore")
     if job.spec.is_pool:
         reason = "consists of a program's calls, and continues only if that program reaches the restored masters"
         yield _about(job, reason, "otherwise cancel the job, and run the program again", is_loss=False)

@@ -56,7 +56,6 @@ class Mirror:
         projector, masters = self.projector, self._source.position()
         behind = max(0, masters.revision - projector.position.revision)
         behind += max(0, masters.archived - projector.position.archived)
-        behind += self._source.jobs_with_new_checkpoints
         state = "unavailable" if projector.error else "available"
         notes = [projector.revert_note]
         if projector.refused:

@@ -1,4 +1,4 @@
-"""Calls to the other masters for their archives and their files."""
+"""Calls to the other masters for their archives."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -35,16 +35,6 @@ class Peers:
         with self._calling(address):
             parts = self._channels.stream(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
             return msgpack.decode(b"".join([part async for part in parts]), type=ArchiveReply)
-
-    async def write_value(self, address: str, name: str, value: bytes) -> None:
-        request = api.WriteValue(self._cluster_id(), name, value)
-        with self._calling(address):
-            await self._channels.ask(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
-
-    async def read_value(self, address: str, name: str) -> bytes | None:
-        request = api.ReadValue(self._cluster_id(), name)
-        with self._calling(address):
-            return await self._channels.ask(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
 
     @contextmanager
     def _calling(self, address: str) -> Iterator[None]:

@@ -29,10 +29,10 @@ def record_of(change: ArchiveChange) -> JobRecord:
     (job,) = change.job.jobs.values()
     row = job_row(job, tuple(change.job.groups.values()))
     body = pack_archive(change.job)
-    size = len(body) + len(row.info or b"") + change.checkpoint_bytes + sum(len(event.message) for event in events)
+    size = len(body) + len(row.info or b"") + sum(len(event.message) for event in events)
     blobs = tuple(sorted(job_blobs(change.job, job).items()))
-    size += ROW_BYTES * (2 + len(events) + len(change.checkpoints) + len(blobs))
-    return JobRecord(change.uid, replace(row, archived_bytes=size), events, body, change.checkpoints, blobs=blobs)
+    size += ROW_BYTES * (2 + len(events) + len(blobs))
+    return JobRecord(change.uid, replace(row, archived_bytes=size), events, body, blobs=blobs)
 
 
 def pack_archive(archive: Tables) -> bytes:
@@ -69,7 +69,6 @@ def job_row(job: Job, groups: tuple[Group, ...]) -> JobRow:
         token=job.token,
         job_key=job.key,
         failures_reported=job.failures_reported,
-        from_uid=job.from_uid,
         priority=job.spec.priority,
         total=sums.total + job.dropped,
         succeeded=sums.succeeded + job.dropped - job.dropped_failed - job.dropped_canceled,

@@ -1,8 +1,8 @@
 """The first leader of a new cluster takes over the jobs of a lost one, or refuses to run without them.
 
-A takeover has three steps: log the unfinished jobs with their checkpoints, assign the database to this cluster, and
-log that the takeover is complete. No request is served and no task is placed before the last step. Each step can be
-repeated, so if a leader fails halfway, the next one starts from the beginning.
+A takeover has three steps: log the unfinished jobs, assign the database to this cluster, and log that the takeover is
+complete. No request is served and no task is placed before the last step. Each step can be repeated, so if a leader
+fails halfway, the next one starts from the beginning.
 """
 
 import asyncio
@@ -17,7 +17,6 @@ from msgspec import MsgspecError, msgpack
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
-from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.replica.clocks import check_clock_for_restore
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.queries import History
@@ -26,9 +25,8 @@ from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import reason
 from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
 from tiflow.sched.apply.archiving.prune import has_had_jobs
-from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import CancelJob, PlaceTasks, PruneJobs, RestoreJob, WriteCheckpoints
+from tiflow.sched.state.commands import CancelJob, PlaceTasks, PruneJobs, RestoreJob
 from tiflow.sched.state.model import JobState
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.keys import FENCES_PER_MS
@@ -54,14 +52,12 @@ class Takeover:
         cluster_id: str,
         machine: Machine,
         proposer: Proposer,
-        checkpoints: ReplicatedCheckpoints,
     ) -> None:
         self._config = config
         self._engine = engine
         self._cluster_id = cluster_id
         self._machine = machine
         self._proposer = proposer
-        self._checkpoints = checkpoints
 
     async def run(self, scope: Scope, *, wanted: bool) -> None:
         """Return once this cluster may accept jobs.
@@ -160,20 +156,9 @@ class Takeover:
         if command.reason:
             log.error("job_cannot_continue", job_id=row.id, reason=command.reason)
         uid = self._machine.state.jobs[row.id].uid
-        history = History(self._engine, lost.cluster_id)
-        if not await self._copy_checkpoints(history, row.uid, uid) and row.from_uid:
-            await self._copy_checkpoints(history, row.from_uid, uid)  # it had not copied them yet
         if row.state == JobState.CANCELING:
             await self._proposer.propose(CancelJob(row.id))
         return uid
-
-    async def _copy_checkpoints(self, history: History, old_uid: int, uid: int) -> bool:
-        """Return whether the old job has checkpoints."""
-        after_key = ""
-        while page := await asyncio.to_thread(history.checkpoint_page, old_uid, after_key):
-            await self._checkpoints.write(WriteCheckpoints(uid, COPIED, 0, tuple(page)))
-            after_key = page[-1].key
-        return bool(after_key)
 
 
 def restore_command(row: JobRow, spec: JobSpec, lost: LostCluster) -> RestoreJob:
@@ -192,7 +177,7 @@ def restore_command(row: JobRow, spec: JobSpec, lost: LostCluster) -> RestoreJob
 
 
 def why_it_cannot_continue(spec: JobSpec) -> str:
-    """Describe what a job needs besides its spec and checkpoints, with the remedy. Return "" if it needs nothing."""
+    """Describe what a job needs besides its spec, with the remedy. Return "" if it needs nothing."""
     groups = list(all_groups(spec))
     reasons = []
     if spec.durable:

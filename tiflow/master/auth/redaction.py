@@ -11,7 +11,7 @@ from tiflow.errors import MASK, redact
 from tiflow.python import texts
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Work
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.steps import SIGNAL, Step
 from tiflow.views.records import JobInfo, JobUpdate, LimitInfo, TaskInfo
 from tiflow.views.steps import as_result
@@ -20,11 +20,8 @@ _EMPTY_EXCEPTION = msgpack.encode(b"")  #: clients raise a RemoteError with the 
 
 
 def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
-    """Items and attachments are left out, because they may have megabytes. A job master keeps its attachments:
-    clients send its spec back to update or continue the job. For that, its follow-ups stay complete, too."""
+    """Items and attachments are left out, because they may have megabytes."""
     sees_input = principal.has_role(SUBMITTER)
-    if sees_input and spec.framework:
-        return _shown(spec, sees_input=True)
     return changed(spec, lambda one: _shown(one, sees_input=sees_input))
 
 
@@ -33,7 +30,7 @@ def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
         replace(
             one,
             items=(),
-            attachments=one.attachments if sees_input and spec.framework else (),
+            attachments=(),
             work=one.work if sees_input else _outline(one.work),
         )
         for one in spec.groups
@@ -97,5 +94,3 @@ def _outline(work: Work) -> Work:
             return Command(tuple(map(redact, work.argv)), cwd=work.cwd, result=work.result)
         case Python():
             return Python(work.function)
-        case Framework():
-            return Framework(work.type, work.kind)

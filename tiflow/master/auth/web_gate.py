@@ -7,7 +7,6 @@ from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from tiflow.errors import PermissionDenied, Throttled, TiflowError, Unauthenticated
-from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.master.auth.authentication import EndedToken
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import RateLimits
@@ -16,7 +15,7 @@ from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller
 from tiflow.spec import names
 from tiflow.web.errors import error_response
-from tiflow.web.route import CALLER
+from tiflow.web.route import BODY_BYTES_MAX, CALLER
 from tiflow.web.server import ABORT_AFTER, CERTIFICATE
 from tiflow.web.session import take_token
 
@@ -77,7 +76,7 @@ class WebGate:
             if leave:
                 leave()
             if is_audited:
-                outcome = "OK" if 0 < status < 400 else UNKNOWN  # a job master may change something, and then fail
+                outcome = "OK" if 0 < status < 400 else UNKNOWN  # a request may change something, and then fail
                 self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome, *about)
 
     def note_other_site(self, scope: Scope) -> None:

@@ -10,13 +10,11 @@ From the state to the executors:
     releaser.py          lets the planner see delayed and queued jobs when their turn is near
     placement.py         asks `tiflow.sched.plan` where tasks should run, and commits the plan
     dispatch.py          sends committed placements, revocations and deletions to the executors
-    rebalancing.py       moves the members of long-running jobs to executors that have joined
 
 From the executors to the state:
 
     executors/           reads the sessions, renews and expires leases, and commits the ends of tasks
     steps.py             answers the processes of workflows
-    members.py           keeps the status of job masters and workers
     progress.py          keeps the progress that tasks report
 
 The other modules are small pieces of bookkeeping for these parts. A bug that one job triggers fails only that job

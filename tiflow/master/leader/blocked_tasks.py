@@ -25,7 +25,7 @@ from tiflow.sched.state.commands import BlockTasks
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Bucket, Placement
 from tiflow.sched.state.room import blocked_max, blocked_processes, more_blocked
-from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec
+from tiflow.spec.model import GroupSpec, JobSpec
 from tiflow.views.records import Explanation
 
 #: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
@@ -78,13 +78,6 @@ class Waits:
         self._stalls[placement.id, index] = _Stall(placement.uid, reason, since_s, until_s, frees_slot)
         self.added.set()
         return pause_s
-
-    def record_full_checkpoint(self, state: State, uid: int, member: str, reason: str) -> None:
-        """Record that a member of a long-running job waits for room. It keeps its slot, because it still works."""
-        group = member.rpartition("/")[0] or MASTER_GROUP
-        for placement in state.placements_of(uid):
-            if placement.group == group:
-                self.record_stall(placement, placement.start, reason, frees_slot=False)
 
     def end_stall(self, placement: int, index: int) -> None:
         self._stalls.pop((placement, index), None)

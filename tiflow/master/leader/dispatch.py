@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
 from tiflow.daemon.pacing import in_slices
-from tiflow.framework.port import CANCELED, DRAINED, PAUSED, UPDATED
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.job_faults import JobFaults
@@ -20,7 +19,7 @@ from tiflow.master.leader.traces import Traces
 from tiflow.master.sessions.leases import SMALL_CLUSTER
 from tiflow.master.sessions.session import Session, revoked_tasks
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.access import missing_secret, secret_sources
+from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.calls import current_version
 from tiflow.sched.apply.tasks import blocked_tasks
 from tiflow.sched.plan.duties import recalled
@@ -30,8 +29,9 @@ from tiflow.sched.state.model import Deleted, Group, Job, JobState, Placement, g
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.data.items import items_slice
 from tiflow.spec.deployed.calls import OUTDATED, app_key, version_of
+from tiflow.spec.failures import CANCELED, DRAINED
 from tiflow.spec.gangs import GANG_BROKEN
-from tiflow.spec.model import GRACE_MS, MASTER_GROUP, PREEMPTED, Attachment, GroupSpec, Python
+from tiflow.spec.model import GRACE_MS, PREEMPTED, Attachment, GroupSpec, Python
 
 DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message
 CHANGED_RECORDS_MAX = 1_000  #: maximum number of changed jobs per message
@@ -171,7 +171,7 @@ class Dispatcher:
         """Tell executors which tasks to stop. Call this only when all earlier placements have been dispatched:
         executors ignore revocations of unknown tasks."""
         self._revoke_closed()
-        self._interrupt_members()
+        self._interrupt()
         self._recall(now_ms)
 
     def _revoke_closed(self) -> None:
@@ -198,15 +198,14 @@ class Dispatcher:
                 if placement.spec is not None:
                     self._send_revoke(placement.executor, placements=[placement.id], reason=OUTDATED)
 
-    def _interrupt_members(self) -> None:
-        """Stop the members of paused jobs, outdated job masters, the earlier tasks of canceled workflows, and the
-        members of gangs whose round is broken."""
+    def _interrupt(self) -> None:
+        """Stop the earlier tasks of canceled workflows, and the members of gangs whose round is broken."""
         state, interrupted = self._machine.state, set()
         canceling = state.of_job.keys() & state.summary.uids.get(JobState.CANCELING, ())
         broken = {uid for (uid, _), round in state.rounds.items() if round.is_broken}
-        for uid in (*state.framework, *sorted((canceling | broken) - state.closing.keys())):
+        for uid in sorted((canceling | broken) - state.closing.keys()):
             job = state.jobs[state.job_ids[uid]]
-            if not (job.paused or job.outdated_below or uid in broken):
+            if not (job.outdated_below or uid in broken):
                 continue
             for placement in state.placements_of(uid):
                 reason = interruption(state, job, placement)
@@ -216,13 +215,6 @@ class Dispatcher:
                 if placement.id not in self._interrupted:
                     self._send_revoke(placement.executor, placements=[placement.id], reason=reason)
         self._interrupted = interrupted
-
-    def restart(self, placements: Iterable[Placement], reason: str) -> None:
-        """Tell executors to stop these members, which then start again. If the message or this leader is lost, they
-        continue; a user can repeat the command."""
-        for placement in placements:
-            tasks = pb.RevokedTasks(placement=placement.id, ranges=[pb.TaskRange(start=0, stop=1)])
-            self._send_revoke(placement.executor, tasks=[tasks], reason=reason)
 
     def _send_revoke(self, executor: str, **fields: Any) -> None:
         if session := self._sessions.get(executor):
@@ -269,16 +261,12 @@ def predates_restore(state: State, placement: Placement) -> bool:
 
 
 def interruption(state: State, job: Job, placement: Placement) -> str:
-    """Return why a framework member, a gang member or a workflow's task must stop, or "" if it may continue."""
+    """Return why a gang member or a workflow's task must stop, or "" if it may continue."""
     round = state.rounds.get((placement.uid, placement.group))
     if round is not None and round.is_broken:
         return GANG_BROKEN
     if job.cancel_order and placement.id < job.outdated_below:
         return CANCELED
-    if job.paused and job.spec.framework:
-        return PAUSED
-    if placement.id < job.outdated_below and placement.group == MASTER_GROUP:
-        return UPDATED
     return ""
 
 
@@ -289,9 +277,6 @@ def assignment(
     spec = group_spec(job, group)
     if placement.spec is not None:
         spec = replace(placement.spec, items=spec.items)
-    if job.spec.framework:
-        master = job.spec.groups[0]  # workers use the job master's files
-        spec = replace(spec, secrets=secret_sources(job, group), files=master.files, attachments=master.attachments)
     if group.steps:
         spec = _with_code_and_inputs(state, job, group, placement)
     elif job.spec.durable:  # a workflow's `grace` is for cleanup; the steps in its process use the default for tasks
@@ -326,7 +311,7 @@ def assignment(
 
 
 def _with_code_and_inputs(state: State, job: Job, group: Group, placement: Placement) -> GroupSpec:
-    """Steps use their job master's code, and their executor fetches the large outcomes that they need."""
+    """Steps use the code of their workflow, and their executor fetches the large outcomes that they need."""
     spec, master, steps = group_spec(job, group), job.spec.groups[0].work, state.steps.of(job.uid)
     assert isinstance(spec.work, Python)
     assert isinstance(master, Python)

@@ -25,11 +25,9 @@ from tiflow.master.leader.executors.session_reader import SessionReader
 from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.job_faults import JobFaults
-from tiflow.master.leader.members import MemberTracker
 from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.progress import ProgressTracker
-from tiflow.master.leader.rebalancing import Rebalancing
 from tiflow.master.leader.releaser import Releaser
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S, SchedulingLoop, restore_delay_ms
@@ -76,14 +74,12 @@ class Leader:
         self.waits = Waits(replica.raft.cluster_id, now_s)
         self.watchers = Watchers()
         self.blobs = BlobReplicator(replica, term.sessions, archive)
-        self.members = MemberTracker(number, replica.machine, term.sessions, faults.fail_job)
         self.progress = ProgressTracker(replica.machine, self.watchers)
         self.items = ItemReader(replica.machine, term.sessions, replica.channels)
 
         # from the state to the executors
         self.dispatcher = Dispatcher(term, faults, identity, secrets, traces)
         self.placer = Placer(term, self.dispatcher, faults, self.blobs.catalog.holders, self._is_placement_paused)
-        self.rebalancing = Rebalancing(replica.machine, replica.proposer, self.placer, self.dispatcher)
         self._releaser = Releaser(term)
         self._loop = SchedulingLoop(
             term,
@@ -97,9 +93,9 @@ class Leader:
 
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
-        reports = TaskReports(term, self.placer, self.members, self.watchers, faults, traces)
+        reports = TaskReports(term, self.placer, self.watchers, faults, traces)
         steps = StepRequests(term, self.watchers, archive, self.waits, self.placer)
-        self.session_reader = SessionReader(term, self.leases, reports, steps, self.members, self.progress, archive)
+        self.session_reader = SessionReader(term, self.leases, reports, steps, self.progress, archive)
 
     def wake(self) -> None:
         """Wake the scheduling loop, because there may be work."""
@@ -126,8 +122,6 @@ class Leader:
         yield self._releaser.run()
         yield self.leases.grant()
         yield self._block_tasks()
-        yield self.members.run()
-        yield self.rebalancing.run()
         yield self.blobs.run()
         if self.traces:
             yield self.traces.run()

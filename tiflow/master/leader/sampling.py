@@ -9,7 +9,7 @@ from tiflow.sched.plan.locality import Holders, preferences, preferred
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.room import UNLIMITED_UNLESS_GIVEN, room_max
-from tiflow.spec.model import Framework, GroupSpec, Millis
+from tiflow.spec.model import GroupSpec, Millis
 
 SAMPLE_MAX = 32
 SPARE = 8  #: executors in a sample beyond one per task, so that the plan has a choice
@@ -68,7 +68,6 @@ def run_anywhere(specs: Iterable[GroupSpec]) -> bool:
         or spec.calls_per_worker > 1
         or spec.placement.spread_over
         or spec.placement.strategy == "binpack"
-        or isinstance(spec.work, Framework)
         or spec.resources.keys() - UNLIMITED_UNLESS_GIVEN
         for spec in specs
     )

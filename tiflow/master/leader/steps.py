@@ -258,7 +258,7 @@ class StepRequests:
         """A child uses its parent's code."""
         child = named_child(self._machine.state, child, parent)
         version = {key: value for key, value in parent.labels.items() if key == "version"}
-        return with_retry_policy(replace(child, labels=version | child.labels), DEFAULT_RETRY)
+        return with_retry_policy(replace(child, labels=version | child.labels))
 
     async def _linger(self, placement: Placement, request: StepRequest) -> bool:
         """Wait briefly for a step to end, and otherwise suspend the job. Return whether the process continues."""

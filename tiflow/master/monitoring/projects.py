@@ -85,9 +85,8 @@ class ProjectMetrics:
         page.gauge("tiflow_memory_bytes", "Memory that a project's records use on the masters", memory, "project")
         quotas = {name: memory_quota(state, name) for name in self._labeled}
         page.gauge("tiflow_memory_quota_bytes", "Quota of memory", quotas, "project")
-        sizes = {name: needed_bytes.get(name, 0) + state.usage_of(name).file_bytes for name in self._labeled}
-        file_bytes = sum(one.file_bytes for one in state.usage.values())
-        sizes[OTHER] = sum(needed_bytes.values()) + file_bytes - sum(sizes.values())
+        sizes = {name: needed_bytes.get(name, 0) for name in self._labeled}
+        sizes[OTHER] = sum(needed_bytes.values()) - sum(sizes.values())
         page.gauge("tiflow_data_bytes", "Data that jobs, schedules and clients need", sizes, "project")
         quotas = {name: data_quota(state, name) for name in self._labeled}
         page.gauge("tiflow_data_quota_bytes", "Quota of data", quotas, "project")

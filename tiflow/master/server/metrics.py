@@ -1,13 +1,11 @@
-"""Answers /readyz, /metrics and /metrics/jobs of a master."""
+"""Answers /readyz and /metrics of a master."""
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
 from heapq import nlargest
 from typing import Any, Final
 
 import structlog
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, Sample
 from starlette.routing import Route
 
 from tiflow import __version__
@@ -15,7 +13,6 @@ from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
-from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotLeader
 from tiflow.master.api.masters import CLOCKS_SHOWN_MAX
 from tiflow.master.api.storage import StorageService
@@ -28,7 +25,6 @@ from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.server.grpc_server import ServerCounts
 from tiflow.master.views import usage
 from tiflow.master.views.functions import queued_calls
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import FORMAT
 from tiflow.security import expiry
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
@@ -62,7 +58,6 @@ class Monitoring:
         return [
             *health_routes(self.readiness),
             metrics_route("/metrics", self.scrape),
-            metrics_route("/metrics/jobs", lambda: member_metrics(self._context.member_samples())),
         ]
 
     async def run(self) -> None:
@@ -171,19 +166,3 @@ class Monitoring:
         for session in nlargest(CLOCKS_SHOWN_MAX, sessions, key=lambda one: abs(one.clock_offset_ms)):
             offsets["executor", session.name] = session.clock_offset_ms / 1_000
         page.gauge("tiflow_clock_offset_seconds", "How far another clock is ahead", offsets, "kind", "peer")
-
-
-async def member_metrics(samples: Iterable[tuple[str, str, pb.Sample]]) -> str:
-    """Format the metrics that job masters and workers report, given with their job and their name."""
-    families: dict[str, Metric] = {}
-    async for job, worker, sample in in_slices(samples):
-        name = f"tiflow_job_{sample.name}"
-        family_type: type[CounterMetricFamily | GaugeMetricFamily] = GaugeMetricFamily
-        if sample.kind == "counter":
-            name += "_total"
-            family_type = CounterMetricFamily
-        if name not in families:
-            families[name] = family_type(name, "Reported by a job master or a worker")
-        labels = {**sample.labels, "job": job, "worker": worker}  # the names may differ from sample to sample
-        families[name].samples.append(Sample(name, labels, sample.value))
-    return await MetricsPage(families.values()).render()

@@ -39,6 +39,7 @@ from tiflow.master.views.naming import with_keys, with_names
 from tiflow.rpc.api import (
     STALE_READS,
     CloneJob,
+    FindOutputs,
     ReadExecutor,
     RenewClient,
     Request,
@@ -141,7 +142,7 @@ class RequestRouter:
                 await check_relayed(self._context, principal, request)
             elif principal.projects:
                 await check_projects(self._context, principal, right, request)
-            elif principal.kind == EXECUTOR and right.uid:
+            elif principal.kind == EXECUTOR and type(request) is FindOutputs:
                 check_placed(self._context.state, principal, request)
             reply = self._handlers[kind](with_allowed_waiter(self._context.state, principal, request), caller)
             reply, outcome = reply if kind.streams else await reply, "OK"

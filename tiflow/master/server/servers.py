@@ -25,7 +25,6 @@ from tiflow.rpc.server import GuardedServer
 from tiflow.security.tls import add_port
 from tiflow.web.dashboard import dashboard_routes
 from tiflow.web.guard import SiteGuard
-from tiflow.web.members import MemberRoutes
 from tiflow.web.route import ReplicaPosition
 from tiflow.web.router import api_routes, application
 from tiflow.web.server import WebServer, in_use
@@ -80,8 +79,7 @@ class Servers:
 
     def serve_web(self, listener: socket.socket) -> contextlib.AbstractAsyncContextManager[None]:
         """Serve the REST API and the dashboard, as well as the health checks and the metrics."""
-        members = MemberRoutes(lambda: self._context.state, self._context.channels)
-        routes = api_routes(self._requests, members, self._position)
+        routes = api_routes(self._requests, self._position)
         routes += dashboard_routes(self._requests, self._config.http.cluster_name)
         routes += session_routes()
         return self._serve_http(listener, routes, self._budget.http)

@@ -1,4 +1,4 @@
-"""Signs the tickets with which clients, members and other holders of data may call an executor."""
+"""Signs the tickets with which clients and other holders of data may call an executor."""
 
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
@@ -12,7 +12,6 @@ def ticket_for(
     session: Session | None,
     *,
     job_uid: int = 0,
-    member: tuple[str, int] | None = None,
     project: str = "",
     expires_at_ms: int = 0,
 ) -> bytes:
@@ -26,4 +25,4 @@ def ticket_for(
     if expires_at_ms:
         until_ms = min(until_ms, expires_at_ms)
     revision = replica.state.access.revoked_revision
-    return sign_ticket(session.key, Ticket(job_uid, until_ms, revision, member, project))
+    return sign_ticket(session.key, Ticket(job_uid, until_ms, revision, project))

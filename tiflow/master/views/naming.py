@@ -21,7 +21,6 @@ from tiflow.views.overview import Overview, Problem
 from tiflow.views.records import (
     ExecutorInfo,
     FollowUpInfo,
-    JobChange,
     JobInfo,
     JobPage,
     JobUpdate,
@@ -45,7 +44,6 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     FollowUpInfo: ("id",),
     FunctionDetails: ("app", "errors"),
     FunctionError: ("examples",),
-    JobChange: ("id",),
     JobInfo: ("id", "parent", "follow_up", "follows"),
     JobPage: ("jobs",),
     JobUpdate: ("job",),

@@ -40,12 +40,10 @@ def command_of(spec: JobSpec) -> str:
 
 
 def work_text(work: Work, words: int | None = None) -> str:
-    """Return the name of a function or a job type, or a command. `words` limits the words of the command."""
+    """Return the name of a function, or a command. `words` limits the words of the command."""
     if isinstance(work, Command):
         return texts.command_text(work.argv[:words])
-    if isinstance(work, Python):
-        return (work.deployed or work.function)[:TEXT_CHARS_MAX]
-    return work.type
+    return (work.deployed or work.function)[:TEXT_CHARS_MAX]
 
 
 def job_arguments(spec: JobSpec) -> str:

@@ -15,13 +15,13 @@ LIST_S_MAX = 0.005  #: CPU time per list; the next list continues with the jobs 
 
 class Reason(Struct, frozen=True):
     explanation: Explanation | None = None  #: None: the job does not wait, or has not been explained yet
-    is_urgent: bool = False  #: whether the job would also wait in an idle cluster, or lacks a member
+    is_urgent: bool = False  #: whether the job would also wait in an idle cluster
     revision: int = 0
     at_s: float = float("-inf")
 
     @property
     def text(self) -> str:
-        """The first line of the summary. A job master may report several lines."""
+        """The first line of the summary."""
         return self.explanation.summary.partition("\n")[0] if self.explanation else ""
 
     def added_to(self, job: JobInfo) -> JobInfo:
@@ -37,9 +37,9 @@ class WaitReasons:
     async def of(
         self, jobs: Sequence[JobInfo], explain: Callable[[int], Iterator[Explanation]], stalled: Container[int]
     ) -> dict[int, Reason]:
-        """Return reasons by uid, for jobs without running tasks, for long-running ones, and for `stalled` ones."""
+        """Return reasons by uid, for jobs without running tasks, and for `stalled` ones."""
         active = (job for job in jobs if job.state in ("waiting", "running"))
-        waiting = [job for job in active if job.long_running or not job.running or job.uid in stalled]
+        waiting = [job for job in active if not job.running or job.uid in stalled]
         while self._known:
             oldest = next(iter(self._known))
             if monotonic() - self._known[oldest].at_s <= KEPT_S:
@@ -67,5 +67,5 @@ def _reason(job: JobInfo, first: Explanation | None) -> Reason:
     if first is None:
         return Reason(None, False, job.revision, monotonic())
     has_none = any(one.name in ("disk", "drain", "selector", "capacity") and not one.leaves for one in first.filters)
-    is_urgent = has_none or first.cause == "room" or (job.long_running and not first.candidates)
+    is_urgent = has_none or first.cause == "room"
     return Reason(first, is_urgent, job.revision, monotonic())

@@ -17,8 +17,8 @@ The handlers, by subject:
 - Jobs: `jobs` and `submissions`, and `rerun_job` for a job that has ended.
 - Tasks: `tasks` records placements and ends, and gives a failed task its back-off and its next attempt.
   `gangs/` does that for groups whose tasks start and end together.
-- Kinds of jobs: `pools`, `members` for long-running jobs, and `steps`, `step_retry` and `repairs` for workflows.
+- Kinds of jobs: `pools`, and `steps`, `step_retry` and `repairs` for workflows.
 - Deployed code: `apps`, `calls` for their calls by name, and `limits`.
 - The cluster: `executors`, `executor_exclusion`, `projects`, `schedules` and `access`.
-- Storage: `checkpoints` and `archiving/`.
+- Storage: `archiving/`.
 """

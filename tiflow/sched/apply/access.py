@@ -191,13 +191,6 @@ def secrets_of(state: Tables, project: str, sources: Iterable[str]) -> list[Secr
     return [state.access.secrets[name] for name in names]
 
 
-def secret_sources(job: Job, group: Group) -> dict[str, str]:
-    """Return the secrets of a group, by variable name. Workers use the secrets of their job master."""
-    if job.spec.framework:
-        return job.spec.groups[0].secrets
-    return group_spec(job, group).secrets
-
-
 def missing_secret(state: Tables, job: Job, group: Group, keys: Container[str] | None) -> str:
     """Return why the tasks of a group must wait for a secret, or "" if they need not wait.
 
@@ -219,7 +212,7 @@ def missing_secret(state: Tables, job: Job, group: Group, keys: Container[str] |
 
 def awaited_secret(state: Tables, job: Job, group: Group, keys: Container[str] | None) -> str:
     """Return the name of the secret that `missing_secret` reports, or ""."""
-    for name in secret_sources(job, group).values():
+    for name in group_spec(job, group).secrets.values():
         if name.startswith(f"{job.spec.project}/") and not is_usable(state, name, keys):
             return name
     return ""

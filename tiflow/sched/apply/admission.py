@@ -21,7 +21,6 @@ from tiflow.sched.state.commands import (
     AddToken,
     AnyCommand,
     AppendCalls,
-    AskOnce,
     CancelJob,
     CancelTasks,
     CloseGroups,
@@ -51,16 +50,12 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimit,
     SetProject,
-    StartWorkers,
     StopBackfill,
-    StopWorkers,
     SubmitJob,
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
-    UpdateJob,
     UpgradeJob,
-    WriteCheckpoints,
 )
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.state.tables import Tables
@@ -79,7 +74,6 @@ from tiflow.spec.model import (
     IMAGES_LABEL_CHARS_MAX,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
-    Framework,
     GroupSpec,
     JobSpec,
     Python,
@@ -146,14 +140,12 @@ def spec_to_check(state: Tables, command: AnyCommand) -> JobSpec | GroupSpec | a
     match command:
         case SubmitJob(spec=spec) | RestoreJob(spec=spec) | PutSchedule(spec=spec):
             return spec
-        case AddGroup(group=group) | StartWorkers(group=group) | UpdateJob(master=group):
+        case AddGroup(group=group):
             return group
         case DeployApp():
             return command.version
         case RecordSteps():
             return command.group or command.child
-        case AskOnce():
-            return spec_to_check(state, command.command)
         case FireSchedule() | TriggerSchedule() if command.name in state.schedules:
             return spec_of_run(state.schedules[command.name], command)
     return None
@@ -161,12 +153,8 @@ def spec_to_check(state: Tables, command: AnyCommand) -> JobSpec | GroupSpec | a
 
 def ends_work(command: AnyCommand) -> bool:
     """Whether the command ends or removes something, so that it is accepted when the disk is nearly full."""
-    if type(command) is WriteCheckpoints:
-        return not command.puts
     if type(command) is AddToken:  # the token of a master replaces its earlier token
         return bool(command.masters)
-    if type(command) is AskOnce:
-        return type(command.command) in _ENDING
     return type(command) in _ENDING
 
 
@@ -191,7 +179,6 @@ _ENDING = {
     RevokeToken,
     SetHold,  # to move the cluster to larger disks
     StopBackfill,
-    StopWorkers,
     TaskEvents,  # their number is limited, because no more tasks are placed
 }
 
@@ -225,13 +212,6 @@ def _check_new(spec: JobSpec) -> int:
     return size
 
 
-def _update_job(state: Tables, command: UpdateJob) -> UpdateJob:
-    job = state.job_of(command.uid)
-    if job is None or not job.spec.framework:
-        return command  # `apply` rejects it
-    return replace(command, spec_bytes=check_job(replace(job.spec, groups=(command.master,))))
-
-
 def _restore_job(_state: Tables, command: RestoreJob) -> RestoreJob:
     if command.spec is None:
         return command
@@ -239,8 +219,6 @@ def _restore_job(_state: Tables, command: RestoreJob) -> RestoreJob:
 
 
 def _add_group(state: Tables, command: AddGroup) -> AddGroup:
-    if isinstance(command.group.work, Framework):
-        raise InvalidField("type", "only the job master of a long-running job can start workers")
     if getattr(command.group.work, "durable", False):
         raise InvalidField("durable", "only the function of a workflow can start steps")
     _check_group_secrets(state, command.uid, command.group)
@@ -271,18 +249,6 @@ def _check_added(group: GroupSpec) -> int:
         reason = "is not supported for a group of an open job; add the group after the other groups have ended"
         raise InvalidField("after", reason)
     return check_size(group)
-
-
-def _start_workers(state: Tables, command: StartWorkers) -> StartWorkers:
-    size, group = _check_added(command.group), command.group
-    if group.name == MASTER_GROUP:
-        raise InvalidField("name", "is reserved for the job master; use another name", group.name)
-    job = state.job_of(command.uid)
-    master = job.spec.groups[0].work if job is not None and job.spec.framework else None
-    work = group.work
-    if isinstance(master, Framework) and not (isinstance(work, Framework) and work.kind and work.type == master.type):
-        raise InvalidField("type", f"workers of this job must have the type {master.type} and a kind")
-    return replace(command, spec_bytes=size)
 
 
 def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
@@ -326,10 +292,6 @@ def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
         _check_secrets(state, replace(child, project=project))
         return replace(command, spec_bytes=_check_new(child))
     return command
-
-
-def _ask_once(state: Tables, command: AskOnce) -> AskOnce:
-    return replace(command, command=admit(state, command.command))
 
 
 def _put_schedule(state: Tables, command: PutSchedule) -> PutSchedule:
@@ -471,7 +433,6 @@ def _check_fields(_state: Tables, command: _Command) -> _Command:
 _CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     AddGroup: _add_group,
     AppendCalls: _append_calls,
-    AskOnce: _ask_once,
     DeployApp: _deploy_app,
     DrainExecutor: _check_fields,
     FireSchedule: _fire_schedule,
@@ -484,9 +445,7 @@ _CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     UpgradeJob: _check_fields,
     SetLimit: _set_limit,
     SetProject: _check_fields,
-    StartWorkers: _start_workers,
     SubmitJob: _submit_job,
     TriggerSchedule: _trigger_schedule,
     UndrainExecutor: _check_fields,
-    UpdateJob: _update_job,
 }

@@ -103,7 +103,7 @@ def _error(draft: Draft, job: Job) -> str:
     """Return why a job has failed, with the error of the first task that has failed."""
     first = first_failure(draft, job)
     of_task = f"task {first.group}/{first.start}: {first.error}" if first else ""
-    # `failure` already includes the error of the job master
-    if (job.spec.framework or job.spec.durable) and job.failure:
+    # `failure` already includes the error of the workflow function
+    if job.spec.durable and job.failure:
         of_task = ""
     return ": ".join(filter(None, (job.failure, of_task)))[: draft.state.bounds.error_chars_max]

@@ -50,10 +50,7 @@ Submitted: TypeAlias = Job | Submission  #: a Submission if it has joined a job,
 
 def submit_job(draft: Draft, command: SubmitJob) -> Submitted:
     """Submit a job. Return the new job, or the job that was submitted earlier with the same token."""
-    job = submit_once(draft, command.spec, command)
-    if command.from_uid and job.id in draft.jobs:
-        job = draft.jobs[job.id] = replace(draft.jobs[job.id], from_uid=command.from_uid)
-    return job
+    return submit_once(draft, command.spec, command)
 
 
 def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedule) -> Submitted:
@@ -317,8 +314,6 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     row = state.results.get((command.uid, command.row))
     if job is None or row is None:
         raise NotFound(f"result row {command.row} of the job with uid {command.uid} not found")
-    if job.spec.framework:
-        raise FailedPrecondition(f"job {job.id}: results of a job master and its workers cannot be computed again")
     if row.outcome != "succeeded" or not row.start <= command.index < row.stop:
         raise InvalidArgument(
             f"index: task {command.index} has no successful result in row {command.row} of job {job.id}"

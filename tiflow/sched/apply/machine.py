@@ -31,7 +31,6 @@ from tiflow.sched.apply.archiving.archive import add_archive_changes, delete_arc
 from tiflow.sched.apply.archiving.prune import prune_jobs, restore_job
 from tiflow.sched.apply.archiving.unarchive import unarchive_job
 from tiflow.sched.apply.calls import rebind_jobs
-from tiflow.sched.apply.checkpoints import release_files, write_checkpoints
 from tiflow.sched.apply.executors import (
     drain_executor,
     expire_executor,
@@ -52,7 +51,6 @@ from tiflow.sched.apply.jobs import (
     submit_job,
 )
 from tiflow.sched.apply.limits import set_limit, sweep_limits
-from tiflow.sched.apply.members import ask_once, start_workers, stop_workers, update_job
 from tiflow.sched.apply.pools import add_group, append_calls, cancel_tasks, close_groups
 from tiflow.sched.apply.projects import delete_project, set_project
 from tiflow.sched.apply.repairs import upgrade_job
@@ -78,7 +76,6 @@ from tiflow.sched.state.commands import (
     AdmitExecutor,
     AnyCommand,
     AppendCalls,
-    AskOnce,
     BlockTasks,
     CancelJob,
     CancelTasks,
@@ -111,7 +108,6 @@ from tiflow.sched.state.commands import (
     RebindJobs,
     RecordSteps,
     RegisterExecutor,
-    ReleaseFiles,
     ReleaseJobs,
     RerunLost,
     ResealSecrets,
@@ -128,9 +124,7 @@ from tiflow.sched.state.commands import (
     SetLimit,
     SetProject,
     StartBackfill,
-    StartWorkers,
     StopBackfill,
-    StopWorkers,
     SubmitJob,
     SuspendJob,
     SweepLimits,
@@ -138,11 +132,9 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
     UnarchiveJob,
     UndrainExecutor,
-    UpdateJob,
     UpgradeJob,
     UseToken,
     WakeJobs,
-    WriteCheckpoints,
     decode_entry,
 )
 from tiflow.sched.state.commit import State
@@ -340,17 +332,11 @@ HANDLERS: dict[type, Handler] = {
     CancelTasks: cancel_tasks,
     PruneJobs: prune_jobs,
     RestoreJob: restore_job,
-    ReleaseFiles: release_files,
-    WriteCheckpoints: write_checkpoints,
     ExpireArchived: expire_archived,
     DeleteArchived: delete_archived,
     UnarchiveJob: unarchive_job,
-    StartWorkers: start_workers,
-    StopWorkers: stop_workers,
-    AskOnce: ask_once,
     RetryTasks: retry_tasks,
     UpgradeJob: upgrade_job,
-    UpdateJob: update_job,
     RebindJobs: rebind_jobs,
     RewindSchedule: rewind_schedule,
     NoteBuild: note_build,

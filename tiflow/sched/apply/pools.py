@@ -244,7 +244,5 @@ def drop_groups(draft: Draft, job: Job, names: tuple[str, ...]) -> Job:
 
 
 def _check_client_decides(job: Job) -> None:
-    if job.spec.framework:
-        raise FailedPrecondition(f"job {job.id}: only its job master can start and stop its workers")
     if job.spec.durable:
         raise FailedPrecondition(f"job {job.id}: only its function can start and stop its steps")

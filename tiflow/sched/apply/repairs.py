@@ -333,7 +333,7 @@ def _upgrade(draft: Draft, move: Move, token: str) -> None:
     for step in calls:
         draft.job_steps[job.uid, step.spec.number] = None
     job = drop_calls(draft, job, waiting, calls)
-    if retry := draft.retry((job.uid, MASTER_GROUP), 0):  # the job master may now run these calls itself
+    if retry := draft.retry((job.uid, MASTER_GROUP), 0):  # the function may now run these calls itself
         draft.retries[job.uid, MASTER_GROUP, 0] = replace(retry, attempt=job.removed_attempt + 1)
     draft.jobs[job.id] = replace(job, retry_token=token)
     draft.groups[job.uid, MASTER_GROUP] = replace(master, held=False, awaits=0, need=None, crash=None)

@@ -1,8 +1,4 @@
-"""The handler that runs an ended job again, except for the tasks that have succeeded.
-
-An ended framework job continues: its job master and its workers start new attempts, which load the checkpoints of the
-earlier attempts. Workers that have succeeded, or that the job master had stopped, do not run again.
-"""
+"""The handler that runs an ended job again, except for the tasks that have succeeded."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -30,7 +26,6 @@ from tiflow.sched.state.model import (
     group_spec,
     job_state,
 )
-from tiflow.spec.model import MASTER_GROUP
 
 
 def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
@@ -44,9 +39,6 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     if job.spec.durable:
         return retry_durable(draft, job, command)
     groups = state.groups_of(job)
-    if job.spec.framework and not job.closed:
-        _check_selection(job, groups, command)
-        return _start_waiting(draft, job, groups, command)
     _check_ended(job, groups, command, state.bounds.retried_failures_max)
     check_may_run_again(state, job)
     job = replace(job, cancel_requested=False, failure="", ended_at_ms=0)
@@ -65,7 +57,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
         ranges = command.tasks if named else ()
         if waits or (named and (not command.tasks or group_spec(job, group).gang)):
             ranges = ((0, group.count),)
-        changed = _run_again(draft, group, ranges, without_stopped=job.spec.framework)
+        changed = _run_again(draft, group, ranges)
         if not waits:
             again += changed.waiting
         if changed.waiting or waits:
@@ -80,29 +72,6 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     draft.jobs[job.id] = replace(job, retry_token=command.token, failed_before=failed)
     draft.add_event(job.uid, JobEvent("retried"))
     draft.touched[job.uid] = None
-    return draft.jobs[job.id]
-
-
-def _start_waiting(draft: Draft, job: Job, groups: Sequence[Group], command: RetryTasks) -> Job:
-    """End the back-off of the selected members of a running job, and reset their failure counts."""
-    ranges = bitsets.merged(command.tasks)
-    for group in groups:
-        if command.group not in ("", group.name):
-            continue
-        for retry in tuple(draft.state.retries.get((job.uid, group.name), {}).values()):
-            whole = bitsets.full(retry.stop - retry.index)
-            chosen = whole
-            if command.tasks:
-                chosen &= _bits(ranges, retry.index)
-            due_at_ms = min(retry.due_at_ms, draft.state.now_ms)
-            for bits, changed in (
-                (whole & ~chosen, retry),
-                (chosen, replace(retry, due_at_ms=due_at_ms, failures=0)),
-            ):
-                for start, stop in runs(bits, retry.index):
-                    draft.retries[job.uid, group.name, start] = replace(changed, index=start, stop=stop)
-    draft.jobs[job.id] = replace(job, retry_token=command.token)
-    draft.add_event(job.uid, JobEvent("restarted"))
     return draft.jobs[job.id]
 
 
@@ -130,12 +99,6 @@ def _check_ended(job: Job, groups: Sequence[Group], command: RetryTasks, failed_
     if status not in JOB_TERMINAL:
         raise FailedPrecondition(f"job {job.id} is {status}; retry it after it has ended")
     _check_selection(job, groups, command)
-    if job.spec.framework and any(group.name == MASTER_GROUP and group.succeeded for group in groups):
-        raise FailedPrecondition(f"job {job.id}: its job master has finished; submit it again")
-    if job.spec.framework and command.group:
-        raise FailedPrecondition(
-            f"job {job.id} has ended, so it can only continue as a whole; do not specify a member"
-        )
     failed = sum(group.failed for group in groups)
     if failed > failed_max:
         raise ResourceExhausted(
@@ -143,11 +106,11 @@ def _check_ended(job: Job, groups: Sequence[Group], command: RetryTasks, failed_
         )
 
 
-def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *, without_stopped: bool) -> Group:
+def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]]) -> Group:
     """Requeue the tasks in `ranges` that have not succeeded. Canceled tasks outside `ranges` remain canceled.
 
     All requeued tasks get the same attempt number, which is higher than any in the group so far, and thus fences the
-    older attempts. With `without_stopped`, tasks that were canceled before the job ended also remain canceled.
+    older attempts.
     """
     key, now_ms = (group.uid, group.name), draft.state.now_ms
     failed = canceled = 0
@@ -157,8 +120,6 @@ def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *,
         ended = draft.chunk((*key, chunk))
         rest = _bits(((0, group.count),), first) & ~ended.succeeded
         again = rest & _bits(ranges, first)
-        if without_stopped:
-            again &= ~ended.revoked
         left = Ended(ended.succeeded, ended.failed & ~again, rest & ~again & ~ended.failed)
         if left != ended:
             draft.ended[(*key, chunk)] = left

@@ -7,18 +7,18 @@ from tiflow.sched.apply.follow_ups import follow_job
 from tiflow.sched.apply.gangs.ends import end_rounds
 from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import use_limits
-from tiflow.sched.apply.members import end_with_master
 from tiflow.sched.apply.repairs import end_check
 from tiflow.sched.apply.schedules import cancel_orphaned_replacements, end_run, start_replacement
 from tiflow.sched.apply.steps import begin_round, end_in_parent, stop_steps, take_results, warn_of_unreceived
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Group, Job, job_state, progress
+from tiflow.spec.model import MASTER_GROUP
 
 
 def settle(draft: Draft) -> None:
-    """Close each job whose job master has ended or that has too many failed tasks, decide on held groups, and end
-    each job whose last task has ended."""
+    """Close each workflow whose function has ended and each job that has too many failed tasks, decide on held
+    groups, and end each job whose last task has ended."""
     if draft.rounds:
         end_rounds(draft)
     if draft.results and draft.state.steps.jobs:
@@ -36,8 +36,8 @@ def settle(draft: Draft) -> None:
 def _settle_job(draft: Draft, uid: int) -> None:
     job = draft.job(uid)
     assert job is not None
-    if (uid in draft.state.framework or job.spec.durable) and not job.closed:
-        job = end_with_master(draft, job)
+    if job.spec.durable and not job.closed:
+        job = _end_with_function(draft, job)
     if job.spec.durable and not job.closed:
         stop_steps(draft, job)
         job = begin_round(draft, job)
@@ -102,3 +102,23 @@ def _update_held_groups(draft: Draft, job: Job) -> None:
     if any(group.ended for (uid, _), group in draft.groups.items() if uid == job.uid):
         for group in decide(job, draft.groups_of(job)):
             draft.groups[job.uid, group.name] = group
+
+
+def _end_with_function(draft: Draft, job: Job) -> Job:
+    """End a workflow if its function has ended, and return the job. It must not be closed."""
+    master = draft.group((job.uid, MASTER_GROUP))
+    assert master is not None, f"job {job.id} is not a workflow"
+    if master.succeeded:
+        job = replace(job, done=True, sealed=True)
+    elif master.failed:
+        job = replace(job, failure=_error_of_function(draft, job) or "failed")
+    else:
+        return job
+    close_job(draft, job)
+    return draft.jobs[job.id]
+
+
+def _error_of_function(draft: Draft, job: Job) -> str:
+    """Return the error of a workflow function that has failed in this command."""
+    rows = (row for (uid, _), row in draft.results.items() if row and uid == job.uid and row.group == MASTER_GROUP)
+    return next((row.error for row in rows), "")

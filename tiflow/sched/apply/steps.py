@@ -1,9 +1,9 @@
 """Workflows: their steps begin and end, and wake the tasks that wait for them. Decision 46 has the reasons.
 
-A workflow is an open job whose job master runs the workflow function. While the function waits, the job master's
-group is held, so it has no placement. A call that runs elsewhere is a task in an additional group. That task gets a
-`Retry` row, which makes it placeable, once the steps that it needs have ended. Only a placed attempt can record
-anything, and the first outcome of a step is final.
+A workflow is an open job whose first task, in MASTER_GROUP, runs the workflow function. While the function waits,
+that group is held, so it has no placement. A call that runs elsewhere is a task in an additional group. That task
+gets a `Retry` row, which makes it placeable, once the steps that it needs have ended. Only a placed attempt can
+record anything, and the first outcome of a step is final.
 """
 
 from collections.abc import Iterable
@@ -339,7 +339,7 @@ def _wake(draft: Draft, master: Group) -> None:
 
 def _master(draft: Draft, uid: int) -> Group:
     master = draft.group((uid, MASTER_GROUP))
-    assert master is not None, f"job {uid} has no job master"
+    assert master is not None, f"job {uid} is not a workflow"
     return master
 
 
@@ -354,7 +354,7 @@ def _excess(state: Tables, job: Job) -> str:
 
 
 def suspend_job(draft: Draft, command: SuspendJob) -> bool:
-    """Hold the job master, unless its wait is over. Return whether it must exit."""
+    """Hold the workflow function, unless its wait is over. Return whether it must exit."""
     placement = draft.placement(command.placement)
     if placement is None or placement.group != MASTER_GROUP:
         return True
@@ -368,7 +368,7 @@ def suspend_job(draft: Draft, command: SuspendJob) -> bool:
 
 
 def has_ended(state: Tables, uid: int, awaits: int, after: int) -> bool:
-    """Whether the wait of a job master is over. See `StepRequest` for the arguments."""
+    """Whether the wait of a workflow function is over. See `StepRequest` for the arguments."""
     steps = state.steps.of(uid)
     return steps.order > after if awaits == ANY else awaits not in steps.open
 

@@ -44,7 +44,6 @@ from tiflow.spec.model import (
     PREEMPTED,
     RUN_ALONE,
     Command,
-    Framework,
     GroupSpec,
     Millis,
     RetryPolicy,
@@ -345,12 +344,10 @@ def lose_placement(draft: Draft, placement: Placement, reason: str) -> None:
 
     However, a task that was lost on several different executors may be the cause of their crashes, so it fails. If it
     was lost on fewer executors, it fails after a higher number of losses. If its attempts are unlimited, each
-    additional loss counts as a failure instead, so that its back-off keeps growing. Members of framework jobs may run
-    for a year, so their count is reset after a healthy run.
+    additional loss counts as a failure instead, so that its back-off keeps growing.
     """
     state, bounds = draft.state, draft.state.bounds
-    healthy = placement.uid in state.framework and state.wall_ms - placement.placed_at_ms >= bounds.lost_reset_ms
-    lost_on = (placement.executor,) if healthy else (*placement.lost_on, placement.executor)
+    lost_on = (*placement.lost_on, placement.executor)
     _time_steps(draft, placement, placement.left, "lost")
     group, bits = _remove_tasks(draft, placement, placement.left)
     often = bounds.lost_too_often(lost_on)
@@ -370,7 +367,7 @@ def lose_placement(draft: Draft, placement: Placement, reason: str) -> None:
             error += f"; the last one was {executor.name}"
         _fail(draft, placement, bits, error)
         return
-    failures, due_at_ms = _failures_after(draft, placement, retry), state.now_ms
+    failures, due_at_ms = placement.failures, state.now_ms
     if often:
         failures += 1
         due_at_ms += backoff_ms(retry, placement.uid, placement.start, placement.attempt, failures)
@@ -632,8 +629,7 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
         due_at_ms = draft.state.now_ms + min(pause_ms, draft.state.bounds.fault_backoff_ms)
         _add_retries(draft, placement, bits, due_at_ms, placement.failures, (*placement.lost_on, placement.executor))
         return
-    healthy = 0 < (spec.retry.backoff_reset_s or 0) * 1_000 <= event.run_ms
-    failures = 1 if healthy else placement.failures + 1
+    failures = placement.failures + 1
     if event.step and group.name == MASTER_GROUP:
         crash = Crash(event.step, error[: draft.state.bounds.error_chars_max])
         draft.groups[group.uid, group.name] = replace(draft.groups[group.uid, group.name], crash=crash)
@@ -661,7 +657,7 @@ def _is_final(spec: GroupSpec, event: TaskEvent) -> bool:
     """Whether a retry cannot help, according to the executor or the retry policy."""
     if event.final:
         return True
-    if not spec.retry.retry_on or isinstance(spec.work, Framework):
+    if not spec.retry.retry_on:
         return False
     if event.exception:  # the worker has compared it with `retry_on`, because only the worker has the class
         return False
@@ -681,18 +677,7 @@ def return_tasks(draft: Draft, placement: Placement, bits: int, event: TaskEvent
     if event.exit_code == RUN_ALONE:
         placement = replace(placement, is_alone=True)
     if not group.closed:
-        job = draft.job(placement.uid)
-        assert job is not None, f"placement {placement.id} has no job"
-        failures = _failures_after(draft, placement, group_spec(job, group).retry)
-        _add_retries(draft, placement, bits, draft.state.now_ms, failures, placement.lost_on)
-
-
-def _failures_after(draft: Draft, placement: Placement, retry: RetryPolicy) -> int:
-    """Return the failure count after an attempt that did not fail. For members of framework jobs, which start as soon
-    as they are placed, a healthy run resets the count."""
-    ran_ms = draft.state.wall_ms - placement.placed_at_ms
-    healthy = placement.uid in draft.state.framework and 0 < (retry.backoff_reset_s or 0) * 1_000 <= ran_ms
-    return 0 if healthy else placement.failures
+        _add_retries(draft, placement, bits, draft.state.now_ms, placement.failures, placement.lost_on)
 
 
 END_HANDLERS = {

@@ -23,6 +23,5 @@ The other modules answer related questions:
 - `duties`: which commands are due, for example because a deadline has passed, and when is the next one due?
 - `deadlocks`: which workflows hold limits and wait for each other?
 - `release`: which deferred jobs should the planner see next?
-- `rebalance`: which workers of long-running jobs should move to another executor?
 - `scaling`: how many executors does the waiting work need?
 """

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Group, Job, group_spec
 from tiflow.sched.state.room import UNLIMITED, Needs, Room, capacity_of
-from tiflow.spec.model import Framework, GroupSpec, PlacementPolicy, Selector
+from tiflow.spec.model import PlacementPolicy, Selector
 from tiflow.spec.selectors import Steps, matching, selects
 
 ZONES_MAX = 100  #: tasks are not spread over a label with more values, for example a host name
@@ -36,8 +36,7 @@ class Constraint(Struct, frozen=True):
 
 
 class Spread:
-    """Counts a set of tasks by executor and by zone, so that they can be spread. The set is either a group, or all
-    workers of one kind in a job."""
+    """Counts the tasks of a group by executor and by zone, so that they can be spread."""
 
     def __init__(self, state: State, per_executor: dict[str, int]) -> None:
         self._state = state
@@ -60,24 +59,6 @@ class Spread:
             counts[zone] = counts.get(zone, 0) + count
 
 
-def kind_of(spec: GroupSpec) -> str:
-    """Return the kind of a worker; "" for all other tasks."""
-    return spec.work.kind if type(spec.work) is Framework else ""
-
-
-def workers_by_kind(state: State, job: Job) -> dict[str, Spread]:
-    """Return where the workers of a job run. O(its placements) for a framework job, otherwise O(1)."""
-    found: dict[str, Spread] = {}
-    if job.uid not in state.framework:
-        return found
-    for row in state.placements_of(job.uid):
-        kind = kind_of(group_spec(job, state.groups[job.uid, row.group]))
-        if kind not in found:
-            found[kind] = Spread(state, {})
-        found[kind].add(state.executors[row.executor], row.left.bit_count())
-    return found
-
-
 class Cap(NamedTuple):
     """An executor that is avoided only in part: it takes at most this many members of a gang."""
 
@@ -86,19 +67,9 @@ class Cap(NamedTuple):
 
 
 class Demand:
-    """The requirements of a group: its constraint, and how its tasks are spread over executors. The demands of a job
-    share `workers`, the result of `workers_by_kind`."""
+    """The requirements of a group: its constraint, and how its tasks are spread over executors."""
 
-    def __init__(
-        self,
-        state: State,
-        job: Job,
-        group: Group,
-        depth: int,
-        workers: dict[str, Spread],
-        *,
-        long_running: bool = False,
-    ) -> None:
+    def __init__(self, state: State, job: Job, group: Group, depth: int, *, long_running: bool = False) -> None:
         spec = group_spec(job, group)
         #: if set, these tasks are never put in a backlog, and no backlog is put behind them
         self.long_running = long_running
@@ -106,14 +77,9 @@ class Demand:
         self.constraint = Constraint(
             spec.selectors, tuple(spec.resources.items()), depth, spec.placement.strategy == "binpack"
         )
-        kind = kind_of(spec)
-        #: whether executors with the fewest tasks in `spread` are preferred, whatever their number of free slots
-        self.even = bool(kind) and not self.constraint.pack
         #: whether placement depends on `spread`
-        self.tracks_tasks = bool(kind or spec.placement.max_per_executor or spec.placement.spread_over)
-        if kind:
-            self.spread = workers.setdefault(kind, Spread(state, {}))
-        elif self.tracks_tasks:
+        self.tracks_tasks = bool(spec.placement.max_per_executor or spec.placement.spread_over)
+        if self.tracks_tasks:
             self.spread = Spread(state, state.tasks_per_executor(group.uid, group.name))
         else:
             self.spread = Spread(state, {})
@@ -131,10 +97,11 @@ class Demand:
         demand.is_alone = is_alone
         return demand
 
-    def allowed_on(self, executor: Executor, most: int = UNLIMITED) -> int:
-        """Return how many more tasks the rules for spreading allow on an executor, up to a total of `most`."""
+    def allowed_on(self, executor: Executor) -> int:
+        """Return how many more tasks the rules for spreading allow on an executor."""
         if executor.uid in self.avoided or (self.suspects is not None and executor.uid in self.suspects):
             return 0
+        most = UNLIMITED
         for cap in self.avoided:
             if isinstance(cap, Cap) and cap.executor == executor.uid:
                 most = min(most, cap.tasks)
@@ -165,15 +132,15 @@ def rooms(state: State, targets: Mapping[str, int], ending: Mapping[str, int]) -
 def allowed_depth(state: State, depth: Depth) -> Depth:
     """Return `depth`, but with 0 for groups that must not use a backlog.
 
-    These are framework jobs, whose members run for a long time; gangs and groups with limits, which must start at
-    once; and calls that share a process, which use the room in that process instead.
+    These are gangs and groups with limits, which must start at once, and calls that share a process, which use the
+    room in that process instead.
     """
     limited, joiners = state.limit_index.groups, state.joiner_keys
-    if not (state.framework or limited or joiners or state.constrained):
+    if not (limited or joiners or state.constrained):
         return depth
 
     def allowed(uid: int, group: str) -> int:
-        if uid in state.framework or (uid, group) in limited or (uid, group) in joiners:
+        if (uid, group) in limited or (uid, group) in joiners:
             return 0
         if (uid, group) in state.constrained and state.spec_of(state.groups[uid, group]).gang:
             return 0
@@ -410,14 +377,6 @@ class _RoomHeap:
 
     def allocate(self, demand: Demand, count: int, shares: dict[int, int]) -> int:
         """Allocate up to `count` tasks and add them to `shares`, by index of the room. Return their number."""
-        done = 0
-        if demand.even:
-            for level in sorted({0, *demand.spread.per_executor.values()}):
-                done += self._allocate(demand, count - done, shares, level + 1)
-        return done + self._allocate(demand, count - done, shares, UNLIMITED)
-
-    def _allocate(self, demand: Demand, count: int, shares: dict[int, int], most: int) -> int:
-        """Like `allocate`, with a total of at most `most` tasks of the demand per executor."""
         if self._exhausted and any(_at_least(self._needs, less) for less in self._exhausted):
             self.heap.clear()
         heap, needs, pack = self.heap, self._constraint.needs, self._pack
@@ -436,7 +395,7 @@ class _RoomHeap:
             if needs:
                 share = min(share, room.addable(needs))
             if demand.tracks_tasks:
-                share = min(share, demand.allowed_on(room.executor, most))
+                share = min(share, demand.allowed_on(room.executor))
                 if share <= 0:
                     aside.append(heappop(heap))
                     picks = min(picks, len(heap))

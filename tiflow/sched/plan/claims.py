@@ -6,7 +6,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import NamedTuple
 
-from tiflow.sched.plan.candidates import Demand, workers_by_kind
+from tiflow.sched.plan.candidates import Demand
 from tiflow.sched.plan.outlook import SLOT, Amounts, Occupant, Outlook, Wait
 from tiflow.sched.plan.reservations import Reservation, Share
 from tiflow.sched.plan.survey import REVIEW_STEPS_MAX, Borrower, Queue, Survey
@@ -85,7 +85,7 @@ class Claim:
     def _demand(self) -> Demand:
         state, key = self._survey.state, self._queue.groups[0]
         job = state.jobs[state.job_ids[key[0]]]
-        demand = Demand(state, job, state.groups[key], 0, workers_by_kind(state, job))
+        demand = Demand(state, job, state.groups[key], 0)
         demand.avoided = self._survey.avoided.get(key, ()) + self._survey.avoided.get(job.spec.project, ())
         return demand
 

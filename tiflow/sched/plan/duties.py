@@ -92,18 +92,14 @@ def due_sweep(state: State, now_ms: Millis) -> SweepLimits | None:
 def recalled(state: State, now_ms: Millis) -> dict[str, tuple[int, ...]]:
     """Return the placements that must move because their executor is drained.
 
-    The result maps each executor uid to a non-empty, ascending tuple of placement ids. Placements of framework jobs
-    are included immediately, because members run until they are stopped. Other placements are included after the
-    deadline of the drain. O(drains + placements on these executors).
+    The result maps each executor uid to a non-empty, ascending tuple of placement ids. Placements are included after
+    the deadline of the drain. O(drains + placements on these executors).
     """
     found: dict[str, tuple[int, ...]] = {}
     for name, drain in state.drains.items():
         uid = state.names.get(name, "")
-        if not state.running(uid):
-            continue
-        late = 0 < drain.deadline_at_ms <= now_ms
-        if ids := tuple(row.id for row in state.placements_on(uid) if late or row.uid in state.framework):
-            found[uid] = ids
+        if state.running(uid) and 0 < drain.deadline_at_ms <= now_ms:
+            found[uid] = tuple(row.id for row in state.placements_on(uid))
     return found
 
 

@@ -26,7 +26,6 @@ from tiflow.sched.plan.candidates import (
     allowed_depth,
     free_for,
     hold_slots,
-    workers_by_kind,
 )
 from tiflow.sched.plan.candidates import rooms as usable_rooms
 from tiflow.sched.plan.limit_queues import startable
@@ -157,9 +156,8 @@ def _explain_placing(
     depth = allowed_depth(state, depth)
     if any(depth(uid, group.name) for group in groups):
         hold_slots(state, rooms.values(), depth)
-    workers = workers_by_kind(state, job)
     for group in groups:
-        demand = Demand(state, job, group, depth(uid, group.name), workers)
+        demand = Demand(state, job, group, depth(uid, group.name))
         shape = shape_of(job, state.spec_of(group))
         own = [one for one in reservations.held if one.shape == shape]
         ahead = reservations.ahead_of(shape)

@@ -235,7 +235,7 @@ class LimitedTasks:
         key = (job.uid, group.name)
         demand = self._demands.get(key)
         if demand is None:
-            demand = self._demands[key] = Demand(self._state, job, group, 0, {}, long_running=True)
+            demand = self._demands[key] = Demand(self._state, job, group, 0, long_running=True)
             if uids := self._avoided.get(key, ()) + self._avoided.get(job.spec.project, ()):
                 demand.tracks_tasks, demand.avoided = True, uids
         if head.retry is not None and (head.retry.is_alone or head.retry.apart(self._now_ms)):

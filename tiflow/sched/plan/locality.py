@@ -80,7 +80,7 @@ def preferred(found: Iterable[Preference]) -> Iterator[str]:
 def allocate_near(candidates: Candidates, demand: Demand, count: int, found: Sequence[Preference]) -> list[Share]:
     """Like `Candidates.allocate`, but the shares are in task order, so an executor may appear several times. `found`
     holds the preferences of the first tasks."""
-    if demand.constraint.pack or demand.even or demand.policy.spread_over:  # the policy of the job comes first
+    if demand.constraint.pack or demand.policy.spread_over:  # the policy of the job comes first
         return candidates.allocate(demand, count)
     # serve all preferences first, so that no other task takes their slots
     granted = [_grant(candidates, demand, preference) for preference in found]

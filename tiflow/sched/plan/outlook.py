@@ -61,11 +61,8 @@ class Wait(NamedTuple):
 
 
 def stays(state: State, group: Group) -> bool:
-    """Whether it is unsafe to wait for the running tasks of a group. The members of long-running jobs never end. If a
-    member of a gang waits for another job, the other members may wait for it, and that job may need the very
-    room that would be reserved."""
-    if group.uid in state.framework:
-        return True
+    """Whether it is unsafe to wait for the running tasks of a group. If a member of a gang waits for another job, the
+    other members may wait for it, and that job may need the very room that would be reserved."""
     return bool(group.blocked) and state.spec_of(group).gang
 
 

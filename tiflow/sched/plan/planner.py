@@ -44,7 +44,6 @@ from tiflow.sched.plan.candidates import (
     allowed_depth,
     hold_slots,
     rooms,
-    workers_by_kind,
 )
 from tiflow.sched.plan.limited_tasks import Avoided, LimitedTasks, is_held_up
 from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, no_holders, preferences
@@ -97,8 +96,7 @@ def plan(
             executors get no tasks.
         budget: Maximum number of tasks, which limits the size of the log entry.
         depth: (job uid, group name) → maximum backlog per slot on an executor that gets a task of this group. It
-            must be 0 for groups of slow tasks, or of tasks that were never measured. It is always 0 for members of
-            framework jobs.
+            must be 0 for groups of slow tasks, or of tasks that were never measured.
         scans: Limits the cost of jobs for which nothing can be placed, so that the plan need not check all jobs. Pass
             the same object to each plan, and plan again while `scans.cut` is set. None: unlimited.
         ending: By executor uid: how many of its tasks will have ended when the plan is applied.
@@ -178,7 +176,7 @@ def first_places(
         hold_slots(state, free, allowed_depth(state, depth))
     candidates = Candidates(free, STEPS_MAX)
     for group in groups:
-        demand = Demand(state, job, group, own_depth, {}, long_running=not own_depth)
+        demand = Demand(state, job, group, own_depth, long_running=not own_depth)
         if group.held or not group.count or group_spec(job, group).limits or not candidates.fits(demand):
             continue
         if group_spec(job, group).calls_per_worker > 1:
@@ -777,12 +775,11 @@ class _JobTasks:
         self.job = job
         self._state = state
         self._groups: list[_GroupTasks] = []
-        workers = workers_by_kind(state, job)
         for group in sorted((state.groups[job.uid, name] for name in state.waiting[job.uid]), key=_position):
             if is_held_up(state, job, group, keys):
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
-            demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
+            demand = Demand(state, job, group, 0, long_running=not group_depth)
             if avoided:
                 uids = avoided.get((job.uid, group.name), ()) + avoided.get(job.spec.project, ())
                 if uids:

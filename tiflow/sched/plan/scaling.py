@@ -13,7 +13,6 @@ from itertools import chain
 from math import ceil
 from typing import NamedTuple, TypeAlias
 
-from tiflow.sched.plan.candidates import kind_of
 from tiflow.sched.plan.limit_queues import startable
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.grants import Grants
@@ -46,7 +45,6 @@ class _Tally:
         self.waiting_share = 0.0
         self.apart = 0  #: new executors that `max-per-executor` requires for the waiting tasks
         self.shares: dict[str, float] = {}  #: the shares of the running tasks, by executor uid
-        self.can_shrink = True
 
     def wanted(self, unusable: Iterable[str]) -> int:
         """Return how many executors the group needs. `unusable` lists the uids of executors that get no tasks,
@@ -54,7 +52,7 @@ class _Tally:
         if not (self.shares or self.waiting):
             return 0
         shares = self.shares | dict.fromkeys(unusable, 1.0)
-        if self.waiting or not self.can_shrink:
+        if self.waiting:
             return len(shares) + max(_round_up(self.waiting_share), self.apart)
         return _round_up(sum(min(share, 1.0) for share in shares.values()))
 
@@ -136,13 +134,9 @@ class Demands:
             fit = max(1, min(_fit(executor, spec), spec.placement.max_per_executor or UNLIMITED))
             share = tally.shares.get(placement.executor, 0.0)
             tally.shares[placement.executor] = share + _slots_of(state, placement) / fit
-            if job.spec.framework and fit < executor.slots:
-                # A drain moves this worker at once. It might fit nowhere, and the group would grow again.
-                tally.can_shrink = False
 
     def _add_waiting(self, job: Job) -> None:
         state = self._state
-        apart = defaultdict[tuple[str, str], float](float)
         for name in state.queued_groups(job.uid):
             group = state.groups[job.uid, name]
             spec, due = state.spec_of(group), state.due.get((job.uid, name))
@@ -154,9 +148,7 @@ class Demands:
                 continue
             count = self._count(tally, job, spec, self._allowed(group))
             if most := spec.placement.max_per_executor:
-                together = (kind_of(spec), "" if kind_of(spec) else name)  # workers are spread by kind
-                apart[together] += count
-                tally.apart = max(tally.apart, ceil(apart[together] / most))
+                tally.apart = max(tally.apart, ceil(count / most))
 
     def _allowed(self, group: Group) -> int:
         """Return how many waiting tasks of a group its limits allow to start. More executors would not help the

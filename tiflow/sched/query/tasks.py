@@ -11,7 +11,7 @@ from tiflow.sched.state import bitsets, model
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, ResultRow, Retry, TaskState
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.model import NOTIFICATION, Command, Framework, JobSpec, Millis, Python
+from tiflow.spec.model import NOTIFICATION, Command, JobSpec, Millis, Python
 
 ROWS_SEARCHED_MAX = 10_000  #: result rows that `newest_rows` reads, which takes some milliseconds
 
@@ -34,11 +34,8 @@ def job_state(state: Tables, job: Job) -> JobState:
 
 
 def job_type(job: Job) -> str:
-    """Return the type of a framework job; for other jobs "workflow", "calls", "notification", "command" or
-    "python"."""
+    """Return "workflow", "calls", "notification", "command" or "python"."""
     work = job.spec.groups[0].work if job.spec.groups else None
-    if isinstance(work, Framework):
-        return work.type
     if job.spec.open:
         return "workflow" if job.spec.durable else "calls"
     if job.spec.is_notification:

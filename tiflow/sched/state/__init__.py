@@ -7,8 +7,8 @@ What is stored:
 - `bounds` holds the bounds that handlers use. They are a part of the state, so that all masters use the same values.
 - `schema` declares the values and the plain tables. Add new state there.
 - `tables.Tables` adds the other tables, the indexes and the queries. Handlers receive this class, and only read it.
-- `result_table`, `step_table`, `checkpoint_table`, `archived_jobs` and `attempt_log` implement the tables and rows
-  that have a structure of their own.
+- `result_table`, `step_table`, `archived_jobs` and `attempt_log` implement the tables and rows that have a structure
+  of their own.
 - `deferred` holds the jobs that are far from running in a compact form, with `sorted_rows` for its indexes.
 
 How it changes:

@@ -54,8 +54,6 @@ class Bounds(Record, frozen=True):
     #: Losses also count against this number
     faults_free: int = 2
     fault_backoff_ms: int = 1_000  #: longest pause after such an attempt
-    #: a member of a framework job that has run this long is assumed not to have crashed its executor
-    lost_reset_ms: int = 60_000
     failures_free: int = 2  #: failures of an executor that do not exclude it, because hosts restart
     failures_kept_ms: int = 600_000  #: time without a failure after which earlier ones are forgotten
     failures_max: int = 10_000  #: executors whose failures are remembered; the oldest are dropped first
@@ -73,11 +71,6 @@ class Bounds(Record, frozen=True):
     rerun_rows_max: int = 2_000  #: result rows that one RerunLost checks
     #: failed tasks of a job that can be retried; the result row of each of them is deleted
     retried_failures_max: int = 200_000
-
-    #: bounds of the checkpoints that the masters store for one job
-    job_checkpoints_max: int = 10_000
-    job_checkpoint_bytes_max: int = 4 << 30
-    job_fences_max: int = 2_000
 
     #: bounds of a workflow
     job_steps_max: int = 50_000

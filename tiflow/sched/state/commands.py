@@ -26,7 +26,6 @@ from tiflow.sched.state.model import (
     JoinedExecutor,
     PackedRows,
     ResultRow,
-    Saved,
     Secret,
     Signal,
     Subject,
@@ -66,24 +65,12 @@ class SubmitJob(Record, frozen=True, tag=1):
     token_at_ms: Millis
     by: str = ""  #: name of the caller, at most BY_CHARS_MAX characters; likewise in the other commands
     spec_bytes: int = 0  #: size of the spec, as measured by the leader (`admission`); likewise in the other commands
-    from_uid: int = 0  #: see `Job.from_uid`
 
 
 class RebindJobs(Record, frozen=True, tag=101):
     """Move calls by name to the current versions of their apps. Idempotent: only outdated jobs change."""
 
     uids: tuple[int, ...]
-
-
-class UpdateJob(Record, frozen=True, tag=34):
-    """Replace the job master's spec in a framework job, which makes its running attempt outdated. The leader has
-    checked that the new spec differs only in fields that may change (`spec.update`). Idempotent by `master`."""
-
-    uid: int
-    master: GroupSpec
-    changed: tuple[str, ...] = ()  #: keys of the job file that have changed, for the history
-    by: str = ""
-    spec_bytes: int = 0
 
 
 class CancelJob(Record, frozen=True, tag=2):
@@ -233,8 +220,7 @@ class RetryTasks(Record, frozen=True, tag=30):
     """Rerun the failed and canceled tasks of an ended job.
 
     `group` restricts the retry to one group, and `tasks` to these ranges [start, stop). Groups that have `after` are
-    held again. In a running framework job, the command instead starts the members that are waiting for their next
-    attempt.
+    held again.
 
     Idempotent by `token`, which the client generates once: ignored if the newest retry of the job had the same token.
     """
@@ -548,24 +534,6 @@ class PruneJobs(Record, frozen=True, tag=25):
     jobs: tuple[tuple[int, int], ...] = ()  #: (uid, mod_revision)
 
 
-class ReleaseFiles(Record, frozen=True, tag=36):
-    """Let the masters delete the files of checkpoint writes that have failed. Idempotent."""
-
-    files_from: str  #: see WriteCheckpoints
-
-
-class WriteCheckpoints(Record, frozen=True, tag=37):
-    """Raise the fence of a holder to `attempt`, and write checkpoints. Rejected if the fence is higher. Idempotent
-    until the next write of the same key. See `sched.apply.checkpoints` for a special holder."""
-
-    uid: int
-    holder: str
-    attempt: int
-    puts: tuple[Saved, ...] = ()
-    deletions: tuple[str, ...] = ()  #: keys
-    files_from: str = ""  #: later commands introduce no file with a lower name; "": unchanged
-
-
 class ExpireArchived(Record, frozen=True, tag=38):
     """Remove archived jobs from the masters, because of their age or of the size of the archive. Unlike a deletion,
     this leaves the jobs in the metadata database. Idempotent: ignored unless `State.expired_total` is
@@ -594,8 +562,6 @@ class UnarchiveJob(Record, frozen=True, tag=46):
     packed: tuple[PackedRows, ...] = ()
     row_numbers: tuple[int, ...] = ()  #: the row numbers of `rows`
     rows: tuple[ResultRow, ...] = ()
-    checkpoints: tuple[Saved, ...] = ()
-    fences: dict[str, int] = {}
     attempt_log: AttemptLog | None = None
     job: Job | None = None
     steps: tuple[Step, ...] = ()
@@ -619,29 +585,6 @@ class RestoreJob(Record, frozen=True, tag=26):
     origin: str = ""  #: in the first command: `State.origin` of the lost cluster
     key: str = ""  #: see `Job` for this field and the next
     failures_reported: int = 0
-
-
-class StartWorkers(Record, frozen=True, tag=27):
-    """Start workers for a job master: a group whose work names their kind and whose items are their configs. Rejected
-    unless `attempt` of the job master is running. Idempotent by the name of the group: an existing one is kept."""
-
-    uid: int  #: uid of the job
-    attempt: int
-    group: GroupSpec
-    spec_bytes: int = 0
-
-
-class StopWorkers(Record, frozen=True, tag=28):
-    """Stop workers [start, stop) of a group for a job master, whether they wait or run, and do not retry them. With
-    `forget`, the group is deleted if all its workers have ended, and its name can be used again. Rejected unless
-    `attempt` of the job master is running. Idempotent."""
-
-    uid: int
-    attempt: int
-    group: str
-    start: int
-    stop: int
-    forget: bool = False
 
 
 class BlockTasks(Record, frozen=True, tag=31):
@@ -675,15 +618,6 @@ class PreemptTasks(Record, frozen=True, tag=135):
     have ended are ignored."""
 
     preemptions: tuple[Preemption, ...]
-
-
-class AskOnce(Record, frozen=True, tag=29):
-    """Apply a command of a job master once, and ignore late repeats of it. Without this, a repeat could start workers
-    again that were stopped and forgotten, or stop newer workers with the same name. Idempotent by `number`."""
-
-    number: int  #: counts up from 1 in each attempt of the job master; a repeated request has the same number
-    settled: int  #: all requests of this attempt with a lower number were answered or given up
-    command: StartWorkers | StopWorkers
 
 
 class AddToken(Record, frozen=True, tag=47):
@@ -778,7 +712,7 @@ class RecordSteps(Record, frozen=True, tag=55):
 
 
 class SuspendJob(Record, frozen=True, tag=56):
-    """Suspend the job master of a workflow until a step has ended; see `StepRequest`. Idempotent. Ignored if the step
+    """Suspend the function of a workflow until a step has ended; see `StepRequest`. Idempotent. Ignored if the step
     or the placement has already ended."""
 
     placement: int
@@ -788,7 +722,7 @@ class SuspendJob(Record, frozen=True, tag=56):
 
 
 class WakeJobs(Record, frozen=True, tag=66):
-    """Wake the job masters of workflows that were waiting for room. Idempotent: all other jobs are ignored."""
+    """Wake the workflows that were waiting for room. Idempotent: all other jobs are ignored."""
 
     uids: tuple[int, ...]
 
@@ -855,20 +789,14 @@ AnyCommand: TypeAlias = (
     | CancelTasks
     | PruneJobs
     | RestoreJob
-    | ReleaseFiles
-    | WriteCheckpoints
     | ExpireArchived
     | DeleteArchived
     | UnarchiveJob
-    | StartWorkers
-    | StopWorkers
-    | AskOnce
     | BlockTasks
     | PreemptTasks
     | JoinGang
     | RetryTasks
     | UpgradeJob
-    | UpdateJob
     | RebindJobs
     | RewindSchedule
     | StartBackfill

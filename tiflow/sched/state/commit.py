@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from tiflow.base.values import elided
 from tiflow.sched.state import quota
 from tiflow.sched.state.attempt_log import add_steps, without_steps
-from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.deferred import (
     TEMPLATE_BYTES,
     Deferred,
@@ -138,8 +137,6 @@ class State(Tables):
             self.archived_jobs.remove(archived.id, archived.uid, archived.counted_as)
             self.expired_total += 1
         self.archived += len(draft.archived)
-        for change in draft.checkpoints:
-            self._write_checkpoints(change)
         if draft.persisted or draft.pruned or draft.restored_from:
             self._write_persisted(draft)
         self._drop_passed_times()
@@ -264,7 +261,6 @@ class State(Tables):
             del self.acknowledgements[next(iter(self.acknowledgements))]
 
     def _write_unarchived(self, draft: Draft, job: Job) -> None:
-        self._charge_checkpoints(job.uid, 1)  # checkpoints in files stayed in the state while the job was archived
         for part in draft.unarchived:
             for packed in part.packed:
                 self.results.add_packed(packed)
@@ -296,12 +292,6 @@ class State(Tables):
             insort(self.finished, (job.ended_at_ms, job.uid))
             if job.kept_until_ms:
                 insort(self.kept, (job.kept_until_ms, job.uid))
-            self.framework.pop(job.uid, None)
-        elif job.spec.framework and job.uid not in self.framework:  # it is new, or runs again
-            self.framework[job.uid] = None
-            if job.uid < self.revision:  # an older job runs again, so the newer jobs move behind it
-                for uid in [uid for uid in self.framework if uid > job.uid]:
-                    self.framework[uid] = self.framework.pop(uid)
         self._index_job(old, -1)
         self._index_job(job, 1)
 
@@ -351,18 +341,17 @@ class State(Tables):
             else:
                 self.orphans.discard(one.uid)
 
-    def _charge(self, project: str, memory_bytes: int, file_bytes: int = 0) -> None:
+    def _charge(self, project: str, memory_bytes: int) -> None:
         """Change the account of a project. `quota.recount` must arrive at the same sums."""
-        if memory_bytes or file_bytes:
+        if memory_bytes:
             usage = self._account(project)
             usage.memory_bytes += memory_bytes
-            usage.file_bytes += file_bytes
             self.memory_bytes += memory_bytes
             if not usage.memory_bytes:  # every job uses some memory, so the other numbers are 0, too
                 del self.usage[project]
 
-    def _charge_job(self, uid: int, memory_bytes: int, file_bytes: int = 0) -> None:
-        self._charge(self._project_of(uid), memory_bytes, file_bytes)
+    def _charge_job(self, uid: int, memory_bytes: int) -> None:
+        self._charge(self._project_of(uid), memory_bytes)
 
     def _charge_secrets(self, old: dict[str, Secret], new: dict[str, Secret]) -> None:
         growth = quota.secret_bytes(new.values())
@@ -374,18 +363,6 @@ class State(Tables):
         record = old or new
         if record is not None and record.uid in self.job_ids:
             self._charge_job(record.uid, quota.events_bytes(new) - quota.events_bytes(old))
-
-    def _charge_checkpoints(self, uid: int, sign: int) -> None:
-        """Charge the checkpoints of a job to its project. The checkpoints of an archived job count towards the
-        archive instead."""
-        if uid in self.checkpoints.jobs and uid in self.job_ids:
-            memory_bytes, file_bytes = quota.checkpoint_bytes(self.checkpoints.jobs[uid])
-            self._charge_job(uid, sign * memory_bytes, sign * file_bytes)
-
-    def _write_checkpoints(self, change: CheckpointChange) -> None:
-        self._charge_checkpoints(change.uid, -1)
-        self.checkpoints.write(change)
-        self._charge_checkpoints(change.uid, 1)
 
     def _project_of(self, uid: int) -> str:
         return self.jobs[self.job_ids[uid]].spec.project
@@ -757,7 +734,6 @@ class State(Tables):
         self._drop_groups(job.uid, list(self.group_names.get(job.uid, ())))
         self.with_client.pop(job.uid, None)
         self._write_row("events", job.uid, None)
-        self._charge_checkpoints(job.uid, -1)
         self._charge_job(job.uid, self.steps.remove(job.uid) - quota.job_bytes(self.jobs[job.id]))
         del self.jobs[job.id], self.job_ids[job.uid]
         self._summarize(job.uid, job.spec.project, None, job.spec.is_notification)
@@ -790,7 +766,6 @@ class State(Tables):
         self.finished = sorted((job.ended_at_ms, job.uid) for job in self.jobs.values() if job.ended_at_ms)
         self.kept = sorted((job.kept_until_ms, job.uid) for job in self.jobs.values() if job.kept_until_ms)
         in_order = [self.jobs[job_id] for job_id in self.job_ids.values()]
-        self.framework = {job.uid: None for job in in_order if job.spec.framework and not job.ended_at_ms}
         for executor in self.executors.values():
             if executor.alive:
                 self.names[executor.name] = executor.uid
@@ -827,8 +802,8 @@ class State(Tables):
                 self._index_orphans(job)
         for schedule in self.schedules.values():
             self._index_runs_and_time(schedule)
-        for project, memory_bytes, file_bytes in quota.recount(self):
-            self._charge(project, memory_bytes, file_bytes)
+        for project, memory_bytes in quota.recount(self):
+            self._charge(project, memory_bytes)
         self.attempt_log_chars = sum(attempt_log.chars for attempt_log in self.attempt_logs.values())
         for group in self.groups.values():
             self._update_usage(group, None)

@@ -96,7 +96,7 @@ def is_single_call(job: Job) -> bool:
     spec = job.spec
     if len(spec.groups) != 1 or spec.groups[0].count != 1:
         return False
-    return not (job.parent or spec.client_ttl_ms or spec.is_pool or spec.framework)
+    return not (job.parent or spec.client_ttl_ms or spec.is_pool)
 
 
 def app_version_of(job: Job) -> tuple[str, str] | None:

@@ -43,6 +43,6 @@ def next_digest(state: State, draft: Draft | None) -> int:
         for name in PLAIN_TABLES[table].digest:
             numbers += [getattr(row, name) for row in rows.values() if row is not None]
     numbers += draft.orders.values()
-    if draft.checkpoints or draft.archived:
-        numbers += (state.checkpoints.count, state.checkpoints.inline_bytes, state.archived)
+    if draft.archived:
+        numbers.append(state.archived)
     return crc32(_encode(numbers), state.digest)

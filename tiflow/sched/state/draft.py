@@ -6,7 +6,6 @@ from typing import Any, TypeAlias
 
 from msgspec import Struct
 
-from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import (
@@ -18,7 +17,6 @@ from tiflow.sched.state.model import (
     Placement,
     ResultRow,
     Retry,
-    Saved,
     Signal,
 )
 from tiflow.sched.state.result_table import RowKey
@@ -45,10 +43,8 @@ class ArchiveChange(Struct, frozen=True):
     """What is added to the archive of the masters for a job, or its deletion. Other threads may read it."""
 
     uid: int
-    job: Tables | None = None  #: see `prune.archive_of`
+    job: Tables | None = None  #: a state that contains only this job; see `Tables.copy_of`
     events: JobEvents | None = None
-    checkpoints: tuple[Saved, ...] = ()  #: excludes the checkpoints in files, which the state keeps
-    checkpoint_bytes: int = 0  #: size of all checkpoints of the job, including those in files
     deleted: bool = False
 
 
@@ -85,7 +81,6 @@ class Draft(Schema[None]):
         self.pruned: list[Job] = []  #: jobs that move to the archive
         self.expired: tuple[ArchivedJob, ...] = ()  #: jobs that leave the archive without being deleted
         self.archived: list[ArchiveChange] = []
-        self.checkpoints: list[CheckpointChange] = []
         self.persisted = 0  #: new value of `State.persisted`; 0: unchanged
         self.restored_from = ""  #: new value of `State.restored_from`; "": unchanged
         self.revision = 0  #: the new revision; ignored unless it is higher than `State.revision`

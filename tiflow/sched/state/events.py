@@ -24,7 +24,6 @@ JobEventKind: TypeAlias = Literal[
     "ended",
     "follow-up",
     "retried",
-    "restarted",
     "rerun",
 ]
 
@@ -33,7 +32,7 @@ class JobEvent(Record, frozen=True):
     """An event in the history of a job. Handlers pass it to `Draft.add_event`."""
 
     kind: JobEventKind
-    #: free text: the caller's reason, an error, a warning, the updated keys, or the name of the building executor
+    #: free text: the caller's reason, an error, a warning, the new version, or the name of the building executor
     detail: str = ""
     tasks: int = 0  #: submitted, restored, retried: number of tasks that will run
     state: str = ""  #: ended: succeeded, failed or canceled

@@ -50,7 +50,7 @@ class JobState(StrEnum):
     PAUSED = "paused"  #: no task is running
     CANCELING = "canceling"  #: canceled, or failed early; some tasks are still running
     CANCELED = "canceled"
-    SUCCEEDED = "succeeded"  #: all tasks succeeded, or were skipped; for a framework job: its job master succeeded
+    SUCCEEDED = "succeeded"  #: all tasks succeeded, or were skipped; for a workflow: its function succeeded
     FAILED = "failed"  #: all tasks ended and at least one failed, or the job exceeded one of its limits
 
 
@@ -105,18 +105,14 @@ class Job(Record, frozen=True):
     dropped: int = 0  #: number of tasks in dropped groups, which had ended
     dropped_failed: int = 0  #: number of these that failed
     dropped_canceled: int = 0  #: number of these that were canceled
-    done: bool = False  #: whether the job master of a framework job has succeeded; workers that still run are stopped
-    asked_attempt: int = 0  #: the attempt of the job master that `settled` refers to
-    settled: int = 0  #: requests of the job master with a lower number were answered; repeats of them are ignored
+    done: bool = False  #: whether the function of a workflow has succeeded; steps that still run are stopped
     retry_token: str = ""  #: token of the newest RetryTasks or UpgradeJob
     failed_before: int = 0  #: failed tasks that the newest RetryTasks did not retry; not counted for `max_failures`
     spec_bytes: int = 0  #: size of `spec` as measured by the leader; likewise in other records
-    #: uid of the job with whose checkpoints this one starts; 0: none
-    from_uid: int = 0
-    #: placements of the job master with a lower id were made before the newest UpdateJob, or before `cancel_order`
+    #: placements with a lower id were made before `cancel_order`
     outdated_below: int = 0
-    #: Highest attempt number of any removed worker. New workers start above it, so that a worker name never reuses an
-    #: attempt number, because attempt numbers fence messages and checkpoints.
+    #: Highest attempt number in the removed groups of a workflow. New groups start above it, because the names of
+    #: groups repeat, and a task must never reuse an attempt number.
     removed_attempt: int = 0
     unarchived: bool = False  #: whether the archive has an older version
     expired: bool = False  #: whether this is the copy from the metadata database, which has no results and no steps
@@ -192,10 +188,10 @@ class Group(Record, frozen=True):
     spec_bytes: int = 0  #: size of `spec`
     #: in a workflow: the step of each task. The cursor is at the end; a task that needs a step has no `Retry`
     steps: tuple[int, ...] = ()
-    awaits: int = 0  #: the step for which the job master of a workflow is held, or ANY
-    need: Need | None = None  #: with `awaits`: the job master also continues when its project has this room
-    crash: Crash | None = None  #: the last step during which the job master of a workflow has died
-    #: the buckets that the job master of a workflow acquired with its first placement, and holds until the job ends
+    awaits: int = 0  #: the step for which the function of a workflow is held, or ANY
+    need: Need | None = None  #: with `awaits`: the function also continues when its project has this room
+    crash: Crash | None = None  #: the last step during which the function of a workflow has died
+    #: the buckets that the function of a workflow acquired with its first placement, and holds until the job ends
     holds: tuple[Bucket, ...] = ()
     #: the CONTINUE step with which the next round of a workflow begins, once none of its tasks is running
     continues: int = 0
@@ -210,7 +206,7 @@ class Group(Record, frozen=True):
 
     @property
     def queued(self) -> int:
-        """Like `waiting`, but without the job master of a suspended workflow, which needs no resources."""
+        """Like `waiting`, but without the function of a suspended workflow, which needs no resources."""
         return 0 if self.awaits else self.waiting
 
     @property
@@ -325,7 +321,7 @@ class Project(Record, frozen=True):
     jobs_max: int = 0  #: jobs that have not ended; a submission beyond it is rejected
     weight: int = 1  #: share of the slots, relative to other projects
     mod_revision: int = 0
-    data_bytes_max: int = 0  #: needed blobs without copies, and files of checkpoints; 0: `data.quota` of the masters
+    data_bytes_max: int = 0  #: needed blobs without copies; 0: `data.quota` of the masters
     memory_bytes_max: int = 0  #: its records in the state; 0: see `quota.memory_quota`
 
 
@@ -774,17 +770,6 @@ class JobEvents(Record, frozen=True):
     events: tuple[JobEvent, ...]  #: oldest first
     omitted: int = 0  #: number of older events that were dropped because the limit was reached
     archived: bool = False  #: whether the archive of the masters has older events
-
-
-class Saved(Record, frozen=True):
-    """A checkpoint that the masters store."""
-
-    key: str
-    size: int  #: size of the value, in bytes
-    attempt: int  #: the attempt that wrote it
-    at_ms: Millis  #: wall clock of the leader
-    value: bytes = b""
-    file: str = ""  #: name of the file that has the value, on a majority of the masters; "": it is in `value`
 
 
 class Signal(Record, frozen=True):

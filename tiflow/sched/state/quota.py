@@ -10,7 +10,6 @@ from enum import IntEnum
 
 from tiflow.base.terminal import size
 from tiflow.errors import ResourceExhausted
-from tiflow.sched.state.checkpoint_table import JobCheckpoints
 from tiflow.sched.state.model import App, Job, JobEvents, Secret, Starts
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.sched.state.tables import Tables
@@ -23,7 +22,7 @@ JOB_BYTES = 10 << 10  #: a job or a schedule
 GROUP_BYTES = 1 << 10
 LIMIT_BYTES = 1 << 10
 CHUNK_BYTES = 1 << 10  #: an `Ended` row
-ROW_BYTES = 300  #: a retry, an event, a checkpoint, a fence or a secret
+ROW_BYTES = 300  #: a retry, an event or a secret
 
 
 class Level(IntEnum):
@@ -32,8 +31,8 @@ class Level(IntEnum):
     Work that is further along may use more. So a project that is full of new jobs still has room to finish them."""
 
     SUBMITTED = 6  #: jobs, schedules and secrets from outside
-    ADDED = 7  #: the children, steps, calls and workers that a running job begins
-    RUNNING = 8  #: signals and checkpoints. Beyond this level, no task is placed
+    ADDED = 7  #: the children, steps and calls that a running job begins
+    RUNNING = 8  #: signals and blobs. Beyond this level, no task is placed
     DONE = 9  #: what has happened already, such as the outcome of a step
 
 
@@ -71,14 +70,13 @@ def shortage(state: Tables, name: str, need: Need, level: Level, blob_bytes: int
             f"project {name}: {usage.waiting} tasks are waiting, this would add {need.tasks}, and its quota is "
             f"{project.tasks_max} tasks; wait, or raise it with `tiflow project set {name} --tasks N`"
         )
-    data_bytes = usage.file_bytes + blob_bytes
-    if need.data_bytes > 0 and data_bytes + need.data_bytes > data_quota(state, name):
+    if need.data_bytes > 0 and blob_bytes + need.data_bytes > data_quota(state, name):
         remedy = "delete handles or ended jobs, wait for jobs to end, or raise the quota"
         if need.data_bytes > data_quota(state, name):
             remedy = "it can never fit, so raise the quota"
         return (
             f"project {name} may keep {size(data_quota(state, name))} of data in the cluster; it has "
-            f"{size(data_bytes)}, and this needs {size(need.data_bytes)} more; {remedy} with "
+            f"{size(blob_bytes)}, and this needs {size(need.data_bytes)} more; {remedy} with "
             f"`tiflow project set {name} --data-max SIZE`"
         )
     if need.memory_bytes > 0 and usage.memory_bytes + need.memory_bytes > memory_quota(state, name) * level // 8:
@@ -126,7 +124,7 @@ def _own_memory_quota(state: Tables, name: str) -> int:
 
 
 def data_quota(state: Tables, name: str) -> int:
-    """Return the quota of a project for blobs and the files of checkpoints."""
+    """Return the quota of a project for blobs."""
     return state.project(name).data_bytes_max or state.bounds.project_data_bytes
 
 
@@ -192,12 +190,6 @@ def starts_bytes(starts: Starts | None) -> int:
     return 2 * ROW_BYTES + 40 * len(starts.times_ms)
 
 
-def checkpoint_bytes(checkpoints: JobCheckpoints) -> tuple[int, int]:
-    """Return the bytes of the checkpoints of a job in memory, and in files."""
-    rows = len(checkpoints.values) + len(checkpoints.fences)
-    return ROW_BYTES * rows + checkpoints.inline_bytes, checkpoints.bytes - checkpoints.inline_bytes
-
-
 def secret_bytes(secrets: Iterable[Secret]) -> Counter[str]:
     """Return the bytes of secrets by project."""
     sums = Counter[str]()
@@ -213,8 +205,8 @@ def app_bytes(app: App | None) -> int:
     return sum(JOB_BYTES + 4 * release.spec_bytes for release in app.releases)
 
 
-def recount(state: Tables) -> Iterator[tuple[str, int, int]]:
-    """Yield a project, bytes in memory and bytes in files for all records, without using the accounts. O(n)."""
+def recount(state: Tables) -> Iterator[tuple[str, int]]:
+    """Yield a project and bytes in memory for all records, without using the accounts. O(n)."""
     rows = Counter[int]()
     for uid, size_bytes in state.results.sizes():
         rows[uid] += size_bytes
@@ -227,20 +219,17 @@ def recount(state: Tables) -> Iterator[tuple[str, int, int]]:
     for uid, steps in state.steps.jobs.items():
         rows[uid] += steps.size_bytes
     for job in state.jobs.values():
-        yield job.spec.project, job_bytes(job) + rows[job.uid] + events_bytes(state.events.get(job.uid)), 0
-    for uid, checkpoints in state.checkpoints.jobs.items():
-        if owner := state.job_of(uid):
-            yield owner.spec.project, *checkpoint_bytes(checkpoints)
+        yield job.spec.project, job_bytes(job) + rows[job.uid] + events_bytes(state.events.get(job.uid))
     for uid, size_bytes in rows.items():
         if deferred := state.deferred.job(uid):  # it can have signals and canceled tasks; `commit` counts its row
-            yield deferred.spec.project, size_bytes, 0
+            yield deferred.spec.project, size_bytes
     for schedule in state.schedules.values():
-        yield schedule.spec.project, JOB_BYTES + schedule.spec_bytes, 0
+        yield schedule.spec.project, JOB_BYTES + schedule.spec_bytes
     for limit in state.limits:
-        yield project_in(limit), LIMIT_BYTES, 0
+        yield project_in(limit), LIMIT_BYTES
     for (limit, _), starts in state.starts.items():
-        yield project_in(limit), starts_bytes(starts), 0
+        yield project_in(limit), starts_bytes(starts)
     for app in state.apps.values():
-        yield app.project, app_bytes(app), 0
+        yield app.project, app_bytes(app)
     for project, size_bytes in secret_bytes(state.access.secrets.values()).items():
-        yield project, size_bytes, 0
+        yield project, size_bytes

@@ -3,8 +3,8 @@
 The state (`Tables`) and the changes of a command (`Draft`) both inherit these declarations, and `State.commit`,
 snapshots and the digest iterate over them. So one new line here is enough to replicate a new value or table.
 
-Jobs, groups, placements, retries, results, steps and checkpoints are not plain: they have compact encodings or many
-indexes. `tables`, `draft`, `commit` and `snapshot` handle them by hand.
+Jobs, groups, placements, retries, results and steps are not plain: they have compact encodings or many indexes.
+`tables`, `draft`, `commit` and `snapshot` handle them by hand.
 """
 
 # ruff: noqa: RUF009  the defaults are frozen records, and `_table` returns a field
@@ -86,7 +86,6 @@ class Values:
     access: Access = NO_ACCESS  #: tokens, revocations and secrets
     marks: tuple[Mark, ...] = ()  #: digests at the revisions where the masters compare them, oldest first
     histories: tuple[History, ...] = ()  #: oldest first; (): the cluster was never restored
-    files_from: str = ""  #: new checkpoint files must not have a lower name, see `apply.checkpoints`
 
 
 @dataclass(eq=False, repr=False, slots=True)

@@ -17,7 +17,6 @@ from msgspec.structs import asdict, replace
 
 from tiflow.base.parts import in_parts
 from tiflow.sched.state import bitsets
-from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import (
@@ -28,7 +27,6 @@ from tiflow.sched.state.model import (
     Placement,
     ResultRow,
     Retry,
-    Saved,
     Signal,
 )
 from tiflow.sched.state.result_table import BlockKey, Rows, numbered
@@ -75,9 +73,6 @@ def encode_state(state: Tables) -> Iterator[bytes]:
         _Table("archived_lacks_ids", [True] * archived.lacks_ids),
         _Table("unarchiving", state.unarchiving, lambda _: FRAME_BYTES_MAX),
     ]
-    for uid, job in state.checkpoints.jobs.items():
-        tables.append(_Table("checkpoints", _with_key((uid,), _values(job.values)), lambda row: len(row[1].value)))
-        tables.append(_Table("fences", [(uid, job.fences.copy())]))
     durable = [(uid, _values(job.steps), _values(job.signals)) for uid, job in sorted(state.steps.jobs.items())]
     tables.append(_Table("steps", ((uid, one) for uid, steps, _ in durable for one in steps), _step_size))
     tables.append(_Table("signals", ((uid, one) for uid, _, signals in durable for one in signals), _signal_size))
@@ -275,16 +270,6 @@ def _load_unarchiving(state: State, rows: list[Any]) -> None:
     state.unarchiving += convert(rows, tuple[UnarchiveJob, ...])
 
 
-def _load_checkpoints(state: State, rows: list[Any]) -> None:
-    for uid, saved in convert(rows, list[tuple[int, Saved]]):
-        state.checkpoints.write(CheckpointChange(uid, {saved.key: saved}))
-
-
-def _load_fences(state: State, rows: list[Any]) -> None:
-    for uid, fences in convert(rows, list[tuple[int, dict[str, int]]]):
-        state.checkpoints.write(CheckpointChange(uid, fences=dict(fences)))
-
-
 def _load_steps(state: State, rows: list[Any]) -> None:
     for uid, step in convert(rows, list[tuple[int, Step]]):
         state.steps.write(uid, step.spec.number, step)
@@ -315,8 +300,6 @@ _LOADERS: dict[str, Callable[[State, list[Any]], None]] = {
     "archived_counts": lambda state, rows: state.archived_jobs.counts.update(rows),
     "archived_ids": lambda state, rows: state.archived_jobs.uids.update(rows),
     "archived_lacks_ids": lambda state, _: setattr(state.archived_jobs, "lacks_ids", True),
-    "checkpoints": _load_checkpoints,
-    "fences": _load_fences,
     "steps": _load_steps,
     "signals": _load_signals,
 }

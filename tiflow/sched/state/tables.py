@@ -13,7 +13,6 @@ from typing import Any, Self, TypeAlias, TypeVar
 from msgspec import Struct
 
 from tiflow.sched.state.archived_jobs import ArchivedJobs
-from tiflow.sched.state.checkpoint_table import CheckpointTable
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.deferred import DeferredJobs, WithDeferred
 from tiflow.sched.state.limit_index import LimitIndex
@@ -58,7 +57,6 @@ class Usage(Struct):
     follow_ups: int = 0
     stalled: int = 0  #: blocked tasks that wait for room for their values
     memory_bytes: int = 0  #: its records in the state, as `quota` counts them
-    file_bytes: int = 0  #: size of the checkpoint files of the jobs that are not archived
 
     @property
     def slots(self) -> int:
@@ -104,7 +102,6 @@ class Tables(StateSchema):
         self.retries: dict[GroupKey, dict[int, Retry]] = {}  #: by group, then by first index
         self.results = ResultTable()
         self.steps = StepTable()  #: the steps and signals of workflows
-        self.checkpoints = CheckpointTable()
         self.archived_jobs = ArchivedJobs()  #: counts and ids of the jobs in the archive
         #: the parts received so far of a job that is returning from the archive
         self.unarchiving: tuple[UnarchiveJob, ...] = ()
@@ -298,7 +295,6 @@ class Tables(StateSchema):
         self.with_client: dict[int, None] = {}  #: uids of the jobs that have a `client_ttl_ms`, in any order
         self.finished: list[tuple[Millis, int]] = []  #: sorted (ended_at_ms, uid) of the ended jobs
         self.kept: list[tuple[Millis, int]] = []  #: sorted (kept_until_ms, uid) of the ended jobs with a `keep`
-        self.framework: dict[int, None] = {}  #: uids of framework jobs that have not ended, in order of submission
         self.names: dict[str, str] = {}  #: uid of the alive executor with this name
         self.dead: dict[str, None] = {}  #: uids of executors that are not alive, in order of their end
         self.on_executor: dict[str, dict[int, None]] = {}  #: placement ids by executor uid

@@ -29,7 +29,7 @@ from tiflow.spec.model import JobSpec
 from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import STATES, JobFilter, parse_states
-from tiflow.views.records import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
+from tiflow.views.records import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.web.engine import OUR_STATES, OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 
@@ -86,11 +86,6 @@ class ScheduleSettings(Parameters, frozen=True):
 
 class NewSchedule(ScheduleSettings, frozen=True, kw_only=True):
     name: str
-
-
-class Checkpoints(Struct, frozen=True):
-    checkpoints: list[CheckpointInfo]
-    next_page_token: str
 
 
 class Jobs(Struct, frozen=True):
@@ -287,7 +282,7 @@ async def get_job(call: Call) -> Job:
     await wait_for_end(call, id, 0, parse_duration_ms(query.wait, "wait", 0, WAIT_MS_MAX))
     info = await call.ask(api.GetJob(id, query.include_config))
     job = await call.master.compute(lambda: job_view(info), call.by) if info.spec else job_view(info)
-    return replace(job, waiting=None, members=None) if call.without_leader else job
+    return replace(job, waiting=None) if call.without_leader else job
 
 
 async def wait_for_end(call: Call, id: str, uid: int, wait_ms: int) -> None:
@@ -341,12 +336,3 @@ async def list_events(call: Call) -> Events:
     page = await call.ask(api.JobEvents(call.path["id"], revision, seq, call.query.size))
     last = page.events[-1] if len(page.events) == call.query.size else None
     return Events(page.events, call.page_token((last.revision, last.seq)) if last else "", page.warning)
-
-
-async def list_checkpoints(call: Call) -> Checkpoints:
-    call.master.allow_stale(False)  # only the leader reads them
-    found = await call.ask(
-        api.ListCheckpoints(api.CheckpointOwner(call.path["id"]), "", call.position(str, ""), call.query.size)
-    )
-    token = call.page_token(found[-1].key) if len(found) == call.query.size else ""
-    return Checkpoints([one.info for one in found], token)

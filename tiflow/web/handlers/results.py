@@ -100,7 +100,7 @@ async def single_result(call: Call, job: JobInfo) -> tuple[Raw | None, str]:
     if job.state != "succeeded":
         return None, ""
     elsewhere = f"read GET /api/v1/jobs/{job.id}/results, or use the Python client"
-    if job.is_map or job.long_running or job.type == "calls":
+    if job.is_map or job.type == "calls":
         return None, f"the job has a result for each task; {elsewhere}"
     try:
         row = await _last_row(call, job)

@@ -9,7 +9,6 @@ from tiflow.errors import (
     FailedPrecondition,
     Unavailable,
 )
-from tiflow.framework.port import CANCELED, DRAINED
 from tiflow.master.leader.dispatch import Dispatcher, interruption
 from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.term import Term
@@ -24,6 +23,7 @@ from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.signed import KEY_BYTES
 from tiflow.spec.deployed.calls import OUTDATED
+from tiflow.spec.failures import CANCELED, DRAINED
 from tiflow.spec.model import PREEMPTED
 
 SILENT_S = 3.0  #: an executor without a heartbeat for this time may be dead, although its lease has not expired

@@ -12,7 +12,6 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.builds import Builds
 from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.executors.task_reports import TaskReports
-from tiflow.master.leader.members import MemberTracker
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
@@ -36,7 +35,6 @@ class SessionReader:
         leases: ExecutorLeases,
         reports: TaskReports,
         steps: StepRequests,
-        members: MemberTracker,
         progress: ProgressTracker,
         archive: Archive,
     ) -> None:
@@ -45,7 +43,6 @@ class SessionReader:
         self._leases = leases
         self._reports = reports
         self._steps = steps
-        self._members = members
         self._progress = progress
         self._archive = archive
         self._builds = Builds(term.proposer)
@@ -69,8 +66,6 @@ class SessionReader:
                 task.add_done_callback(pending.discard)
             elif kind == "step_calls":
                 self._steps.take(session, message.step_calls.calls)
-            elif kind == "report":
-                self._members.take_report(session, message.report)
             elif kind == "progress":
                 self._progress.take(session, message.progress.tasks)
             elif kind == "draining":

@@ -12,7 +12,6 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.master.leader.job_faults import JobFaults
-from tiflow.master.leader.members import MemberTracker
 from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.traces import Traces
@@ -35,7 +34,6 @@ class TaskReports:
         self,
         term: Term,
         placer: Placer,
-        members: MemberTracker,
         watchers: Watchers,
         faults: JobFaults,
         traces: Traces | None,
@@ -43,7 +41,6 @@ class TaskReports:
         self._term = term
         self._machine = term.machine
         self._placer = placer
-        self._members = members
         self._watchers = watchers
         self._faults = faults
         self._traces = traces
@@ -56,7 +53,6 @@ class TaskReports:
         uid, placed = session.executor_uid, state.placements.get
         own = [one for one in events.events if (row := placed(one.placement)) is None or row.executor == uid]
         command = TaskEvents(uid, session.incarnation, tuple(map(task_event, own)))
-        self._members.record_ends(command.events)
         traced = self._traces.reported(uid, own) if self._traces else ()
         self._placer.times.record(state, own)
         await session.can_propose.wait()

@@ -36,7 +36,6 @@ def upgrade(op: Operations) -> None:
         _column("token", _text(128)),
         _column("job_key", _name(32)),
         _column("failures_reported", sa.Integer()),
-        _column("from_uid", sa.BigInteger()),
         _column("priority", sa.Integer()),
         _column("total", sa.BigInteger()),
         _column("succeeded", sa.BigInteger()),
@@ -62,16 +61,6 @@ def upgrade(op: Operations) -> None:
         _column("kind", _name(32)),
         _column("message", TEXT),
         _column("by_whom", _text(255)),
-        if_not_exists=True,
-    )
-    op.create_table(
-        "job_checkpoints",
-        _key("uid", sa.BigInteger()),
-        _key("key", _name(255)),
-        _column("value", BYTES),
-        _column("attempt", sa.Integer()),
-        _column("updated_at_ms", sa.BigInteger()),
-        _column("file", _name(128)),
         if_not_exists=True,
     )
     op.create_table(

@@ -11,7 +11,6 @@ from tiflow.errors import AlreadyExists, FailedPrecondition
 from tiflow.sched.apply.jobs import add_job, holder_of_key, with_delay
 from tiflow.sched.apply.schedules import set_archived_run
 from tiflow.sched.apply.submissions import parse_token
-from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import PruneJobs, RestoreJob
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
@@ -29,9 +28,9 @@ from tiflow.spec.model import DEFAULT_PROJECT, Millis
 
 JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are removed before the retention time
 ENDED_KEPT_MAX = 10_000  #: the same for ended jobs alone
-#: Jobs per command; a full command takes about 3 ms. The other numbers say how many result rows, checkpoints or
-#: groups cost as much as one job.
-PRUNE_MAX, ROWS_PER_JOB, CHECKPOINTS_PER_JOB, GROUPS_PER_JOB = 25, 2_000, 50, 10
+#: Jobs per command; a full command takes about 3 ms. The other numbers say how many result rows or groups cost as
+#: much as one job.
+PRUNE_MAX, ROWS_PER_JOB, GROUPS_PER_JOB = 25, 2_000, 10
 #: The records of the newest deletions are always kept. This lets the metadata database catch up on them if it was
 #: reverted to a backup, or if a master without `[metadata] url` was the leader for a while.
 DELETIONS_KEPT = 1_000
@@ -62,7 +61,6 @@ def prunable(
             jobs[uid] = job.mod_revision
             work += 1 + job.result_rows // ROWS_PER_JOB + len(state.group_names.get(uid, ())) // GROUPS_PER_JOB
             work += len(state.steps.of(uid).steps) // ROWS_PER_JOB
-            work += len(state.checkpoints.of(uid).values) // CHECKPOINTS_PER_JOB
     droppable = _droppable_deletions(state, persisted)
     if jobs or droppable or state.unarchiving:
         return PruneJobs(droppable, tuple(jobs.items()))
@@ -152,10 +150,3 @@ def _restore_submission(draft: Draft, token: str, job_id: str, uid: int) -> None
     known = draft.submissions.get(client) or draft.state.submissions.get(client)
     if known is None or known.number <= number:
         draft.submissions[client] = Submission(client, number, job_id, uid, draft.state.now_ms)
-
-
-def archive_of(state: Tables, job: Job) -> Tables:
-    """Return a state that contains only this job, for the archive. O(groups, chunks and blocks of rows)."""
-    archive = state.copy_of(job)
-    archive.checkpoints.write(CheckpointChange(job.uid, fences=dict(state.checkpoints.of(job.uid).fences)))
-    return archive

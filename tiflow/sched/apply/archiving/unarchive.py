@@ -4,7 +4,7 @@ The archive keeps its copy of the job. That copy is hidden while the job is in t
 is archived again.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from msgspec import msgpack
 from msgspec.structs import astuple, replace
@@ -12,10 +12,9 @@ from msgspec.structs import astuple, replace
 from tiflow.base.parts import in_parts
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.sched.state import bitsets, result_table, step_table
-from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Ended, Saved
+from tiflow.sched.state.model import Ended
 from tiflow.sched.state.quota import GROUP_BYTES, Level, check_quota, job_bytes
 from tiflow.sched.state.result_table import numbered
 from tiflow.sched.state.tables import Tables
@@ -25,14 +24,14 @@ from tiflow.spec.steps import Need
 PART_BYTES, PART_RECORDS = 512 << 10, 500
 
 
-def unarchive_commands(archive: Tables, checkpoints: Sequence[Saved]) -> list[UnarchiveJob]:
-    """Return the commands for the job of an archive (`prune.archive_of`) and its archived checkpoints."""
+def unarchive_commands(archive: Tables) -> list[UnarchiveJob]:
+    """Return the commands for the job of an archive, which is a state that contains only this job."""
     (job,) = archive.jobs.values()
     last = UnarchiveJob(job.uid, attempt_log=archive.attempt_logs.get(job.uid), job=job)
-    return [replace(one, part=part) for part, one in enumerate([*_parts(job.uid, archive, checkpoints), last])]
+    return [replace(one, part=part) for part, one in enumerate([*_parts(job.uid, archive), last])]
 
 
-def _parts(uid: int, archive: Tables, checkpoints: Sequence[Saved]) -> Iterator[UnarchiveJob]:
+def _parts(uid: int, archive: Tables) -> Iterator[UnarchiveJob]:
     limits = (lambda record: len(msgpack.encode(record))), PART_BYTES, PART_RECORDS
     ended = (
         (name, chunk, tuple(map(bitsets.to_bytes, astuple(sets)))) for (_, name, chunk), sets in archive.ended.items()
@@ -41,19 +40,16 @@ def _parts(uid: int, archive: Tables, checkpoints: Sequence[Saved]) -> Iterator[
     yield from (UnarchiveJob(uid, groups=tuple(part)) for part in in_parts(archive.groups.values(), *limits))
     yield from (UnarchiveJob(uid, ended=tuple(part)) for part in in_parts(ended, *limits))
     yield from (UnarchiveJob(uid, packed=tuple(part)) for part in in_parts(archive.results.packed.values(), *limits))
-    yield from (UnarchiveJob(uid, checkpoints=tuple(part)) for part in in_parts(checkpoints, *limits))
     steps = archive.steps.of(uid)
     yield from (UnarchiveJob(uid, steps=tuple(part)) for part in in_parts(steps.steps.values(), *limits))
     yield from (UnarchiveJob(uid, signals=tuple(part)) for part in in_parts(steps.signals.values(), *limits))
-    if fences := archive.checkpoints.of(uid).fences:
-        yield UnarchiveJob(uid, fences=fences)
     for part in map(dict, in_parts(rows, *limits)):
         yield UnarchiveJob(uid, row_numbers=tuple(part), rows=tuple(part.values()))
 
 
 def _size(part: UnarchiveJob) -> int:
     """Return about how much memory the records of a part take."""
-    size = GROUP_BYTES * len(part.groups) + sum(len(saved.value) for saved in part.checkpoints)
+    size = GROUP_BYTES * len(part.groups)
     size += result_table.size_of(part.rows) + sum(packed.size_bytes for packed in part.packed)
     return size + sum(map(step_table.size_of, part.steps)) + sum(len(signal.data) for signal in part.signals)
 
@@ -81,5 +77,3 @@ def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
         draft.signals.update(((uid, signal.token), signal) for signal in part.signals)
         for name, chunk, sets in part.ended:
             draft.ended[uid, name, chunk] = Ended(*map(bitsets.from_bytes, sets))
-        values: dict[str, Saved | None] = {saved.key: saved for saved in part.checkpoints}
-        draft.checkpoints.append(CheckpointChange(uid, values, dict(part.fences)))
