@@ -85,7 +85,6 @@ MODULES = (
     "tiflow.testing",
     "tiflow.django",
     "tiflow.framework",
-    "tiflow.cli.plugin",
     "tiflow.types",
 )
 #: classes that users reach through attributes of the client instead of importing them

@@ -1,7 +1,7 @@
 """tiflow: a highly available distributed task scheduler.
 
 The public API consists of the names in `__all__`, the errors in `tiflow.errors`, the records in `tiflow.types`,
-`tiflow.framework` (for job types), `tiflow.cli.plugin` (for their commands), `tiflow.testing`, `tiflow.django` and
+`tiflow.framework` (for job types), `tiflow.testing`, `tiflow.django` and
 `tiflow.joblib`. Everything else may change in any release.
 
 In records, the suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms`

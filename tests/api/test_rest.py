@@ -151,13 +151,13 @@ def test_a_dry_run_and_an_unexpected_number_of_jobs_change_nothing(http: Http):
 
 def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
     selectors = [{"label": "zone", "target": "eu", "op": "Eq"}]
-    config = b64encode(b'{"source-url": "http://user:hidden@host/", "password": "hidden"}').decode()
+    config = b64encode(b'{"worker-count": 2, "etcd-endpoints": ["http://user:hidden@host/"]}').decode()
     http("POST", "jobs", {"id": "engine", "type": "FakeJob", "config": config, "selectors": selectors})
 
     job = http("GET", "jobs/engine?include_config=true")
 
     assert job.items() >= {"type": "FakeJob", "state": "Created", "error": None, "selectors": selectors}.items()
-    assert json.loads(b64decode(job["config"])) == {"source-url": "http://******@host/", "password": "******"}
+    assert json.loads(b64decode(job["config"])) == {"worker-count": 2, "target-tick": 0, "inject-error-interval": 0}
     assert http.all("jobs?type=FakeJob", "jobs", "id") == ["engine"]
     assert http("GET", "executors")["executors"][0].keys() >= {"id", "name", "address", "labels"}
     leaders = [master["address"] for master in http("GET", "masters")["masters"] if master["is_leader"]]
@@ -166,7 +166,7 @@ def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
 
 @pytest.mark.parametrize(("target_tick", "content_type"), [(0, None), (3, "application/x-www-form-urlencoded")])
 def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick: int, content_type: str | None):
-    config = {"job-name": "trial", "worker-count": 1, "target-tick": target_tick, "inject-error-interval": 0}
+    config = {"job-name": "trial", "worker-count": 1, "target-tick": target_tick, "inject-error-interval": 10**8}
     config |= {
         "etcd-watch-enable": True,
         "etcd-endpoints": None,
@@ -183,6 +183,7 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
     (without,) = http("GET", f"jobs?{query}")["jobs"]
     (listed,) = http("GET", f"jobs?{query}&include_config=true")["jobs"]
     assert without["config"] == ""
+    assert json.loads(b64decode(without["detail"])) == {"workers": 1, "ended": 1}
     assert json.loads(b64decode(listed["config"]))["worker-count"] == 1
     http("POST", f"jobs/{id}/cancel", {"id": id, "tenantId": "a", "projectId": "b"}, content_type=content_type)
     http("DELETE", f"jobs/{id}?{tenant}")
@@ -201,6 +202,9 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
         ("POST", "jobs", b"," * 60_000, 413, "at most 50000 values"),
         ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
+        ("POST", "jobs", {"type": "FakeJob", "config": "YSA9IDE="}, 400, "unknown field `a`; a FakeJob takes"),
+        ("POST", "jobs", {"type": "DM", "config": ""}, 400, "type"),
+        ("GET", "jobs?type=FakeJob&type=command", None, 400, "conflicts with other types"),
         ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
         ("GET", "jobs/j/tasks?state=Failed", None, 400, "'Failed': must be one of waiting, placed"),
         ("POST", "jobs/bulk", {"action": "pause", "filter": {"state": ["x"]}}, 400, "'x': must be one of waiting"),

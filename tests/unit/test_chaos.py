@@ -1,218 +1,117 @@
-"""Tests that `python -m tiflow.chaos` detects wrong counts. tests/system tests it with a real cluster."""
+"""Tests that `python -m tiflow.chaos` detects a cluster that misbehaves. tests/system runs it on a real cluster."""
 
-import random
-import socket
-from collections.abc import Callable
-from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from tiflow import chaos as chaos_module
+from tiflow import chaos, fake
 from tiflow.chaos import Chaos, Violation, main
-from tiflow.errors import NotFound, Unavailable
-from tiflow.job_types.fake.source import Source
+from tiflow.errors import AlreadyExists, NotFound, OutcomeUnknown
+from tiflow.views.steps import StepInfo
 
 
 class Cluster:
-    """A fake client. Its jobs report the counts of the source, unless a test changes them."""
+    """Stands in for the client, for the functions of `tiflow.fake` and for their job. It has at most one defect."""
 
-    def __init__(self, source: Source) -> None:
-        self.source = source
-        self.admin = self
-        self.jobs: dict[str, dict[str, Any]] = {}
-        self.failing_calls = 0  #: number of calls that fail before the next one succeeds
-        self.unavailable = False
-        self.change_status: Callable[[dict[str, Any]], Any] = lambda status: None
-        self.change_results: Callable[[dict[tuple[str, int], Any]], Any] = lambda results: None
-        self.state = "succeeded"  #: state of jobs that have reached their targets
+    def __init__(self, defect: str) -> None:
+        self.defect = defect
+        self.deleted = 0
+        self.squares: list[int] = []
+        self.signals: set[str] = set()
+        self.starts = 0
 
-    def start(self, spec: dict[str, Any], *, id: str) -> None:
-        self._respond()
-        assert spec["type"] == "fake"
-        self.jobs[id] = spec["config"]
+    def options(self, **_: Any) -> "Cluster":
+        return self
 
-    def job(self, id: str) -> Any:
-        return SimpleNamespace(
-            info=lambda: self.get(id),
-            results=lambda details, rerun_lost: self.results(id, rerun_lost=rerun_lost),
-            delete=lambda: self.delete(id),
-        )
+    def job(self, _: str) -> "Cluster":
+        return self
 
-    def get(self, id: str) -> Any:
-        self._respond()
-        if id not in self.jobs:
-            raise NotFound(f"no job {id}")
-        members = [SimpleNamespace(name="master", state="running", attempt=1, executor="e1", status={}, error="")]
-        statuses = self._statuses(id)
-        for number, status in enumerate(statuses):
-            self.change_status(status)
-            members.append(
-                SimpleNamespace(
-                    name=f"worker-{number}", state="running", attempt=1, executor="e2", status=status, error=""
-                )
-            )
-        done = all(one["count"] >= self.jobs[id]["target-count"] for one in self._statuses(id))
-        state = self.state if done else "running"
-        reasons = [SimpleNamespace(summary="why it waits")]
-        return SimpleNamespace(id=id, state=state, ended=done, error="", members=members, explanations=reasons)
+    def start_map(self, numbers: list[int]) -> "Cluster":
+        self.squares = [number * number for number in numbers]
+        return self
 
-    def results(self, id: str, *, rerun_lost: bool) -> Any:
-        self._respond()
-        statuses = self._statuses(id)
-        tick = self.jobs[id]["target-tick"]
-        results: dict[tuple[str, int], Any] = {
-            (f"worker-{number}", 0): {"tick": tick, "revision": status["revision"], "count": status["count"]}
-            for number, status in enumerate(statuses)
-        }
-        count = sum(status["count"] for status in statuses)
-        total = {"workers": len(statuses), "ended": len(statuses), "tick": tick * len(statuses), "count": count}
-        results["master", 0] = total
-        self.change_results(results)
-        return [SimpleNamespace(group=group, index=index, value=value) for (group, index), value in results.items()]
+    def start(self, _: int) -> "Cluster":
+        self.starts += 1
+        if self.defect == "loses a response":
+            raise OutcomeUnknown("no answer") if self.starts == 1 else AlreadyExists("it exists")
+        return self
 
-    def delete(self, id: str) -> None:
-        self._respond()
-        del self.jobs[id]
+    def signal(self, _: str, key: str) -> None:
+        if self.defect != "loses signals":
+            self.signals.add(key)
 
-    def executors(self) -> list[Any]:
-        self._respond()
-        able = SimpleNamespace(state="alive", slots=4, labels={"job-type.fake": "yes"})
-        return [able, SimpleNamespace(state="gone", slots=99, labels=able.labels)]
+    def stamps(self) -> list[int]:
+        rounds = len(self.signals) + 1
+        if self.defect == "repeats a signal":
+            rounds += len(self.signals)
+        stamps = list(range(min(rounds, chaos.ROUNDS) * fake.STAMPS_PER_ROUND))
+        if self.signals and self.defect == "repeats a step":
+            stamps[0] = 99
+        if self.signals and self.defect == "loses steps":
+            return []
+        return stamps
 
-    def _respond(self) -> None:
-        if self.failing_calls or self.unavailable:
-            self.failing_calls -= 1
-            raise Unavailable("no leader")
+    def info(self, details: bool = False) -> SimpleNamespace:
+        if self.defect == "loses the job":
+            raise NotFound("no such job")
+        state = "running"
+        if self.squares or len(self.signals) == chaos.ROUNDS:
+            state = "failed" if self.defect == "fails the job" else "succeeded"
+        numbered = enumerate(self.stamps(), start=1)
+        steps = [StepInfo(number, "call", "stamp", "succeeded", "", 0, result=str(one)) for number, one in numbered]
+        page = SimpleNamespace(steps=steps)
+        return SimpleNamespace(state=state, ended=state != "running", error="", waiting=(), steps=page)
 
-    def _statuses(self, id: str) -> list[dict[str, Any]]:
-        truth = self.source.counts()
-        keys = [f"{self.jobs[id]['key-prefix']}{number}" for number in range(self.jobs[id]["worker-count"])]
-        nothing = {"count": 0, "revision": 0, "value": ""}
-        seen = [{"key": key, "attempt": 2, **truth.get(key, nothing)} for key in keys]
-        return [{**one, "kept": one["revision"]} for one in seen]
+    def result(self) -> list[int]:
+        values = self.squares or self.stamps()
+        if self.defect == "swaps results" or (self.defect == "swaps the results of maps" and self.squares):
+            return values[::-1]
+        return values
+
+    def delete(self) -> None:
+        self.deleted += 1
 
 
-@pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    monkeypatch.setattr(chaos_module, "POLL_S", 0.001)
-    monkeypatch.setattr(chaos_module, "READY_S", 0.05)
-    return Cluster(Source())
+def run(monkeypatch: pytest.MonkeyPatch, cluster: Any, within_s: float = 60) -> int:
+    monkeypatch.setattr(chaos, "POLL_S", 0)
+    monkeypatch.setattr(fake, "square", cluster)
+    monkeypatch.setattr(fake, "stamp_rounds", cluster)
+    return Chaos(cluster, within_s).run(jobs=1, duration_s=0)
 
 
-def chaos(cluster: Cluster) -> Chaos:
-    client: Any = cluster
-    return Chaos(client, cluster.source, "http://h:1", workers=3, within_s=0.05, pause_s=0, seed=1)
+@pytest.mark.parametrize("defect", ["", "loses a response"])
+def test_jobs_that_pass_are_deleted(monkeypatch: pytest.MonkeyPatch, defect: str):
+    cluster = Cluster(defect)
 
-
-def check_job(cluster: Cluster) -> Chaos:
-    one = chaos(cluster)
-    one.check_job("j", random.Random(0))
-    return one
-
-
-def test_a_job_that_counts_exactly_passes_and_is_deleted(cluster: Cluster, capsys: pytest.CaptureFixture[str]):
-    cluster.failing_calls = 3
-    one = chaos(cluster)
-    one.wait_ready(1)
-    one.run(1, 0.2)
-
-    assert one.totals.jobs >= 1
-    assert one.totals.changes > 0
-    assert cluster.jobs == {}
-    assert cluster.source.counts() == {}
-    assert capsys.readouterr().out.count("exactly; ") == one.totals.jobs
+    assert run(monkeypatch, cluster) == cluster.deleted == 2
 
 
 @pytest.mark.parametrize(
-    ("change", "text"),
+    ("defect", "message"),
     [
-        (lambda status: status.update(count=status["count"] + 1), "counted"),
-        (lambda status: status.update(count=status["count"] - 1), "counted"),
-        (lambda status: status.update(value="another"), "counted"),
-        (lambda status: status.update(kept=0), "not exact within 0.05 s"),  # the newest counts are not saved
-        (lambda status: status.update(revision=0, count=0, value="", kept=0), "not exact within 0.05 s"),
-        (lambda status: status.clear(), "not exact within 0.05 s"),
+        ("loses the job", "accepted the job, but has lost it"),
+        ("loses signals", "round 2 did not end within 0 s"),
+        ("loses steps", "step 1 was recorded with the result 0, but the record is lost"),
+        ("repeats a step", "step 1 was recorded with the result 0, but ran again: 99"),
+        ("repeats a signal", "9 steps ran before signal 2 was sent"),
+        ("fails the job", "the state is failed"),
+        ("swaps results", r"the result is \[8, 7"),
+        ("swaps the results of maps", "the result is"),
     ],
 )
-def test_wrong_counts_and_lost_checkpoints_are_detected(
-    cluster: Cluster, change: Callable[[dict[str, Any]], Any], text: str
-):
-    cluster.change_status = change
+def test_a_defect_is_detected_and_its_job_is_kept(monkeypatch: pytest.MonkeyPatch, defect: str, message: str):
+    cluster = Cluster(defect)
 
-    with pytest.raises(Violation) as caught:
-        check_job(cluster)
+    with pytest.raises(Violation, match=f"job chaos-.*{message}"):
+        run(monkeypatch, cluster, within_s=0)
 
-    assert text in str(caught.value)
-    assert "worker-0: running, attempt 1, on e2" in str(caught.value), "all details"
-    assert "why it waits" in str(caught.value)
-    assert "j" in cluster.jobs, "the job is not deleted"
+    assert cluster.deleted == (1 if cluster.squares else 0), "only the workflow before a map has passed"
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda results: results["master", 0].update(count=1),
-        lambda results: results["worker-0", 0].update(tick=1_000),
-        lambda results: results["worker-0", 0].update(revision=1),
-        lambda results: results.pop(("worker-0", 0)),
-    ],
-)
-def test_wrong_results_are_detected(cluster: Cluster, change: Callable[[dict[tuple[str, int], Any]], Any]):
-    cluster.change_results = change
+def test_a_violation_is_the_exit_code_1(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+    monkeypatch.setattr(Chaos, "wait_ready", Mock(side_effect=Violation("no executor")))
 
-    with pytest.raises(Violation, match="results are"):
-        check_job(cluster)
-
-
-def test_a_failed_job_is_detected(cluster: Cluster):
-    cluster.state = "failed"
-
-    with pytest.raises(Violation, match="state is failed, not succeeded"):
-        check_job(cluster)
-
-
-def test_a_lost_job_and_an_unavailable_cluster_are_detected(cluster: Cluster):
-    one = chaos(cluster)
-    with pytest.raises(Violation, match="rejected: no job j"):
-        one._get("j")
-    cluster.unavailable = True
-    with pytest.raises(Violation, match=r"no response from the cluster within 0\.05 s: no leader"):
-        one.run(2, 10)
-
-
-def test_too_few_slots_are_reported_before_jobs_start(cluster: Cluster):
-    chaos(cluster).wait_ready(1)
-
-    with pytest.raises(Violation, match="2 jobs of 3 workers need 8 slots, but 1 executors have only 4"):
-        chaos(cluster).wait_ready(2)
-
-
-def test_the_first_failure_stops_the_other_jobs(cluster: Cluster):
-    cluster.change_status = lambda status: status.update(value="another") if "0001-1-" in status["key"] else None
-
-    with pytest.raises(Violation, match="job chaos-00000001-1-0"):
-        chaos(cluster).run(3, 3_600)
-
-
-@pytest.mark.parametrize(
-    ("args", "code", "text"),
-    [
-        (["--duration", "soon"], 2, '--duration = "soon": is not a duration'),
-        (["--addr", "0.0.0.0:1"], 2, "--advertise-host: is required"),
-        (["--jobs", "0"], 2, "--jobs"),
-        (["--master-addrs", "x"], 2, "has no port"),
-    ],
-)
-def test_invalid_options_are_reported_by_name(
-    args: list[str], code: int, text: str, capsys: pytest.CaptureFixture[str]
-):
-    assert main(args) == code
-    assert text in capsys.readouterr().err
-
-
-def test_a_port_in_use_is_reported(capsys: pytest.CaptureFixture[str]):
-    with closing(socket.create_server(("127.0.0.1", 0))) as taken:
-        assert main(["--addr", f"127.0.0.1:{taken.getsockname()[1]}"]) == 5
-    assert "error: --addr: Address already in use" in capsys.readouterr().err
+    assert main(["--master-addrs", "127.0.0.1:1"]) == 1
+    assert capsys.readouterr().err == "FAILED: no executor\n"

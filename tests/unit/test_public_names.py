@@ -10,7 +10,7 @@ import tiflow.framework
 import tiflow.types
 
 ROOT = Path(__file__).parents[2]
-PUBLIC = {"tiflow", "tiflow.cli.plugin", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
+PUBLIC = {"tiflow", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
 PUBLIC |= {"tiflow.django", "tiflow.errors", "tiflow.types"}
 
 

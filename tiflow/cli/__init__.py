@@ -11,6 +11,5 @@ because imports take most of the time of a short command. The commands are group
     common/     the options, the connection and the output that all commands share
 
 A command calls the Python client, and then either prints the result as data (`print_data`) or shows it to a person.
-It returns its exit code, or raises a `TiflowError`. `plugin` exports the parts of `common` that other packages may
-use.
+It returns its exit code, or raises a `TiflowError`.
 """

@@ -1,8 +1,7 @@
 """The `tiflow` command. An error produces one line on stderr and an exit code (`tiflow.errors`), never a traceback.
 
 The modules named in COMMANDS are imported when their command is used. That keeps `tiflow --help` fast, and lets an
-executor start its guardian before gRPC is loaded. Installed packages can add commands with entry points. Entry points
-are searched only for --help and for names that are not in COMMANDS. They too are imported only when used.
+executor start its guardian before gRPC is loaded.
 """
 
 import io
@@ -10,22 +9,17 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from contextlib import contextmanager
+from typing import Any
 
 import click
 
 from tiflow import __version__
-from tiflow.base.entry_points import find_entry_points
 from tiflow.cli.common.command import Command, LazyGroup
 from tiflow.cli.common.no_pickles import refuse_pickles
 from tiflow.cli.common.options import Options
 from tiflow.cli.common.output import BROKEN_PIPE, echo, print_error
-from tiflow.errors import FailedPrecondition, TiflowError
-
-if TYPE_CHECKING:
-    from importlib.metadata import EntryPoint
-
+from tiflow.errors import TiflowError
 
 COMMANDS = {
     "Run work": {
@@ -59,7 +53,6 @@ COMMANDS = {
         "audit": ("access.audit:audit", "Show and verify the audit log."),
     },
 }
-PLUGIN_GROUP = "tiflow.commands"
 INTERRUPTED, BUG = 130, 70
 EXIT_CODES = """\b
 Exit codes:
@@ -81,32 +74,6 @@ def _exit_on_broken_pipe() -> Iterator[None]:
         raise click.exceptions.Exit(BROKEN_PIPE) from None
 
 
-def _plugins() -> dict[str, "EntryPoint"]:
-    """Return the commands of installed packages. They cannot replace a built-in command."""
-    found = find_entry_points(PLUGIN_GROUP)
-    return {name: found[name] for name in sorted(found) if name not in cli.paths}
-
-
-def _load_plugin(point: "EntryPoint") -> click.Command:
-    problem = f"the command {point.name} ({point.value}) cannot be loaded"
-    remedy = "upgrade or uninstall the package that provides it"
-    try:
-        command = point.load()
-    except Exception as error:  # noqa: BLE001  the import runs arbitrary plug-in code
-        raise FailedPrecondition(f"{problem}: {type(error).__name__}: {error}; {remedy}") from None
-    if not isinstance(command, click.Command):
-        raise FailedPrecondition(f"{problem}: it is not a click command; {remedy}")
-    return command
-
-
-def _plugin_summary(point: "EntryPoint") -> str:
-    """Return the description of the package, so that the help need not import the plug-in."""
-    with suppress(OSError, TypeError, ValueError):  # the metadata is damaged
-        if point.dist is not None:
-            return " ".join(point.dist.metadata.get_all("Summary", []))
-    return ""
-
-
 def _print_completion(ctx: click.Context, option: click.Parameter, shell: str | None) -> None:
     if shell is None or ctx.resilient_parsing:
         return
@@ -119,18 +86,7 @@ def _print_completion(ctx: click.Context, option: click.Parameter, shell: str | 
 
 
 class Root(LazyGroup, Command):
-    """The command `tiflow`. It accepts the common options for its commands, and adds the commands of plug-ins."""
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*self.paths, *_plugins()]
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in self.paths:
-            return super().get_command(ctx, cmd_name)
-        point = _plugins().get(cmd_name)
-        if point is None:
-            return None
-        return _load_plugin(point)
+    """The command `tiflow`. It accepts the common options for its commands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         with _exit_on_broken_pipe():
@@ -139,12 +95,6 @@ class Root(LazyGroup, Command):
     def invoke(self, ctx: click.Context) -> Any:
         with _exit_on_broken_pipe():
             return super().invoke(ctx)
-
-    def summaries(self) -> dict[str, dict[str, str]]:
-        found = super().summaries()
-        if plugins := _plugins():
-            found["Plug-ins"] = {name: _plugin_summary(point) for name, point in plugins.items()}
-        return found
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         self.format_commands(ctx, formatter)

@@ -15,5 +15,5 @@ the `MasterApi` protocol, so both APIs share the same checks and the same forwar
 
 Handlers that do more than forward a request are in `handlers/`. `engine` adds the fields of the TiDB
 tiflow engine's API. `members` forwards requests to job masters and workers, and `dashboard` serves the files in
-static/, with the `panels` that job types add.
+static/.
 """

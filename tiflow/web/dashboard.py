@@ -13,7 +13,6 @@ from starlette.routing import Route
 from tiflow.errors import NotFound
 from tiflow.web.errors import error_response
 from tiflow.web.guard import PAGES
-from tiflow.web.panels import read_panels
 from tiflow.web.route import MasterApi, accepts_gzip
 
 DIRECTORY = Path(__file__).with_name("static")
@@ -49,10 +48,7 @@ def dashboard_routes(master: MasterApi, cluster_name: str) -> list[Route]:
 
 def _read(cluster_name: str) -> dict[str, _File]:
     contents = {path.relative_to(DIRECTORY).as_posix(): path.read_bytes() for path in DIRECTORY.rglob("*.*")}
-    panels = read_panels()
-    for job_type, code in panels.items():
-        contents[f"panels/{job_type}.js"] = code
-    page = contents["index.html"].replace(b"{panels}", " ".join(sorted(panels)).encode())
+    page = contents["index.html"]
     contents["index.html"] = page.replace(b"{cluster-name}", html.escape(cluster_name).encode())
     return {name: _prepare(name, data) for name, data in contents.items()}
 

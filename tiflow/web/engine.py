@@ -1,24 +1,28 @@
-"""The fields of the REST API of the TiDB tiflow engine (its `engine/proto/master.proto`), added to our views."""
+"""The fields of the REST API of the TiDB tiflow engine (its `engine/proto/master.proto`), added to our views.
+
+The engine's FakeJob is an ordinary map of `tiflow.fake.count_ticks`, and is recognized by that function.
+"""
 
 import tomllib
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-from msgspec import Struct, json
+from msgspec import Meta, Struct, ValidationError, convert, json
 from msgspec.structs import asdict, replace
 
 from tiflow.base.counting import VALUES_MAX, has_too_many_values
-from tiflow.base.masking import masked, masked_config
+from tiflow.base.masking import masked
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
-from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
+from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Selector
 from tiflow.views import stale
-from tiflow.views.job_filter import STATES
+from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
 from tiflow.web.route import Parameters
 
-OUR_TYPES = {"FakeJob": "fake"}
-_THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
-#: The engine's clients expect these words for the states of its job types.
+FAKE_JOB = "FakeJob"
+FAKE_FUNCTION = "tiflow.fake:count_ticks"
+CONFIG_LABEL = "config"  #: holds the config of a FakeJob, because the description of a job leaves out its items
+#: The engine's clients expect these words for the states of a FakeJob.
 _THEIR_STATES: dict[str, str] = {state: state.title() for state in STATES}
 _THEIR_STATES |= {"waiting": "Created", "succeeded": "Finished"}
 OUR_STATES = {theirs: ours for ours, theirs in _THEIR_STATES.items()}
@@ -35,10 +39,18 @@ class EngineSelector(Parameters, frozen=True):
     op: Literal["Eq", "Neq", "Regex"]
 
 
-class EngineJob(Parameters, frozen=True):
-    """A long-running job in the format of the TiDB tiflow engine. `config` is base64-encoded JSON or TOML."""
+class FakeConfig(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
+    """The config of a FakeJob."""
 
-    type: str
+    worker_count: Annotated[int, Meta(ge=1, le=1_000)] = 4
+    target_tick: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
+    inject_error_interval: Annotated[int, Meta(ge=0, le=1 << 53)] = 0  #: in nanoseconds, as Go encodes a duration
+
+
+class EngineJob(Parameters, frozen=True):
+    """A job in the format of the TiDB tiflow engine. `config` is base64-encoded JSON or TOML."""
+
+    type: Literal["FakeJob"]
     config: bytes
     id: str = ""
     project: str = DEFAULT_PROJECT
@@ -58,8 +70,8 @@ class Job(JobInfo, frozen=True):
     spec: dict[str, Any] | None = None  # type: ignore[assignment]
     waiting: tuple[str, ...] | None = ()  # type: ignore[assignment]
     members: tuple[MemberInfo, ...] | None = ()  # type: ignore[assignment]
-    config: bytes = b""  #: JSON
-    detail: bytes = b""  #: JSON of the status of the job master
+    config: bytes = b""  #: JSON of the config of a FakeJob
+    detail: bytes = b""  #: JSON of the progress of a FakeJob
     selectors: tuple[EngineSelector, ...] = ()
 
 
@@ -82,30 +94,34 @@ class Master(MasterInfo, frozen=True):
 
 def job_view(info: JobInfo) -> Job:
     members = tuple(map(_as_json, info.members))
-    more: dict[str, Any] = {
-        "type": _THEIR_TYPES.get(info.type, info.type),
-        "error": None,
-        "members": members,
-        "detail": b"",
-    }
+    more: dict[str, Any] = {"error": None, "members": members}
     if info.error:
         code = "JOB_FAILED" if info.state == "failed" else "TASK_FAILED"
         more["error"] = JobError(code, info.error)
-    if members:
-        more["detail"] = json.encode(members[0].status)
-    if info.type in _THEIR_TYPES:
+    if info.function == FAKE_FUNCTION:
+        more["type"] = FAKE_JOB
+        more["detail"] = json.encode({"workers": info.total, "ended": info.succeeded})
         more["state"] = _THEIR_STATES.get(info.state, info.state)
     if info.spec is not None:
         more["spec"] = masked(info.spec)
+        if info.function == FAKE_FUNCTION:
+            more["config"] = info.labels.get(CONFIG_LABEL, "").encode()
         for group in info.spec.groups[:1]:
-            if isinstance(group.work, Framework):
-                more["config"] = json.encode(masked_config(group.work.config))
             more["selectors"] = tuple(
                 EngineSelector(label=one.key, target=one.values[0], op=one.op.title())  # type: ignore[arg-type]
                 for one in group.selectors
                 if one.op in ("eq", "neq", "regex")
             )
     return Job(**asdict(info) | more)
+
+
+def our_filter(wanted: JobFilter) -> JobFilter:
+    """Translate a filter for the type FakeJob. Raises InvalidArgument."""
+    if FAKE_JOB not in wanted.type:
+        return wanted
+    if set(wanted.type) != {FAKE_JOB} or wanted.function:
+        raise InvalidArgument(f"type = {FAKE_JOB}: conflicts with other types and with function; remove one of them")
+    return replace(wanted, type=(), function=FAKE_FUNCTION)
 
 
 def executor_view(info: ExecutorInfo, without_leader: bool = False) -> Executor:
@@ -129,26 +145,29 @@ def spec_of(job: EngineJob) -> JobSpec:
         config = json.decode(job.config) if is_json else tomllib.loads(job.config.decode())
     except ValueError as error:
         raise InvalidArgument(f"config: must be JSON or TOML in base64 ({error})") from None
-    if job.type == "FakeJob":
-        config = _fake_config(config)
-    spec = parse_job(
-        {"type": OUR_TYPES.get(job.type, job.type), "config": config, "project": job.project}, "body", None, job.id
-    )
+    spec = parse_job(_fake_job(config) | {"project": job.project}, "body", None, job.id)
     selectors = tuple(Selector(one.label, one.op.lower(), (one.target,)) for one in job.selectors)
     return replace(spec, groups=(replace(spec.groups[0], selectors=(*selectors, *spec.groups[0].selectors)),))
 
 
-def _fake_config(theirs: dict[str, Any]) -> dict[str, Any]:
-    """Translate the config of a FakeJob to the config of a `fake` job, which checks the values."""
-    config = {key: value for key, value in theirs.items() if key not in _UNUSED_FAKE_KEYS}
-    if "target-tick" in config:
-        config.setdefault("tick-interval", "50ms")  # the period of the engine's event loop
-    if config.get("target-tick") == 0:
-        config["target-tick"] = 1  # the engine ends such a job after its first tick, whereas a `fake` job never ends
-    interval_ns = config.get("inject-error-interval")
-    if isinstance(interval_ns, int):  # Go encodes a duration as nanoseconds
-        config["inject-error-interval"] = f"{interval_ns // 1_000_000}ms"
-    return config
+def _fake_job(theirs: dict[str, Any]) -> dict[str, Any]:
+    """Translate the config of a FakeJob to the keys of a job file. Raises InvalidArgument."""
+    used = {key: value for key, value in theirs.items() if key not in _UNUSED_FAKE_KEYS}
+    try:
+        config = convert(used, FakeConfig)
+    except ValidationError as error:
+        keys = ", ".join(FakeConfig.__struct_encode_fields__)
+        raise InvalidArgument(f"config: {str(error)[:200]}; a FakeJob takes the whole numbers {keys}") from None
+    settings = {"target_tick": config.target_tick, "inject_error_ms": config.inject_error_interval // 1_000_000}
+    return {
+        "function": FAKE_FUNCTION,
+        "items": [settings] * config.worker_count,
+        "labels": {CONFIG_LABEL: json.encode(config).decode()},
+        # injected errors must neither fail the job nor slow its retries down
+        "retries": -1,
+        "backoff": "200ms",
+        "backoff-max": "200ms",
+    }
 
 
 def _check_toml_size(data: bytes) -> None:

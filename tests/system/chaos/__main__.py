@@ -13,7 +13,7 @@ killed or stopped. Every third time, two faults overlap. At the end all faults a
 - the harmful tasks have ended, too;
 - no two attempts of a task overlapped, no recorded step ran again, no limit was exceeded, and no scheduled time had
   two runs, according to a record that the tasks write themselves (`record`);
-- the workers of `fake` jobs have counted exactly (`tiflow.chaos`);
+- the chart's chaos test (`tiflow.chaos`) has passed;
 - no term had two leaders;
 - the answers to clients that submit, read, pause and cancel jobs are linearizable (`history`);
 - after retention has passed, the cluster holds about as much as after the warm-up (`leaks`).
@@ -55,7 +55,7 @@ CONFIG = {
 }
 EXECUTOR_CONFIG = {"limits": {"threads": 300}}
 DISK_BYTES = 160 * MIB
-SLOTS = 7  #: of each executor; the `fake` jobs occupy up to six slots in total
+SLOTS = 7  #: of each executor
 PROGRESS_S = 60.0
 #: A restart resets the memory and the descriptors of a process, so the last part of the run has no restarts.
 SHARE_WITH_RESTARTS = 0.8
@@ -100,8 +100,7 @@ class Soak:
             self._leaks.take_baseline()
 
     def _run_with_faults(self, seconds: float) -> None:
-        options = f"--master-addrs {self._cluster.master_addrs} --addr {OUTSIDE}:10260 --duration {seconds:g}s"
-        options += " --workers 2 --within 180s"
+        options = f"--master-addrs {self._cluster.master_addrs} --duration {seconds:g}s --within 180s"
         self._load.start()
         with ExitStack() as stack:
             fakes = subprocess.Popen([sys.executable, "-m", "tiflow.chaos", *options.split()])
@@ -118,7 +117,7 @@ class Soak:
             if not self.problems:  # after an early stop, the program would run for the remaining time
                 fakes.wait()
             if fakes.poll():
-                self.problems.append("a fake job has not counted exactly; see above")
+                self.problems.append("a job of tiflow.chaos has not passed; see above")
         console.print(f"{len(histories.operations)} operations in the history, {histories.unknown} without an answer")
         anomaly = histories.anomaly()
         if anomaly:

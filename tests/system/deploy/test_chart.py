@@ -192,7 +192,7 @@ def test_the_chaos_test_case_has_valid_options(rendered: dict[tuple[str, str], O
         "Never",
     )
     assert container["command"] == ["tini", "--", "python3", "-m", "tiflow.chaos"]
-    assert (given["--duration"], given["--jobs"], given["--advertise-host"]) == ("20m", "2", "$(POD_IP)")
+    assert (given["--duration"], given["--jobs"]) == ("20m", "2")
     assert given.keys() <= {option for parameter in chaos.cli.params for option in parameter.opts}
     assert {one["name"] for one in container["env"]} >= {"TIFLOW_MASTER_ADDRS", "TIFLOW_CA_PATH", "TIFLOW_TOKEN_FILE"}
 

@@ -1,6 +1,7 @@
 """The command line without a cluster. Its output for a real cluster is tested in tests/api."""
 
 import json
+import pickle
 import subprocess
 import sys
 from collections.abc import Callable
@@ -277,3 +278,19 @@ def test_formats_durations_and_sizes():
         "3d04h",
     ]
     assert [size(number) for number in (0, 512, 1_536, 5 << 20)] == ["0 B", "512 B", "1.5 KiB", "5 MiB"]
+
+
+def test_the_process_of_a_command_cannot_load_a_pickle():
+    code = """
+import pickle
+from tiflow.cli.main import main
+assert main() == 0
+pickle.loads(pickle.dumps(print))
+"""
+    argv = [sys.executable, "-c", code, "token", "create", "--offline"]
+
+    done = subprocess.run(argv, capture_output=True, text=True)
+
+    assert "commands never load pickles" in done.stderr
+    assert main(argv[3:]) == 0
+    assert pickle.loads(pickle.dumps(print)) is print, "a program that calls `main` keeps its pickles"

@@ -10,11 +10,13 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec import msgpack
 
 from tiflow.base.counting import has_too_many_values, is_too_deep
 from tiflow.errors import MASK, InvalidArgument
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.job_file import parse_job
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.spec.validate import check_job
 from tiflow.views.records import JobInfo, JobPage
 from tiflow.web.engine import EngineJob, job_view, spec_of
@@ -25,19 +27,15 @@ from tiflow.web.handlers.jobs import DryRun
 from tiflow.web.route import Call
 
 
-def shown(config: str) -> Any:
-    spec = spec_of(EngineJob(type="fake", config=config.encode()))
-    return json.loads(job_view(JobInfo("j", 1, "waiting", spec=spec)).config)
-
-
 def call_of(query: Any, body: Any = None, **methods: Any) -> Call:
     return Call(SimpleNamespace(**methods), "", "", {"id": "j"}, query, body, {})
 
 
 @pytest.mark.parametrize(("table", "key", "lines"), [(0, 2_000, 1), (500, 1, 2_000)])
 def test_toml_that_needs_quadratic_memory_is_not_parsed(table: int, key: int, lines: int):
+    config = f"[{'t.' * table}t]\n" + "".join(f"{'k.' * key}k{at} = 1\n" for at in range(lines))
     with pytest.raises(InvalidArgument, match="dots"):
-        shown(f"[{'t.' * table}t]\n" + "".join(f"{'k.' * key}k{at} = 1\n" for at in range(lines)))
+        spec_of(EngineJob(type="FakeJob", config=config.encode()))
 
 
 def test_commas_count_only_outside_of_strings():
@@ -84,11 +82,9 @@ def parse(keys: dict[str, Any]) -> None:
     ],
 )
 def test_secrets_within_strings_are_masked(text: str, secret: str):
-    assert shown(f'to.db = "{text.format(secret)}"') == {"to": {"db": text.format(MASK)}}
-
-
-def test_a_deep_config_can_be_read():
-    assert MASK in str(shown('{"a":' * 600 + "1" + "}" * 600))
+    spec = JobSpec("j", (GroupSpec("main", Command(("echo", text.format(secret)))),))
+    shown = job_view(JobInfo("j", 1, "waiting", spec=spec)).spec
+    assert shown["groups"][0]["work"]["argv"] == ["echo", text.format(MASK)]
 
 
 async def test_a_slow_bulk_action_tells_what_it_has_done(monkeypatch: pytest.MonkeyPatch):
@@ -154,13 +150,13 @@ async def test_a_body_that_another_site_can_send_is_refused(headers: dict[str, s
 
 def test_the_engine_gives_durations_in_nanoseconds():
     spec = spec_of(EngineJob(type="FakeJob", config=b'{"inject-error-interval": 3000000000}'))
-    config = json.loads(job_view(JobInfo("j", 1, "waiting", spec=spec)).config)
-    assert config == {"inject-error-interval": "3000ms"}
+    (block,) = spec.groups[0].items
+    assert msgpack.decode(block) == [{"target_tick": 0, "inject_error_ms": 3_000}] * 4
 
 
 async def test_a_page_with_large_configs_ends_early(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(jobs, "PAGE_BYTES_MAX", 15_000)
-    spec = spec_of(EngineJob(type="fake", config=json.dumps({"text": "x" * 10_000}).encode()))
+    spec = JobSpec("j", (GroupSpec("main", Command(("echo", "x" * 10_000))),))
     page = JobPage(tuple(JobInfo(f"j{uid}", uid, "waiting") for uid in (3, 2, 1)))
     call = call_of(None, ask=AsyncMock(return_value=JobInfo("j", 1, "waiting", spec=spec)))
 

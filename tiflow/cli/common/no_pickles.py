@@ -1,8 +1,8 @@
 """Makes the process of a command unable to load pickles.
 
 A command often holds an administrator's token, and it reads what executors and other users have written. Loading one
-of their pickles would run their code. The built-in commands read only plain data, and this module enforces the same
-for every library and plug-in in the process.
+of their pickles would run their code. The commands read only plain data, and this module enforces the same for
+every library in the process.
 """
 
 import sys

@@ -30,7 +30,7 @@ from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import STATES, JobFilter, parse_states
 from tiflow.views.records import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
-from tiflow.web.engine import OUR_STATES, OUR_TYPES, EngineJob, Job, job_view, spec_of
+from tiflow.web.engine import OUR_STATES, EngineJob, Job, job_view, our_filter, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 
 WAIT_MS_MAX = 30_000
@@ -147,8 +147,7 @@ async def _with_specs(call: Call, page: JobPage) -> JobPage:
 
 async def find_jobs(call: Call, wanted: JobFilter, before_uid: int, limit: int) -> JobPage:
     """Return up to `limit` jobs that match. A page that is not the last one may be short."""
-    wanted = replace(wanted, type=tuple(OUR_TYPES.get(name, name) for name in wanted.type))
-    return await call.ask(api.ListJobs(limit, before_uid, wanted))
+    return await call.ask(api.ListJobs(limit, before_uid, our_filter(wanted)))
 
 
 class DeleteQuery(Parameters, frozen=True):

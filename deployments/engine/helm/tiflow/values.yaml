@@ -341,17 +341,16 @@ tests:
     requests: {cpu: 50m, memory: 64Mi}
     limits: {memory: 256Mi}
 
-# A Job that runs `fake` jobs and fails if any count is wrong. Disturb the cluster while it runs: delete pods,
-# drain nodes, pause MySQL. The Job itself does not disturb anything.
+# A Job that runs tasks and workflows, and fails if any work is lost, repeated or wrong. Disturb the cluster while it
+# runs: delete pods, drain nodes, pause MySQL. The Job itself does not disturb anything.
 #   kubectl logs -f job/RELEASE-chaos-test-case
 #   kubectl wait --for=condition=complete --timeout=30m job/RELEASE-chaos-test-case
 chaosTestCase:
   enabled: false
   duration: 20m
-  # Number of concurrent jobs, and maximum number of workers per job. They need jobs * (workers + 1) slots.
+  # Number of concurrent jobs.
   jobs: 2
-  workers: 4
-  # How soon after the last change a job's counts must be exact. Allow time for pods to restart.
+  # How long a job may take to make progress. Allow time for pods to restart.
   within: 5m
   resources:
     requests: {cpu: 50m, memory: 128Mi}

@@ -1,6 +1,6 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $select := dict "executor" (include "tiflow.allExecutors" . | fromYaml) }}
-{{- range list "" "server-master" "mysql" "chaos-test-case" }}
+{{- range list "" "server-master" "mysql" }}
 {{- $_ := set $select . (dict "matchLabels" (include "tiflow.selector" (list $ .) | fromYaml)) }}
 {{- end }}
 {{- $clients := prepend (.Values.networkPolicy.clients | default list) (dict "podSelector" (get $select "")) }}
@@ -14,9 +14,6 @@
 {{- $rules := dict
   "server-master" (list (list $clients (list 10240 10242 10250)) (list $httpClients (list 10250)))
   "executor" (list (list $clients (list 10241 10251))) }}
-{{- if .Values.chaosTestCase.enabled }}
-{{- $_ := set $rules "chaos-test-case" (list (list (list (dict "podSelector" $select.executor)) (list 10260))) }}
-{{- end }}
 {{- if .Values.metadata.mysql.enabled }}
 {{- $_ := set $rules "mysql" (list (list (list (dict "podSelector" (get $select "server-master"))) (list 3306))) }}
 {{- end }}
