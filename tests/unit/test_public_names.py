@@ -5,12 +5,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-import tiflow
 import tiflow.framework
+
+import tiflow
 import tiflow.types
 
 ROOT = Path(__file__).parents[2]
-PUBLIC = {"tiflow", "tiflow.cli.plugin", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
+PUBLIC = {"tiflow", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
 PUBLIC |= {"tiflow.django", "tiflow.errors", "tiflow.types"}
 
 

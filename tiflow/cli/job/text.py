@@ -60,6 +60,10 @@ def task_name(task: Attempt | ErrorGroup | Result | StepInfo | TaskStack | Task 
     return f"{task.group}/{task.index}"
 
 
+def cell(value: object) -> str:
+    return cell_text(value if isinstance(value, str) else repr(value))
+
+
 def long_cell(text: str) -> str:
     """Return a table cell that is shortened unless -o wide is given, or "-" if the text is empty."""
     return (text if is_wide() else cell_text(text)) or "-"

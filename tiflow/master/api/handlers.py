@@ -155,8 +155,6 @@ class Services:
             api.WatchEvents: self.events.watch_events,
             api.BackupCluster: self.storage.backup_cluster,
             api.ReadArchive: self.storage.read_archive,
-            api.WriteValue: self.storage.write_value,
-            api.ReadValue: self.storage.read_value,
             api.KeepBlobs: self.blobs.keep_blobs,
             api.KeepResult: self.blobs.keep_result,
             api.ReadResult: self.blobs.read_result,

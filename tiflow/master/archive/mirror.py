@@ -30,8 +30,7 @@ class Mirror:
 
     async def run(self) -> None:
         """Write to the database until canceled."""
-        with self._source.watching():
-            await self.projector.run()
+        await self.projector.run()
 
     async def read(self, work: Callable[[History], T]) -> T:
         """Run a query in a thread. Raises Unavailable."""

@@ -41,7 +41,6 @@ from tiflow.sched.state.commands import (
     PutSchedule,
     RecordSteps,
     RegisterExecutor,
-    ReleaseFiles,
     RestoreJob,
     RetryTasks,
     RevokeCertificates,
@@ -174,7 +173,6 @@ _ENDING = {
     ExpireExecutor,
     ExpireJob,
     PruneJobs,
-    ReleaseFiles,
     RevokeCertificates,
     RevokeToken,
     SetHold,  # to move the cluster to larger disks

@@ -139,15 +139,6 @@ def check_values(data: bytes | msgspec.Raw, key: str) -> None:
         raise InvalidField(key, f"must have at most {VALUES_MAX} keys and values; pass the name of a file instead")
 
 
-def is_value(data: bytes) -> bool:
-    """Whether the bytes are a msgpack value that can be decoded."""
-    try:
-        msgpack.decode(_NESTING + data)
-    except (TypeError, ValueError, RecursionError):
-        return False
-    return True
-
-
 def item_text(item: bytes | msgspec.Raw) -> str:
     """Return the text that replaces `{item}` in a command. Non-strings become JSON. Raises ValueError."""
     try:
