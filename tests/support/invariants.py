@@ -127,7 +127,7 @@ def _check_job(state: State, job: Job) -> None:
         assert not decide(job, groups), f"{job.id}: a group is held, but its dependencies have ended"
     assert not job.done or (not job.spec.is_pool and state.groups[job.uid, MASTER_GROUP].succeeded == 1), job
     assert not job.done or not (job.cancel_requested or job.failure), job
-    if job.spec.framework and not job.closed:
+    if job.spec.durable and not job.closed:
         assert not state.groups[job.uid, MASTER_GROUP].ended, job
     status = job_state(job, groups)
     if state.wall_ms:
@@ -364,7 +364,6 @@ def _check_indexes(state: State) -> None:
         "ended",
         "retries",
         "results",
-        "checkpoints",
         "access",
         *PLAIN_TABLES,
     ):
@@ -433,7 +432,6 @@ def _check_indexes(state: State) -> None:
     for job_uid, names in state.group_names.items():
         assert list(names) == list(fresh.group_names[job_uid]), job_uid
     assert state.group_names.keys() == fresh.group_names.keys()
-    assert list(state.framework) == list(fresh.framework)
     for uid, ids in state.on_executor.items():
         assert list(ids) == list(fresh.on_executor[uid]), uid
     assert fresh.alarm_set <= state.alarm_set == set(state.alarms), "an alarm is missing"

@@ -65,22 +65,13 @@ def test_a_log_file_that_cannot_be_written_is_an_error():
 
 
 def test_text_from_others_can_neither_control_a_terminal_nor_imitate_a_line(file: StringIO):
-    log.configure("info", file, limited=True)
+    log.configure("info", file)
     text = "\x1b[2J\x9b\r\u202e\nforged"
 
     structlog.get_logger().error(text, name=text, long="x" * 100_000, exc_info=ValueError(text))
 
     lines = file.getvalue().split("\n")
     assert all(line.isprintable() and not line.startswith("forged") and len(line) < 9_000 for line in lines)
-
-
-def test_the_log_of_a_member_is_neither_throttled_nor_truncated(file: StringIO):
-    log.configure("info", file)
-
-    for _ in range(3):
-        logging.getLogger("mine").warning("x" * 100_000)
-
-    assert file.getvalue().count("x" * 100_000) == 3
 
 
 def test_a_throttled_event_is_logged_again_after_a_minute():

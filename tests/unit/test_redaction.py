@@ -74,7 +74,7 @@ def test_no_error_has_the_secret_wherever_it_is_cut(padding: int):
         shared_store.put(f"nosuch://{SECRET}@host/a", b"")
     log = io.StringIO()
     before = structlog.get_config()
-    lines.configure("info", log, limited=True)
+    lines.configure("info", log)
     structlog.get_logger().info("event", reason=text, throttle="key", fields={"url": text})
     structlog.configure(**before)
     for shown in (

@@ -12,8 +12,6 @@ from functools import partial
 from typing import Any, Self, TypeVar
 from weakref import WeakKeyDictionary
 
-import structlog
-
 T = TypeVar("T")
 
 
@@ -127,6 +125,8 @@ class Scope:
         error = task.exception()
         if error is None or isinstance(error, expected):
             return
+        import structlog  # imported late, because `tiflow.daemon.log` must be the first to import it
+
         log = structlog.get_logger()
         log.error("background_task_failed", scope=self._name, task=task.get_name(), exc_info=error)
         if on_error is not None:

@@ -5,7 +5,6 @@ from msgspec.structs import replace
 from tests.sim.durable.process import Process
 from tests.sim.durable.programs import SIGNALS
 from tests.sim.durable.world import EXECUTORS, Session, World
-from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.state import commands as c
 from tiflow.sched.state.bounds import Bounds
@@ -108,7 +107,7 @@ class Faults:
                 self._world.apply(c.CancelJob(placement.job_id))
 
     def retry(self, uid: int = 0) -> None:
-        """As in `RepairService.retry`."""
+        """As in `RepairService.retry_job`."""
         world = self._world
         if not world.roots:
             return
@@ -146,7 +145,7 @@ class Faults:
         state = self._world.state
         for job in self._job(has_ended=True):
             self._archived_groups = max(self._archived_groups, len(state.group_names[job.uid]))
-            self._world.archive[job.uid] = b"".join(encode_state(archive_of(state, job)))
+            self._world.archive[job.uid] = b"".join(encode_state(state.copy_of(job)))
             self._world.apply(c.PruneJobs(state.revision, ((job.uid, job.mod_revision),)))
 
     def limit(self) -> None:

@@ -155,7 +155,9 @@ def test_a_retry_from_a_step_of_a_child_repeats_only_what_followed_it(world, pro
 
 
 @pytest.mark.parametrize(("known", "recorded"), [(0, [1]), (4, [])])
-def test_a_job_master_that_outlasts_a_restore_exits_and_records_nothing_after_lost_steps(world, known, recorded):
+def test_a_workflow_function_that_outlasts_a_restore_exits_and_records_nothing_after_lost_steps(
+    world, known, recorded
+):
     world.submit("order", [["sleep", 5]])
     while not world.state.placements:
         world.step()
@@ -171,7 +173,7 @@ def test_a_job_master_that_outlasts_a_restore_exits_and_records_nothing_after_lo
     assert list(world.state.steps.of(placement.uid).steps) == recorded
 
 
-def test_a_job_master_that_outlasts_a_restore_does_not_suspend_its_job(world, monkeypatch):
+def test_a_workflow_function_that_outlasts_a_restore_does_not_suspend_its_job(world, monkeypatch):
     """The step that it awaits may need a lost step, which only a replay can begin."""
     monkeypatch.setattr(steps, "_has_free_slot", lambda state: False)
     world.submit("order", [["sleep", 5]])

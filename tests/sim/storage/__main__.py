@@ -1,4 +1,4 @@
-"""Run schedules of the archive and the checkpoints, with the options of tests.sim.raft."""
+"""Run schedules of the archive, with the options of tests.sim.raft."""
 
 from tests.sim.raft.__main__ import main
 

@@ -1,4 +1,4 @@
-"""What the storage of a master uses: threads, files, and calls to other masters."""
+"""What the storage of a master uses: threads, its archive, and calls to other masters."""
 
 import asyncio
 import errno
@@ -121,30 +121,6 @@ class MemoryArchive(ArchiveFile):
         return super().read(after, until)
 
 
-class MemoryFiles:
-    """Replaces ValueFiles. A write is atomic and durable."""
-
-    def __init__(self, name, disk, model):
-        self.values = {}  #: by name; None: damaged
-        self._name, self._disk, self._model = name, disk, model
-
-    def open(self):
-        return set(self.values)
-
-    def write(self, name, value):
-        _check_writable(self._disk)
-        self.values[name] = value
-        self._model.stored(self._name, name, value)
-
-    def read(self, name):
-        return self.values.get(name)
-
-    def remove(self, names):
-        for name in names:
-            self._model.removed(self._name, name)
-            self.values.pop(name, None)
-
-
 class SimPeers:
     """Replaces Peers. Requests and replies are delayed, and lost in partitions and with their processes."""
 
@@ -156,14 +132,6 @@ class SimPeers:
         reply = await self._call(address, lambda peer: peer.copy.answer(after))
         self._world.counts["pages fetched"] += bool(reply.page.changes)
         return msgpack.decode(msgpack.encode(reply), type=ArchiveReply)
-
-    async def write_value(self, address, name, value):
-        await self._call(address, lambda peer: peer.values.receive(name, value))
-
-    async def read_value(self, address, name):
-        value = await self._call(address, lambda peer: peer.values.read_own(name))
-        self._world.counts["files fetched"] += value is not None
-        return value
 
     async def _call(self, address, handler):
         peer, reply = self._world.members[address], self._loop.create_future()

@@ -2,13 +2,11 @@
 
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
-from tests.sim.storage.environment import MemoryArchive, MemoryFiles, SimPeers, ThreadedLoop
+from tests.sim.storage.environment import MemoryArchive, SimPeers, ThreadedLoop
 from tiflow.master.archive.archive import Archive, Retention
-from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.mirror_source import MirrorSource
-from tiflow.master.archive.values import Values
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_file import Keep
 from tiflow.raft.node import RaftNode
@@ -32,10 +30,10 @@ class Master(Member):
     def __init__(self, name, world, rng):
         super().__init__(name, world.names, world.ledger, world.network, rng)
         self.archive = MemoryArchive(name, self.disk)
-        self.files = MemoryFiles(name, self.disk, world.model)
         self.threads_slow_until = 0.0
-        self.lost_data = False  #: whether it has lost a part of its storage, and not fetched all of it again
-        self.lost_archive = False  #: the same for only its archive, which is then behind its snapshot
+        #: whether it has lost its archive, and not fetched all of it again. The archive is then behind its snapshot
+        self.lost_archive = False
+        self.lost_data = False  #: the same, or it has lost its whole disk
         self._world = world
         self._checked_snapshot = None
 
@@ -45,11 +43,8 @@ class Master(Member):
         self.machine = WatchedMachine(self.name, self._world.model)
         peers = SimPeers(self, self._world)
         self.copy = ArchiveCopy(self.archive, self.machine, peers)
-        self.values = Values(self.files, self.machine, peers)
-        self.values.open()
         node = RaftNode(config, self.machine, rng=self.rng, external=self.copy)
         self.proposer = Proposer(node, self.machine, self)
-        node.on_applied(self.values.notify)
         node.on_applied(self._wake_projector)
         node.on_role(self._on_role)
         self.mirror = self._mirroring = None
@@ -58,7 +53,6 @@ class Master(Member):
     def start(self, *arguments):
         super().start(*arguments)
         self.loop.create_task(self.copy.run())
-        self.loop.create_task(self.values.run())
 
     def die(self, *, power):
         super().die(power=power)
@@ -71,16 +65,13 @@ class Master(Member):
         if role != "leader":
             return
         self.proposer.begin_term()
-        machine, copy, values, world = self.machine, self.copy, self.values, self._world
+        machine, copy, world = self.machine, self.copy, self._world
         if world.database is not None:
-            self.mirror = Mirror(world.database, "cluster", term, MirrorSource(machine, copy, values))
+            self.mirror = Mirror(world.database, "cluster", term, MirrorSource(machine, copy))
             self._mirroring = self.loop.create_task(self.mirror.run())
-        self.checkpoints = ReplicatedCheckpoints(
-            machine, self.proposer, self.node.barrier, copy, values, self.mirror, term
-        )
         age_ms, size_bytes = world.archive_limits
         retention = Retention(0, Keep(age_ms, age_ms), size_bytes, trusts_clock=lambda: True)
-        self.jobs = Archive(machine, self.proposer, copy, self.checkpoints, self.mirror, retention, term)
+        self.jobs = Archive(machine, self.proposer, copy, self.mirror, retention, term)
 
     def _wake_projector(self):
         if self.mirror is not None:

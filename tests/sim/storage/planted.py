@@ -1,15 +1,10 @@
-"""Planted bugs in the archive and the checkpoints; see tests.sim.raft.planted."""
+"""Planted bugs in the archive; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.master.archive.archive import Archive
-from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.mirror_source import MirrorSource
-from tiflow.master.archive.values import Values
 from tiflow.meta.archive_file import ArchiveFile, Extent
-from tiflow.meta.projector import Projector
 from tiflow.raft.consensus.core import Core
-from tiflow.sched.apply import checkpoints
 from tiflow.sched.apply.archiving import archive
 
 _WIPES = {"wipe": 0.005}
@@ -62,75 +57,15 @@ PLANTS = {
         changes={"clients": 0.4},
         seeds=(3,),
     ),
-    "file-without-majority": Plant(
-        (Edit(Values, "_write_to_majority", "> len(writes)", "> 0"),),
-        seeds=(0,),
-    ),
-    "garbage-ignores-files-from": Plant(
-        (Edit(Values, "_delete_garbage", "is_garbage(state, name) and ", ""),),
-        seeds=(0,),
-    ),
-    "files-from-ignores-writes": Plant(
-        (Edit(Values, "files_from", "min(others,", "min((),"),),
-        seeds=(1,),
-    ),
-    "garbage-kept-after-restart": Plant(
-        (Edit(Values, "open", "self._files.open()", "set()"),),
-        changes={"kill": 0.005},
-        seeds=(1,),
-    ),
-    "damaged-file-kept": Plant(
-        (Edit(Values, "read_own", "self._unreadable.add(name)", "self._present.discard(name)"),),
-        changes={"damage_file": 0.1, "damage_archive": 0.0, "clients": 0.3, "members": 3},
-        seeds=(15,),
-    ),
-    "files-not-fetched": Plant(
-        (Edit(Values, "run", "[:FETCHES_PER_ROUND]", "[:0]"),),
-        changes=_WIPES,
-        seeds=(0,),
-    ),
-    "fence-not-checked": Plant(
-        (Edit(checkpoints, "_raise_fence", "command.attempt < known.get(holder, 0)", "False"),),
-        seeds=(1,),
-    ),
-    "get-does-not-fence": Plant(
-        (Edit(ReplicatedCheckpoints, "_begin_read", "fences.get(holder.name) == holder.attempt", "fences"),),
-        seeds=(0,),
-    ),
-    "get-without-barrier": Plant(
-        (Edit(ReplicatedCheckpoints, "_begin_read", "await self._barrier()", "pass"),),
-        changes={"pause": 0.01, "isolate": 0.005, "members": 3, "clients": 0.3},
-        seeds=(12,),
-    ),
-    "copied-twice": Plant(
-        (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
-        changes={"slow_threads": 0.002, "members": 3, "clients": 0.7, "pace_s": 0.02, "database": False},
-        seeds=(93,),
-    ),
     "expires-before-mirror": Plant(
         (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),
         changes=_DATABASE,
         seeds=(6,),
     ),
-    "expiry-leaves-files": Plant(
-        (Edit(archive, "expire_archived", "_drop_checkpoints(draft, job.uid)", "pass"),),
-        changes={"clients": 0.4},
-        seeds=(5,),
-    ),
-    "large-checkpoints-not-mirrored": Plant(
-        (Edit(MirrorSource, "_from_archive", "self._checkpoints(record.uid)", "{}"),),
-        changes=_DATABASE,
-        seeds=(2,),
-    ),
     "deletion-forgotten-too-soon": Plant(
         (Edit(Archive, "_due", "if self.mirror is not None", "if False"),),
         changes=_DATABASE,
         seeds=(5,),
-    ),
-    "checkpoints-not-mirrored-again": Plant(
-        (Edit(Projector, "_failed", "self._source.restart()", "pass"),),
-        changes=_DATABASE | {"stop_database": 0.02, "members": 3},
-        seeds=(3,),
     ),
     "horizon-ignored": Plant(
         (Edit(Extent, "can_take", "page.horizon <= self.position", "True"),),

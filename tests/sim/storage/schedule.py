@@ -1,13 +1,11 @@
-"""Random schedules of the archive, the checkpoints and the metadata database, each reproducible by its seed."""
+"""Random schedules of the archive and the metadata database, each reproducible by its seed."""
 
 from random import Random
 from unittest import mock
 
 from tests.sim.raft.schedule import STEPS, simulation
 from tests.sim.raft.weather import draw
-from tests.sim.storage.clients import INLINE_BYTES_MAX
 from tests.sim.storage.world import FAULTS, StorageWorld
-from tiflow.master.archive import checkpoints, values
 from tiflow.master.archive import copy as archive_copy
 from tiflow.master.replica import proposer
 from tiflow.meta import archive_file, projector, schema
@@ -42,10 +40,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     horizon_step = horizon_step or rng.choice((3, archive_file.HORIZON_STEP))
     with (
         simulation(long_timeouts=False) as clock,
-        mock.patch.object(checkpoints, "INLINE_BYTES_MAX", INLINE_BYTES_MAX),
         mock.patch.object(archive_file, "PAGE_JOBS", page_jobs),
         mock.patch.object(archive_copy, "PAGE_JOBS", page_jobs),
-        mock.patch.object(values, "ROUND_S", rng.choice((0.03, values.ROUND_S))),
         mock.patch.object(archive_file, "HORIZON_STEP", horizon_step),
         mock.patch.object(proposer, "ENTRIES_IN_FLIGHT_MAX", 4),  # entries overlap, as they do on a busy leader
         mock.patch.object(prune, "DELETIONS_KEPT", 0),

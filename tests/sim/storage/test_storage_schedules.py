@@ -1,4 +1,4 @@
-"""Simulations of the archive and the checkpoints with fixed seeds. `make sim` runs new ones."""
+"""Simulations of the archive with fixed seeds. `make sim` runs new ones."""
 
 import os
 import subprocess
@@ -32,7 +32,7 @@ def test_two_schedules_violate_no_invariant():
 def test_schedules_make_progress_and_violate_no_invariant():
     counts = sum(map(run, (*range(7), 49)), Counter())  # in the last schedule, jobs expire with a database
 
-    for what in ("small puts", "large puts", "gets", "fenced", "archive changes", "pages fetched", "files fetched"):
+    for what in ("reads", "archive changes", "pages fetched"):
         assert counts[what] >= 5, counts
     for what in ("unarchived", "expired", "expired with a database"):
         assert counts[what], counts

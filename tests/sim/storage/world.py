@@ -9,7 +9,7 @@ from tests.sim.storage.environment import CALL_TIMEOUT_S
 from tests.sim.storage.master import Master
 from tests.sim.storage.model import Model
 
-FAULTS = ("slow_threads", "damage_archive", "damage_file", "stop_database", "revert_database")
+FAULTS = ("slow_threads", "damage_archive", "stop_database", "revert_database")
 STEP_S = 0.002  # so that threads end while the network is busy
 EVENTS_PER_STEP = 4  # a request needs more events than one of tests.sim.raft
 
@@ -18,7 +18,7 @@ class StorageWorld(World):
     def __init__(self, weather, rng, clock, trace, rates, *, has_database):
         self.database = Database(clock) if has_database else None
         self.archive_limits = rng.choice((0, 1_000, 1 << 40)), rng.choice((1, 3_000))  #: age in ms, and bytes
-        self.model = Model(weather.members, self.database)
+        self.model = Model(self.database)
         self.counts = Counter()
         super().__init__(weather, rng, clock, trace)
         self.clients = StorageClients(self)
@@ -61,13 +61,6 @@ class StorageWorld(World):
             self.note("damage", master.name, "archive")
             master.archive.damaged = master.lost_archive = master.lost_data = True
 
-    def _damage_file(self):
-        master = self.members[self.rng.choice(self.names)]
-        if master.files.values and not self.impaired:
-            name = self.rng.choice(sorted(master.files.values))
-            self.note("damage", master.name, name)
-            master.files.values[name], master.lost_data = None, True
-
     def _stop_database(self):
         if self.database is not None:
             seconds = self.rng.choice((0.05, 0.3, 1.0))
@@ -87,7 +80,6 @@ class StorageWorld(World):
     def wipe(self, member):
         super().wipe(member)
         member.archive.set_aside()
-        member.files.values.clear()
         member.lost_data = True
 
     @property
@@ -108,10 +100,7 @@ class StorageWorld(World):
 
     def _has_all(self, master):
         return (
-            not master.archive.damaged
-            and None not in master.files.values.values()
-            and master.archive.written == master.copy.position == self.model.state.archived
-            and master.files.values.items() >= self.model.files().items()
+            not master.archive.damaged and master.archive.written == master.copy.position == self.model.state.archived
         )
 
     def settle(self):
@@ -126,20 +115,10 @@ class StorageWorld(World):
         self.run_until(lambda: self.clock.now > end, SETTLE_S, "end their requests")
         self.on_leader(self.clients.read_all, "answer reads")
         masters = self.members.values()
-        self.run_until(lambda: not any(m.values._uncommitted for m in masters), SETTLE_S, "end their writes")
         self.on_leader(self.clients.write_once, "accept a write")
         self.run_until(lambda: all(map(self._is_current, masters)), SETTLE_S, "apply the log")
-        for master in masters:
-            for name in self.model.files():  # only a read notices damage
-                if master.files.values.get(name, b"") is None:
-                    master.loop.create_task(master.values.read_own(name))
-        self.run_until(
-            lambda: all(m.files.values.keys() <= self.model.files().keys() for m in masters),
-            SETTLE_S,
-            "delete garbage",
-        )
         self.run_until(lambda: all(map(self._has_all, masters)), SETTLE_S, "complete their copies")
-        self.run_until(lambda: not any(m.copy.behind or m.values.missing for m in masters), SETTLE_S, "report that")
+        self.run_until(lambda: not any(m.copy.behind for m in masters), SETTLE_S, "report that")
         self.run_until(lambda: not any(m.node._snapshots.saving for m in masters), SETTLE_S, "end their snapshots")
         self.run_until(self._settled, SETTLE_S, "agree")
         for master in masters:

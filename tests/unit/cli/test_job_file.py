@@ -1,7 +1,6 @@
 import io
 import sysconfig
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec import msgpack
@@ -10,13 +9,11 @@ from msgspec.structs import replace
 from tiflow.cli.common.job_file import errors_name
 from tiflow.client.submission import check
 from tiflow.errors import InvalidArgument
-from tiflow.framework import JobMaster, types
 from tiflow.spec.data.sources import with_items
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import (
     After,
     Command,
-    Framework,
     GroupSpec,
     JobSpec,
     PlacementPolicy,
@@ -310,16 +307,6 @@ def test_the_examples_are_good(name: str):
             "resources.seats = 0.5: is not an amount of seats; write a whole number",
         ),
         ("argv = ['a']\nresources = {gpu = true}", "resources.gpu = true: is not an amount of gpu"),
-        ("type = 'fake'\nargv = ['a']", 'argv: has no effect with type = "fake"'),
-        ("type = 'fake'\nfunction = 'm:f'", 'function: has no effect with type = "fake"'),
-        ("type = 'fake'\nitems-glob = '*'", 'items-glob: has no effect with type = "fake"'),
-        ("type = 'fake'\ncount = 2", 'count: has no effect with type = "fake"'),
-        ("type = 'fake'\nname = 'w'", 'name: has no effect with type = "fake"'),
-        ("type = 'fake'\n[config]\nworkers = 4", "config: unknown key workers = 4; did you mean worker-count?"),
-        ("type = 'a b'", 'type = "a b": must be 1 to 128 letters'),
-        (f"type = '{'x' * 33}'", "must have 1 to 32 characters, got 33"),
-        ("argv = ['a']\n[config]\na = 1", "config: applies only to job types; remove it, or set type"),
-        ("[config]\na = 1\n[[group]]\nargv = ['a']", "config: applies only to job types; remove it"),
         ("argv = ['a']\nresources = {'a b' = 1}", 'resources = "a b": must be 1 to 128 letters'),
         ("argv = ['a']\nresources = 3", "resources = 3: must be a table"),
         ("argv = ['a']\nplacement = {strategy = 'x'}", 'placement.strategy = "x": must be one of spread, binpack'),
@@ -370,70 +357,6 @@ def test_a_mistake_is_one_line_that_names_file_key_and_remedy(tmp_path: Path, te
 )
 def test_a_selector_in_a_word(text: str, selector: Selector):
     assert parse_selector(text, "key") == selector
-
-
-def test_a_framework_job(tmp_path: Path):
-    spec = load_job(
-        write(
-            tmp_path,
-            """
-            id = "counts"
-            type = "counting"
-            path = ["lib"]
-            selectors = ["zone=eu"]
-            resources = { cpu = 0.5 }
-            retries = 6
-            backoff = "2s"
-            retry-on = ["KeyError"]
-            grace = "20s"
-            project = "team"
-            priority = 60
-            deadline = "1h"
-            max-failures = 3
-            labels = { owner = "me" }
-
-            [config]
-            parts = 2
-            rates = [0.5, "x"]
-
-            [config.more]
-            deep = true
-            """,
-        )
-    )
-
-    assert (spec.id, spec.framework, spec.open, spec.client_ttl_ms) == ("counts", True, True, 0)
-    assert (spec.project, spec.priority, spec.job_timeout_ms, spec.max_failures) == ("team", 60, 3_600_000, 3)
-    (master,) = spec.groups
-    assert (master.name, master.count, master.items, master.grace_ms) == ("master", 1, (), 20_000)
-    assert isinstance(master.work, Framework)
-    assert (master.work.type, master.work.kind, master.work.path) == ("counting", "", (str(tmp_path / "lib"),))
-    assert msgpack.decode(master.work.config) == {"parts": 2, "rates": [0.5, "x"], "more": {"deep": True}}
-    assert master.selectors == (Selector("zone", "eq", ("eu",)), Selector("job-type.counting", "exists"))
-    assert master.retry == RetryPolicy(attempts=7, backoff_s=2, retry_on=("KeyError",))
-    assert master.resources == {"cpu": 500}
-
-
-class Refusing(JobMaster):
-    @classmethod
-    def check(cls, config: dict[str, Any]) -> None:
-        if config.get("parts", 1) < 1:
-            raise ValueError(f"parts = {config['parts']}: must be at least 1")
-
-
-def test_the_config_of_a_type_that_is_known_here_is_checked_here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setitem(types.OWN, "refusing", f"{__name__}:Refusing")
-
-    with pytest.raises(InvalidArgument, match=r"job\.toml: config: parts = 0: must be at least 1"):
-        submit(write(tmp_path, "type = 'refusing'\n[config]\nparts = 0"))
-
-    assert submit(write(tmp_path, "type = 'refusing'\n[config]\nparts = 1")).framework
-
-
-def test_a_type_that_cannot_be_imported_here_may_be_known_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setitem(types.OWN, "elsewhere", "no_such_module:Job")
-
-    assert submit(write(tmp_path, "type = 'elsewhere'\n[config]\nparts = 0")).framework
 
 
 def test_where_a_job_runs(tmp_path: Path):

@@ -37,8 +37,8 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output
 from tiflow.rpc.status import trailing_metadata
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, RetryPolicy, Selector, Ulimits
-from tiflow.views.records import ExecutorInfo, GroupProgress, MemberInfo, TaskInfo, decode_status
+from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy, Selector, Ulimits
+from tiflow.views.records import ExecutorInfo, GroupProgress, TaskInfo
 
 encode = msgpack.encode
 
@@ -92,7 +92,7 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
     }
     client.command(["true"], **common)
     start_map(client, len, ["a"], **common)
-    client.start({"type": "counting"}, **common)
+    client.start({"argv": ["true"]}, **common)
 
     assert len(master.specs) == 3
     for spec in master.specs.values():
@@ -136,30 +136,10 @@ def test_an_error_in_a_job_file_names_the_file_and_the_key_with_dashes(client: C
         client.start(file)
 
 
-def test_a_framework_job_is_submitted(client: Client, master: Any):
-    job = client.start(
-        {"type": "counting", "config": {"parts": 2}, "path": ["lib"]}, id="c", selectors=["zone=eu"], max_failures=3
-    )
+def test_a_copy_of_a_job_takes_no_job_file(client: Client, master: Any):
+    with pytest.raises(InvalidArgument, match="from_job: starts a copy of that job, so it conflicts with spec"):
+        client.start({"argv": ["true"]}, from_job="old")
 
-    spec = master.specs["c"]
-    assert (job.id, spec.open, spec.client_ttl_ms, spec.max_failures) == ("c", True, 0, 3)
-    (group,) = spec.groups
-    assert (group.name, group.count, group.items) == ("master", 1, ())
-    assert group.work == Framework("counting", "", encode({"parts": 2}), (os.path.abspath("lib"),))
-    assert group.selectors == (Selector("zone", "eq", ("eu",)), Selector("job-type.counting", "exists"))
-
-
-@pytest.mark.parametrize(
-    ("config", "message"),
-    [
-        ({"worker-count": 0}, "worker-count"),
-        ({"parts": object()}, "config cannot be encoded"),
-        ({1: 2}, "config: must be a table whose keys are strings"),
-    ],
-)
-def test_an_invalid_config_is_refused_before_it_is_sent(client: Client, master: Any, config: Any, message: str):
-    with pytest.raises(InvalidArgument, match=message):
-        client.start({"type": "fake", "config": config})
     assert not master.specs
 
 
@@ -189,28 +169,6 @@ def test_a_value_that_equals_its_default_is_not_sent():
     )
 
     assert not any(name in data for name in (b"grace_ms", b"ulimits", b"project"))
-
-
-def test_the_info_of_a_framework_job_contains_its_members(client: Client, master: Any):
-    client.start({"type": "counting"}, id="c")
-    member = MemberInfo("master", "running", 2, "e", {"a": 3})
-    master.change("c", members=(member,))
-
-    assert client.job("c").info().members == (member,)
-
-
-@pytest.mark.parametrize(
-    ("report", "status"),
-    [
-        (b"", {}),
-        (encode({"a": 3}), {"a": 3}),
-        (encode({1: 2}), {"1": 2}),
-        (encode([1]), {"status": [1]}),
-        (b"\xc1", {"unreadable": "MessagePack data is malformed: invalid opcode '\\xc1' (byte 0)"}),
-    ],
-)
-def test_a_reported_status_is_decoded_as_a_table(report: bytes, status: dict[str, Any]):
-    assert decode_status(report) == status
 
 
 def test_a_tiny_timeout_is_not_unlimited(client: Client, master: Any):
@@ -560,7 +518,7 @@ def test_tasks_without_a_row_have_the_state_that_the_master_returns(client: Clie
 
 
 def test_results_of_groups_that_grow_and_disappear(client: Client, master: Any):
-    """This happens if a job master drops a group of workers and reuses its name."""
+    """The groups of a pool grow, and are dropped once their results are read."""
     master.add_job("c", 1, group="master")
     first = master.jobs["c"].groups[0]
     master.change("c", groups=(first, GroupProgress("w", 1)))

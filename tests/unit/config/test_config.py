@@ -16,7 +16,6 @@ from tiflow.config.master import MasterConfig, load_master, metadata_warning
 from tiflow.config.settings import prepare_data_dir
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.spec.model import MEMBER_RETRY, RetryPolicy
 
 ROOT = Path(__file__).parents[3]
 
@@ -99,14 +98,6 @@ def test_the_commented_files_contain_the_defaults():
     assert executor == load_executor(None, join="127.0.0.1:10240")
 
 
-def test_the_retry_policy_comes_from_the_file_or_is_the_default(tmp_path: Path):
-    text = "[job-backoff]\ninitial-interval = '2s'\nmultiplier = 2\nmax-interval = '1m'\nmax-try-time = 9"
-    path = write(tmp_path, text + "\nreset-interval = '3m'\n")
-
-    assert load_master(None).job_backoff.policy() == MEMBER_RETRY
-    assert load_master(path).job_backoff.policy() == RetryPolicy(9, 2, 2, 60, 180)
-
-
 def test_peers_can_be_one_list_or_repeated_options():
     own = {"addr": "127.0.0.1:1", "insecure": True}
 
@@ -144,13 +135,8 @@ def test_peers_can_be_one_list_or_repeated_options():
             ["keepalive-ttl = 2600ms", "more than 2600ms", "raft.election-timeout-max = 1s"],
         ),
         ("keepalive-ttl = '5'", ['keepalive-ttl = "5"', "is not a duration"]),
-        ("[job-backoff]\nmultiplier = 0.9", ["job-backoff.multiplier = 0.9", "must be between 1 and 10"]),
-        ("[job-backoff]\nmax-try-time = -1", ["job-backoff.max-try-time = -1", "must be between 0 and"]),
-        (
-            "[job-backoff]\ninitial-interval = '2h'",
-            ['job-backoff.initial-interval = "2h"', "must be between 0ms and 1h"],
-        ),
-        ("[job-backoff]\ninital-interval = '2s'", ["did you mean job-backoff.initial-interval?"]),
+        ("[backup]\nkeep = 0", ["backup.keep = 0", "must be between 1 and"]),
+        ("[backup]\nevry = '2h'", ["did you mean backup.every?"]),
         ("keepalive-ttl = 5", ["keepalive-ttl = 5", "write a number and a unit"]),
         ("[raft]\nfinalize-after = 'soon'", ['raft.finalize-after = "soon"', "is not a duration", 'or "never"']),
         ("[data]\nquota = '0B'", ['data.quota = "0B"', "must be between 1B and"]),

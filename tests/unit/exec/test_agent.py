@@ -13,11 +13,10 @@ from msgspec import Raw, msgpack
 from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Run, Skip, Terminate
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.outbox import Report
-from tiflow.spec.model import NOT_STARTED, Command, Framework, GroupSpec, KeptResult, Python
+from tiflow.spec.model import NOT_STARTED, Command, GroupSpec, KeptResult, Python
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
-MEMBER = Framework("fake", "worker")
 
 
 def assignment(placement, stop, *, start=0, work=PYTHON, group="g", timeout_ms=0, grace_ms=0, **fields):
@@ -111,9 +110,9 @@ def test_a_tentative_task_does_not_wait_behind_a_long_one():
     assert reports(agent) == [("started", 1, 0, 1), ("released", 2, 0, 1), ("released", 4, 0, 1)]
 
 
-def test_a_member_has_a_slot_of_its_own_and_its_return_value_is_its_result():
+def test_a_command_has_a_slot_of_its_own_and_may_have_a_result():
     agent = leased(slots=2)
-    runs = agent.assign([assignment(1, 2, work=MEMBER)], now=0.0)
+    runs = agent.assign([assignment(1, 2, work=COMMAND)], now=0.0)
     assert [(run.slot, run.start, run.stop) for run in runs] == [(0, 0, 1), (1, 1, 2)]
 
     agent.command_ended(0, runs[0].number, 0, "", False, 5, now=1.0, result=b"r")
@@ -123,20 +122,17 @@ def test_a_member_has_a_slot_of_its_own_and_its_return_value_is_its_result():
     assert ended == [("succeeded", 0, [b"r"], "", False), ("failed", 1, None, "ValueError: x", True)]
 
 
-def test_a_member_receives_the_reason_why_it_is_stopped():
-    agent = leased(slots=3)
-    first, second, third = agent.assign([assignment(n, 1, work=MEMBER, grace_ms=100) for n in (1, 2, 3)], now=0.0)
+def test_a_task_receives_the_reason_why_it_is_stopped():
+    agent = leased(slots=2)
+    first, second = agent.assign([assignment(n, 1, work=COMMAND, grace_ms=100) for n in (1, 2)], now=0.0)
 
-    assert agent.revoke([1], now=1.0, why="paused") == [Skip(0, first.number), Terminate(0, "paused")]
+    assert agent.revoke([1], now=1.0, why="drained") == [Skip(0, first.number), Terminate(0, "drained")]
     assert agent.revoke([1], now=1.0, why="canceled") == [], "the reason is sent once"
     assert agent.revoke([2], now=1.0) == [Skip(1, second.number), Terminate(1, "canceled")]
-    actions = agent.drain(now=1.0)
-    assert Terminate(2, "drained") in actions
-    assert [action for action in actions if isinstance(action, Terminate)] == [Terminate(2, "drained")]
-    assert agent.tick({}, now=1.1) == [Kill(0), Kill(1), Kill(2)]
-    for slot, run in enumerate((first, second, third)):
+    assert agent.tick({}, now=1.1) == [Kill(0), Kill(1)]
+    for slot, run in enumerate((first, second)):
         agent.command_ended(slot, run.number, -9, "killed by SIGKILL", False, 5, now=1.2)
-    assert reports(agent) == [("canceled", 1, 0, 1), ("canceled", 2, 0, 1), ("released", 3, 0, 1)]
+    assert reports(agent) == [("canceled", 1, 0, 1), ("canceled", 2, 0, 1)]
 
 
 def test_a_running_function_continues_while_its_executor_drains():

@@ -15,14 +15,7 @@ from tests.unit.exec.fake_leader import assignment, command, eventually, python
 from tiflow.exec.data.persist import Task
 from tiflow.exec.data.results import is_out_of_room
 from tiflow.exec.run.commands import StdoutResult
-from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.model import MASTER_GROUP, Command, Framework
-
-JOB_TYPE = """
-from tiflow.framework import JobMaster
-class Big(JobMaster):
-    async def run(self): return "x" * 9_000
-"""
+from tiflow.spec.model import Command
 
 
 @pytest.mark.tier(2)
@@ -33,18 +26,15 @@ async def test_a_durable_result_waits_for_room_beyond_the_time_limit(
     """The task writes to `store`, and then the agent creates directories in `results`."""
     (data_dir := tmp_path / "e").mkdir()
     (data_dir / full).symlink_to(small_disk)
-    (tasks / "big_type.py").write_text(JOB_TYPE)
     subprocess.run(["mount", "-o", "remount,nr_inodes=1", small_disk], check=True)
     store = small_disk if full == "store" else tmp_path / "store"
-    settings = {"results": {"store": f"file://{store}"}, "job-types": {"big": "big_type:Big"}}
+    settings = {"results": {"store": f"file://{store}"}}
     await start(leader, slots=4, data_dir=data_dir, **settings)
     single = {"count": 1, "timeout_ms": 4 * TASK_TIMEOUT_MS}
 
     leader.assign(python(1, "tasks:big", path=[tasks], items=msgpack.encode([9_000]), **single))
     leader.assign(assignment(2, Command(("head", "-c", "9000", "/dev/zero"), result="stdout"), 0, 1, **single))
-    leader.assign(assignment(3, Framework("big", path=(str(tasks),)), 0, 1, name=MASTER_GROUP, **single))
-    leader.send(members=pb.Members(term=leader.term, placement=3, whole=True))
-    await eventually(lambda: leader.ends() or sum(map(waits, data_dir.glob("logs/*/*/*.err"))) == 3)
+    await eventually(lambda: leader.ends() or sum(map(waits, data_dir.glob("logs/*/*/*.err"))) == 2)
     leader.assign(command(4, "sleep", "60", **single))
     await leader.until(lambda: leader.ends())
     assert {key: end.error for key, end in leader.ends().items()} == {
@@ -52,8 +42,8 @@ async def test_a_durable_result_waits_for_room_beyond_the_time_limit(
     }
 
     subprocess.run(["mount", "-o", "remount,nr_inodes=100", small_disk], check=True)
-    await leader.until(lambda: len(leader.ends()) == 4)
-    assert [leader.ends()[placement, 0].kind for placement in (1, 2, 3)] == ["succeeded"] * 3
+    await leader.until(lambda: len(leader.ends()) == 3)
+    assert [leader.ends()[placement, 0].kind for placement in (1, 2)] == ["succeeded"] * 2
 
 
 def waits(log: Path) -> bool:

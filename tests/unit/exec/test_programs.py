@@ -8,13 +8,13 @@ import pytest
 
 from tests.unit.exec.conftest import context_in
 from tiflow.exec.agent.actions import Assignment, Run
-from tiflow.exec.run.programs import ProgramProcess
+from tiflow.exec.run.commands import CommandProcess
 from tiflow.spec.model import Command, GroupSpec
 
 
-def slot(data_dir: Path) -> ProgramProcess:
+def slot(data_dir: Path) -> CommandProcess:
     assignment = Assignment(1, "j", 1, GroupSpec("g", Command(("true",))), 0, 1, 1)
-    return ProgramProcess(context_in(data_dir), "c1", Run(0, 1, assignment, 0, 1, ()))
+    return CommandProcess(context_in(data_dir), "c1", Run(0, 1, assignment, 0, 1, ()))
 
 
 async def test_output_that_is_left_in_the_pipes_is_read_after_the_process_has_ended(tmp_path: Path):

@@ -26,7 +26,6 @@ GATE = Gate("u1", b"key", Connections(None, ()), is_insecure=True)
 def idle_runner() -> Any:
     """Return a substitute for a runner without tasks."""
     return SimpleNamespace(
-        members=SimpleNamespace(resend_all=lambda: None, has_unsent=False, on_report=None),
         workers=SimpleNamespace(step_calls=StepCalls()),
         preparer=SimpleNamespace(activities=dict, blobs=Mock()),
         shortages=SimpleNamespace(activities=dict),

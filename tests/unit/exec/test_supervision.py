@@ -1,7 +1,6 @@
 """An unexpected exception fails a task if that task may have caused it. Otherwise it stops the executor."""
 
 import asyncio
-import signal
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -18,9 +17,8 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.envs.build import Build
-from tiflow.exec.run.members import Members
 from tiflow.exec.run.runner import Runner
-from tiflow.spec.model import Command, Framework, GroupSpec, Packages
+from tiflow.spec.model import Command, GroupSpec, Packages
 
 BUG = KeyError("a bug")
 
@@ -57,22 +55,6 @@ async def test_a_bug_in_storing_the_files_of_a_command_fails_its_task(tmp_path: 
             assert "KeyError: 'a bug'" in await failure(context)
             await runner.close()
     assert tracebacks(logs) == ["task_outputs_failed"]
-
-
-async def test_a_bug_in_serving_a_member_fails_that_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Members, "_serve", AsyncMock(side_effect=BUG))
-    with capture_logs() as logs:
-        async with Scope("executor") as tasks:
-            runner, context = start(tmp_path, tasks, GroupSpec("g", Framework("fake")))
-            token = runner.processes()[0].token
-
-            await eventually(lambda: context.guardian.signal.called)
-            context.guardian.signal.assert_called_once_with(token, signal.SIGKILL)
-            runner.handle_event(Exited(token, signal.SIGKILL))
-
-            assert "failed to serve this member" in await failure(context)
-            await runner.close()
-    assert tracebacks(logs) == ["background_task_failed"]
 
 
 async def test_a_bug_in_building_an_environment_fails_its_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

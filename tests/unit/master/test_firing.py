@@ -16,7 +16,7 @@ from tiflow.sched.state.commands import PutSchedule, RegisterExecutor, SetProjec
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
-RETRY = RetryPolicy(1, 1.0, 1.0, 1.0, 0.0)
+RETRY = RetryPolicy(1, 1.0, 1.0, 1.0)
 
 
 class Stage:

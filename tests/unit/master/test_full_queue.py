@@ -281,20 +281,6 @@ async def test_the_leader_holds_one_list_of_kept_jobs_per_executor():
     await stage.end()
 
 
-@pytest.mark.tier(2)
-async def test_a_bug_in_rebalancing_does_not_end_the_term(monkeypatch: pytest.MonkeyPatch):
-    """A new term renews all leases, so a leader that began one in each round would never expire an executor."""
-    find = AsyncMock(side_effect=KeyError("a bug"))
-    monkeypatch.setattr("tiflow.master.leader.rebalancing.ROUND_S", 0.001)
-    monkeypatch.setattr("tiflow.master.leader.rebalancing.Rebalancing._find", find)
-    stage = await Stage().begin(1)
-
-    await stage.until(lambda: find.await_count > 2 or stage.session.closed)
-
-    assert not stage.session.closed
-    await stage.end()
-
-
 async def test_a_bug_in_the_handling_of_a_report_closes_only_that_session(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tiflow.master.leader.executors.task_reports.task_event", Mock(side_effect=KeyError("a bug")))
     stage = await Stage().begin(1)

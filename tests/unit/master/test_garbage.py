@@ -13,7 +13,6 @@ from structlog.testing import capture_logs
 from tests.support.garbage import spoiled, spoiled_value
 from tests.support.invariants import check
 from tests.unit.master.test_full_queue import Stage
-from tests.unit.master.test_members import Harness
 from tests.unit.sched.support import Cluster
 from tiflow.errors import TiflowError
 from tiflow.exec.agent.actions import Action, Run
@@ -36,7 +35,7 @@ from tiflow.sched.state.commands import PlaceTasks, SubmitJob, TaskEvents
 from tiflow.sched.state.model import JobState, Placement
 from tiflow.spec import selectors
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, Selector
 from tiflow.spec.validate import check_job
 
 ITEMS = items_encode(["a", {"k": 1}])
@@ -44,7 +43,6 @@ WORKS = (Command(("echo", "{item}")), Python("a:b", ("/x",)), Python("", attache
 JOBS = [
     JobSpec("j", (GroupSpec("main", work, 2, ITEMS, (Selector("zone", "eq", ("a",)),)),), open=True) for work in WORKS
 ]
-JOBS.append(JobSpec("j", (GroupSpec("master", Framework("t", config=b"\x80")),), open=True))
 
 
 def check_replicas(machine: Machine) -> None:
@@ -66,7 +64,7 @@ def test_a_job_is_refused_or_can_run(sent: Any):
     except TiflowError:
         return
     cluster = Cluster()
-    executor = cluster.register(slots=9, labels={"zone": "a", "job-type.t": "1"})
+    executor = cluster.register(slots=9, labels={"zone": "a"})
     try:
         job = cluster.apply(SubmitJob(spec, "token", cluster.now_ms))
     except TiflowError:
@@ -113,22 +111,21 @@ def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assi
         executors.events(agent.outbox.take())
 
 
-EVENT = pb.TaskEvent(placement=2, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)
+EVENT = pb.TaskEvent(placement=1, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)
 
 
 @given(spoiled(EVENT))
 def test_all_masters_apply_an_event_in_the_same_way_and_can_show_the_result(message: pb.TaskEvent):
-    harness = Harness()
-    assert harness.worker.id == EVENT.placement
-    event = task_event(message)
+    cluster = Cluster()
+    job, executor = cluster.submit(count=2), cluster.register()
+    assert cluster.place(job, executor, 0, 2).id == EVENT.placement
 
-    harness.tracker.record_ends([event])
-    harness.cluster.apply(TaskEvents(harness.executor.uid, harness.executor.incarnation, (event,)))
+    cluster.apply(TaskEvents(executor.uid, executor.incarnation, (task_event(message),)))
 
-    check_replicas(harness.cluster.machine)
-    harness.updates()
-    harness.tracker.status(harness.cluster.state, harness.job)
-    jobs.job_info(harness.cluster.state, harness.job)
+    check_replicas(cluster.machine)
+    job = cluster.state.jobs[job.id]
+    jobs.job_info(cluster.state, job)
+    first_error(cluster.state, job)
 
 
 @pytest.fixture

@@ -20,12 +20,11 @@ from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
 from tiflow.master.monitoring.work import WorkMetrics
-from tiflow.master.server.metrics import Monitoring, member_metrics
+from tiflow.master.server.metrics import Monitoring
 from tiflow.master.sessions.leases import Leases
 from tiflow.master.sessions.session import Session
 from tiflow.raft.api import Member
 from tiflow.raft.node import RaftConfig, RaftNode
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import (
     AppendCalls,
@@ -181,17 +180,6 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     package = os.path.dirname(tiflow.__file__)
     own = [entry for entry in profile.getstats() if getattr(entry.code, "co_filename", "").startswith(package)]
     assert 1_000 < sum(entry.callcount for entry in own) < 11_000
-
-
-async def test_metrics_of_members_are_grouped_and_escaped():
-    rows, size = pb.Sample(name="rows", kind="counter", value=2, labels={"a": '"\\\n'}), pb.Sample(name="size")
-
-    text = await member_metrics([("j", "w1", rows), ("j", "w1", size), ("j", "w2", rows)])
-
-    assert text.splitlines()[1:4] == [
-        "# TYPE tiflow_job_rows_total counter",
-        *(rf'tiflow_job_rows_total{{a="\"\\\n",job="j",worker="{name}"}} 2.0' for name in ("w1", "w2")),
-    ]
 
 
 async def test_callers_cannot_choose_the_labels_of_requests():

@@ -8,7 +8,6 @@ from msgspec import msgpack
 
 from tests.support.replica import context_of, lone_replica
 from tests.unit.sched.support import Cluster
-from tests.unit.sched.test_framework import submit
 from tiflow.errors import InvalidArgument
 from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.handlers import Services
@@ -16,8 +15,10 @@ from tiflow.master.api.storage import StorageService
 from tiflow.master.server.requests import RequestRouter
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state import commands
 from tiflow.sched.state.commands import SetProject
 from tiflow.security.principal import Caller, Principal
+from tiflow.spec.model import JobSpec
 
 #: requests that may have taken effect when their answer is lost
 WRITES = {
@@ -46,12 +47,10 @@ WRITES = {
     "RevokeCertificates",
     "AdmitMaster",
     "CloseJoining",
-    "DeleteCheckpoint",
     "DeleteJob",
     "DeleteProject",
     "DeleteSchedule",
     "DrainExecutor",
-    "WriteValue",
     "KeepBlobs",
     "KeepResult",
     "JoinGang",
@@ -62,8 +61,6 @@ WRITES = {
     "HoldCluster",
     "PauseJob",
     "PauseSchedule",
-    "PostToMember",
-    "PutCheckpoint",
     "RaftSnapshot",
     "RaftTransfer",
     "RerunLost",
@@ -74,10 +71,6 @@ WRITES = {
     "SendSignal",
     "SetProject",
     "StartCall",
-    "StartWorkers",
-    "ContinueJob",
-    "UpdateJob",
-    "StopWorkers",
     "SubmitJob",
     "StartBackfill",
     "StopBackfill",
@@ -146,8 +139,12 @@ async def test_only_a_submitter_of_its_project_can_mark_a_task_as_waiting(
 ):
     cluster = Cluster()
     cluster.apply(SetProject("other"))
-    waiter = Task("c1", submit(cluster).uid, "master", 0, 1)
-    submit(cluster, "other:awaited", project="other")
+    waiter = Task("c1", cluster.submit().uid, "g", 0, 1)
+    cluster.apply(
+        commands.SubmitJob(
+            JobSpec("other:awaited", cluster.state.jobs["j"].spec.groups, project="other"), "t", cluster.now_ms
+        )
+    )
 
     async def get_job(request: GetJob, caller: Caller) -> Task | None:
         return request.waiter

@@ -8,25 +8,23 @@ from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
 )
-from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.support.entries import encode_entry
 from tests.unit.sched.simple_limits import KEYED, SHARED
 from tests.unit.sched.simple_model import ReferenceModel
-from tests.unit.sched.support import START_MS, THREE_ATTEMPTS
+from tests.unit.sched.support import START_MS
 from tiflow.errors import Internal, Rejected
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply
 from tiflow.sched.query.tasks import results
-from tiflow.sched.state.commands import AnyCommand, Entry, RerunLost, RetryTasks, TaskEvents, UpdateJob
+from tiflow.sched.state.commands import AnyCommand, Entry, RerunLost, RetryTasks, TaskEvents
 from tiflow.sched.state.model import JOB_TERMINAL, Executor, Job, JobState, Placement, job_state, progress
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import (
     TASK_FAILED,
     After,
     Command,
-    Framework,
     GroupSpec,
     JobSpec,
     PlacementPolicy,
@@ -44,10 +42,9 @@ policies = st.builds(
     backoff_s=st.sampled_from([0, 0.007, 1]),
     backoff_multiplier=st.sampled_from([1, 1.7]),
     backoff_max_s=st.sampled_from([0, 1.5, 300]),
-    backoff_reset_s=st.sampled_from([0, 0, 0.5]),
     retry_on=st.sampled_from([(), (), (3, -9), (3, TASK_FAILED)]),
 )
-_ALARM = GroupSpec("alarm", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0, 0))
+_ALARM = GroupSpec("alarm", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0))
 #: the second one ends in the command that starts it, and starts another one
 follow_ups = st.sampled_from(
     [JobSpec("", (_ALARM,), 60), JobSpec("", (replace(_ALARM, count=0),), on_success=JobSpec("", (_ALARM,)))]
@@ -111,18 +108,8 @@ def graphs(draw: st.DrawFn) -> tuple[GroupSpec, ...]:
 projects = st.sampled_from(["default", "default", "default", "p"])
 
 
-def workers(name: str, count: int, **fields: Any) -> GroupSpec:
-    fields["retry"] = of_member(fields.get("retry", THREE_ATTEMPTS))
-    return GroupSpec(name, Framework("copy", "worker"), count, (msgpack.encode([b""] * count),), **fields)
-
-
-def of_member(retry: RetryPolicy) -> RetryPolicy:
-    """Only commands have exit codes."""
-    return replace(retry, retry_on=())
-
-
 def is_explicit(command: AnyCommand) -> bool:
-    return isinstance(command, RetryTasks | UpdateJob) or (isinstance(command, RerunLost) and command.is_retry)
+    return isinstance(command, RetryTasks) or (isinstance(command, RerunLost) and command.is_retry)
 
 
 class Base(RuleBasedStateMachine):
@@ -155,7 +142,7 @@ class Base(RuleBasedStateMachine):
         if not any(map(is_explicit, admitted)):
             after = self.outcomes()
             for uid in before.keys() & self.machine.state.job_states.keys():
-                assert after.get(uid) == before[uid], "only a retry or an update changes a job that has ended"
+                assert after.get(uid) == before[uid], "only a retry changes a job that has ended"
         for at, reply in rejected.items():
             admitted.insert(at, commands[at])
             replies.insert(at, reply)

@@ -17,11 +17,8 @@ from tests.unit.sched.machine_base import (
     graphs,
     groups,
     limits,
-    of_member,
     pick,
-    policies,
     projects,
-    workers,
     zones,
 )
 from tests.unit.sched.support import THREE_ATTEMPTS
@@ -35,7 +32,6 @@ from tiflow.sched.state.commands import (
     Acknowledge,
     AddGroup,
     AppendCalls,
-    AskOnce,
     BlockTasks,
     CancelJob,
     CancelTasks,
@@ -61,39 +57,28 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimit,
     SetProject,
-    StartWorkers,
-    StopWorkers,
     SubmitJob,
     SweepLimits,
     TaskEvent,
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
-    UpdateJob,
 )
-from tiflow.sched.state.model import JOB_TERMINAL, Job, JobState, Placement, Schedule, new_groups
+from tiflow.sched.state.model import Job, JobState, Schedule, new_groups
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, RetryPolicy
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Python
 
 
 class Rules(Base):
-    def __init__(self) -> None:
-        super().__init__()
-        self.requests: list[AskOnce] = []
-
     # Executors.
 
-    @initialize(specs=graphs(), extra=st.integers(0, 6), limits=st.just({}) | limits, framework=st.booleans())
-    def start(self, specs: tuple[GroupSpec, ...], extra: int, limits: dict[str, int], framework: bool) -> None:
+    @initialize(specs=graphs(), extra=st.integers(0, 6), limits=st.just({}) | limits)
+    def start(self, specs: tuple[GroupSpec, ...], extra: int, limits: dict[str, int]) -> None:
         """Start with two executors and a job. Otherwise most runs would spend half of their steps on this."""
         self.apply(SetFormat(FORMAT))
         self.register(NAMES[0], 1, {"gpu": 1, "cpu": 1_000}, {"zone": "a"})
         self.register(NAMES[1], 3, {"gpu": 2}, {})
-        if framework:
-            self.submit_framework("a", replace(THREE_ATTEMPTS, backoff_s=0.007), {}, "default", placed=True)
-            (master,) = self.masters
-            self.apply(StartWorkers(master.uid, 1, workers("w", 2)))
-        self.submit("b" if framework else "a", specs, 50, limits)
+        self.submit("a", specs, 50, limits)
         self.place(extra, 100)
 
     @rule(name=st.sampled_from(NAMES), slots=st.integers(1, 3), capacity=capacities, labels=zones)
@@ -173,10 +158,10 @@ class Rules(Base):
         state = self.machine.state
         for uid, ids in recalled(state, max(self.now_ms, state.now_ms)).items():
             deadline_ms = self.reference.drained[state.executors[uid].name]
-            late = 0 < deadline_ms <= max(self.now_ms, state.now_ms)
+            assert 0 < deadline_ms <= max(self.now_ms, state.now_ms)
             mine = list(state.placements_on(uid))
-            assert ids == tuple(row.id for row in mine if late or self.reference.jobs[row.uid].framework)
-            for row in [row for row in mine if row.id in ids]:
+            assert ids == tuple(row.id for row in mine)
+            for row in mine:
                 stopped = TaskEvent(row.id, row.start, row.stop, "canceled")
                 self.apply(TaskEvents(row.executor, row.incarnation, (stopped,)))
         assert not recalled(state, max(self.now_ms, state.now_ms))
@@ -257,10 +242,10 @@ class Rules(Base):
         self.apply(ResumeJob(pick(data, paused or self.jobs).id, uid))
 
     @rule(data=st.data(), scope=st.sampled_from(["", "", "", "group", "tasks"]))
-    @precondition(lambda self: any(job.ended_at_ms for job in self.jobs) or self.framework_jobs)
+    @precondition(lambda self: any(job.ended_at_ms for job in self.jobs))
     def retry(self, data: st.DataObject, scope: str) -> None:
-        """Retry an ended job, or restart a framework job, twice, like a client that got no reply."""
-        ended = [job for job in self.jobs if job.ended_at_ms or job.spec.framework]
+        """Retry an ended job twice, like a client that got no reply."""
+        ended = [job for job in self.jobs if job.ended_at_ms]
         job = pick(data, [job for job in ended if job_state(self.machine.state, job) != JobState.SUCCEEDED] or ended)
         groups = [group for group in self.machine.state.groups_of(job) if group.count]
         group, tasks = "", ()
@@ -469,110 +454,6 @@ class Rules(Base):
         """Afterwards there may be more running tasks than slots. No task is placed until enough have ended."""
         self.propose(*(BlockTasks(row.id, ()) for row in self.placements))
         assert not self.machine.state.tasks_blocked
-
-    # Framework jobs.
-
-    @property
-    def framework_jobs(self) -> list[Job]:
-        return [job for job in self.jobs if job.spec.framework]
-
-    @property
-    def masters(self) -> list[Placement]:
-        return [row for row in self.placements if row.group == "master"]
-
-    @rule(
-        id=st.sampled_from("abcd"),
-        retry=policies,
-        limits=st.just({}) | limits,
-        project=projects,
-        placed=st.booleans(),
-    )
-    def submit_framework(
-        self, id: str, retry: RetryPolicy, limits: dict[str, int], project: str, placed: bool
-    ) -> None:
-        """Mostly use a free id and place the job master at once. Otherwise few of them would start workers."""
-        free = [one for one in "abcd" if one not in self.machine.state.jobs]
-        spec = JobSpec(
-            free[0] if free else id,
-            (GroupSpec("master", Framework("copy"), retry=of_member(retry)),),
-            project=project,
-            **{**limits, "open": True, "client_ttl_ms": 0},
-        )
-        self.tokens += 1
-        self.apply(SubmitJob(spec, f"token-{self.tokens}", self.now_ms))
-        if placed:
-            self.place(0, 100)
-
-    @rule(data=st.data(), name=st.sampled_from(["w", "v"]), count=st.sampled_from([1, 3]), retry=policies)
-    @precondition(lambda self: self.masters)
-    def start_workers(self, data: st.DataObject, name: str, count: int, retry: RetryPolicy) -> None:
-        """Start workers twice, like a job master that got no reply, or with an older or newer attempt number."""
-        master = pick(data, self.masters)
-        attempt = master.attempt + data.draw(st.sampled_from([0, 0, 0, 0, -1, 1]))
-        command = self.once(data, StartWorkers(master.uid, attempt, workers(name, count, retry=retry)))
-        self.apply(command)
-        before = self.machine.state.groups.get((master.uid, name))
-        self.apply(command)
-        assert self.machine.state.groups.get((master.uid, name)) == before
-
-    @rule(data=st.data(), name=st.sampled_from(["w", "v"]), forget=st.booleans())
-    @precondition(lambda self: self.masters)
-    def stop_workers(self, data: st.DataObject, name: str, forget: bool) -> None:
-        master = pick(data, self.masters)
-        attempt = master.attempt + data.draw(st.sampled_from([0, 0, 0, 0, -1, 1]))
-        start = data.draw(st.integers(0, 2))
-        stop = StopWorkers(master.uid, attempt, name, start, data.draw(st.integers(start, 3)), forget)
-        command = self.once(data, stop)
-        gone = self.apply(command)
-        assert self.apply(command) is gone
-
-    @rule(data=st.data(), config=st.sampled_from([b"", b"\x80"]), retry=policies)
-    @precondition(lambda self: self.framework_jobs)
-    def update(self, data: st.DataObject, config: bytes, retry: RetryPolicy) -> None:
-        master = GroupSpec("master", Framework("copy", config=config), retry=of_member(retry))
-        self.apply(UpdateJob(pick(data, self.framework_jobs).uid, master))
-
-    def once(self, data: st.DataObject, command: StartWorkers | StopWorkers) -> AskOnce | StartWorkers | StopWorkers:
-        """Return the command, in some cases in an `AskOnce` as newer job masters send it."""
-        if not data.draw(st.booleans()):
-            return command
-        number = 1 + len(self.requests)
-        self.requests.append(AskOnce(number, data.draw(st.sampled_from([number, 1])), command))
-        return self.requests[-1]
-
-    @rule(data=st.data())
-    @precondition(lambda self: self.requests)
-    def repeat_a_request(self, data: st.DataObject) -> None:
-        """Repeat an old request of a job master, whose attempt may have ended."""
-        self.apply(pick(data, self.requests))
-
-    @rule(data=st.data(), attempt=st.integers(1, 3))
-    @precondition(lambda self: self.jobs)
-    def start_and_stop_workers_with_a_wrong_attempt(self, data: st.DataObject, attempt: int) -> None:
-        """Any job may be meant, even one without a running job master, or without any."""
-        job = pick(data, self.framework_jobs or self.jobs)
-        if not self.reference.is_master_running(job.uid, attempt):
-            commands = StartWorkers(job.uid, attempt, workers("late", 1)), StopWorkers(job.uid, attempt, "w", 0, 9)
-            replies = self.propose(*commands)
-            assert all(reply.error for reply in replies)
-
-    @rule(data=st.data(), kind=st.sampled_from(["succeeded", "failed", "failed", "canceled"]), final=st.booleans())
-    @precondition(lambda self: self.masters)
-    def end_a_job_master(self, data: st.DataObject, kind: str, final: bool) -> None:
-        """Without this rule, few job masters would end while their workers run."""
-        row = pick(data, self.masters)
-        ended = TaskEvent(row.id, 0, 1, kind, error="bang" * (kind == "failed"), final=final and kind == "failed")
-        self.apply(TaskEvents(row.executor, row.incarnation, (ended,)))
-
-    @rule(data=st.data())
-    @precondition(lambda self: any(job.paused or job.closed for job in self.framework_jobs))
-    def stop_members(self, data: st.DataObject) -> None:
-        """Executors report that they have stopped the members of a paused or closed job."""
-        job = pick(data, [job for job in self.framework_jobs if job.paused or job.closed])
-        for row in tuple(self.machine.state.placements_of(job.uid)):
-            stopped = TaskEvent(row.id, row.start, row.stop, "canceled")
-            self.apply(TaskEvents(row.executor, row.incarnation, (stopped,)))
-        assert job_state(self.machine.state, self.machine.state.jobs[job.id]) in {*JOB_TERMINAL, JobState.PAUSED}
 
     # Pruning.
 

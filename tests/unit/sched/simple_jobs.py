@@ -20,7 +20,6 @@ class Task:
     due_ms: tuple[int, int] = (0, 0)  #: earliest and latest time at which the next attempt is due
     placement: int = 0  #: id of the placement; 0: none
     placed: bool = False  #: whether it was ever placed
-    placed_ms: int = 0  #: wall clock time of the last placement
     revoked: bool = False  #: it is being canceled, while its job continues
     blocked: bool = False  #: it waits for another job, and holds no slot
     preempted: bool = False  #: it is being stopped for another task
@@ -80,29 +79,14 @@ class ModelJob:
     added: list[str] = field(default_factory=list)
     numbers: int = 0  #: number of groups that were added
     dropped: int = 0
-    removed_attempt: int = 0  #: highest attempt of a worker that was dropped
     dropped_failed: int = 0
-    done: bool = False  #: its job master has succeeded
     retried_by: str = ""  #: token of the last retry
     started: bool = False  #: a task was placed since the job was submitted or retried
     attempts: dict[str, int] = field(default_factory=dict)  #: by group: highest attempt number of a placed task
     cursors: dict[str, int] = field(default_factory=dict)  #: by group: first task that was never placed
     failed_before: int = 0  #: failed tasks that the last retry did not include
-    settled: dict[int, int] = field(default_factory=dict)  #: by attempt of the job master, see `Job.settled`
     skipped: set[str] = field(default_factory=set)  #: names of skipped groups
     followed: JobState | None = None  #: the end for which its follow-up was started
-
-    @property
-    def framework(self) -> bool:
-        return self.job.spec.framework
-
-    def end_with_master(self) -> None:
-        if self.framework and not self.closed:
-            (master,) = self.tasks["master"]
-            self.done = master.state is TaskState.SUCCEEDED
-            self.failed = master.state is TaskState.FAILED
-            if self.closed:
-                self.cancel_waiting()
 
     @property
     def open(self) -> bool:
@@ -114,8 +98,6 @@ class ModelJob:
             return
         self.dropped += len(tasks)
         self.cursors.pop(name, None)
-        if self.framework:
-            self.removed_attempt = max(self.removed_attempt, self.attempts.pop(name, 0))
         self.dropped_failed += sum(task.state is TaskState.FAILED for task in tasks)
         self.tasks.pop(name, None)
         self.added.remove(name)
@@ -127,7 +109,7 @@ class ModelJob:
 
     @property
     def closed(self) -> bool:
-        return self.canceled or self.failed or self.done
+        return self.canceled or self.failed
 
     @property
     def fresh(self) -> bool:
@@ -141,9 +123,6 @@ class ModelJob:
 
     def can_retry(self, group: str, indexes: range | None) -> bool:
         """Whether a retry would run any task apart from those of held or skipped groups."""
-        if self.framework:
-            finished = self.tasks["master"][0].state is TaskState.SUCCEEDED
-            return not self.closed or (not finished and not self.alive and not group)
         selected = [
             self.selected(name, group, indexes) for name in self.tasks if name not in (*self.held, *self.skipped)
         ]
@@ -156,20 +135,8 @@ class ModelJob:
             i: task
             for i, task in enumerate(self.tasks[name])
             if task.state is not TaskState.SUCCEEDED
-            and not (self.framework and task.revoked)
             and (whole or (group in ("", name) and (indexes is None or i in indexes)))
         }
-
-    def start_waiting(self, group: str, indexes: range | None, now_ms: int) -> None:
-        for name, tasks in self.tasks.items():
-            for i, task in enumerate(tasks):
-                if (
-                    group in ("", name)
-                    and (indexes is None or i in indexes)
-                    and task.state is WAITING
-                    and task.due_ms[0]
-                ):
-                    task.failures, task.due_ms = 0, (min(task.due_ms[0], now_ms), min(task.due_ms[1], now_ms))
 
     def retry(self, group: str, indexes: range | None, now_ms: int) -> None:
         self.submitted_ms, self.started, self.ended_once = now_ms, False, False
@@ -235,8 +202,6 @@ class ModelJob:
     def status(self) -> JobState:
         states = [task.state for task in self.all()]
         running = PLACED in states or RUNNING in states
-        if self.done:
-            return JobState.RUNNING if running else JobState.SUCCEEDED
         if all(state is TaskState.SUCCEEDED for state in states) and not self.open and not self.dropped_failed:
             return JobState.SUCCEEDED
         if self.closed:

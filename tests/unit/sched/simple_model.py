@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.unit.sched.simple_gangs import End, cause_of, follow, hold
 from tests.unit.sched.simple_jobs import PLACED, RUNNING, WAITING, ModelJob, ModelSchedule, Row, Task, selects
 from tests.unit.sched.simple_limits import ModelLimits, Need, needs_of
-from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, Rejected, ResourceExhausted
+from tiflow.errors import NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.machine import Reply
 from tiflow.sched.query.tasks import Tasks, job_state, results, task_state
@@ -21,7 +21,6 @@ from tiflow.sched.state.commands import (
     AddGroup,
     AnyCommand,
     AppendCalls,
-    AskOnce,
     BlockTasks,
     CancelJob,
     CancelTasks,
@@ -45,14 +44,11 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimit,
     SetProject,
-    StartWorkers,
-    StopWorkers,
     SubmitJob,
     TaskEvent,
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
-    UpdateJob,
 )
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import (
@@ -147,7 +143,6 @@ class ReferenceModel:
 
     def _settle(self) -> None:
         for job in self.jobs.values():
-            job.end_with_master()
             failed = sum(task.state is TaskState.FAILED for task in job.all()) + job.dropped_failed
             if (
                 job.job.spec.max_failures
@@ -163,14 +158,6 @@ class ReferenceModel:
 
     def _apply(self, now_ms: int, command: AnyCommand, reply: Reply) -> None:
         match command:
-            case AskOnce():
-                self._ask_once(now_ms, command, reply)
-            case StartWorkers():
-                self._start_workers(command, now_ms, reply)
-            case UpdateJob():
-                self._update(command, now_ms, reply)
-            case StopWorkers():
-                self._stop_workers(command, reply)
             case SubmitJob() if isinstance(reply.error, ResourceExhausted):
                 assert not self.within_quotas(command.spec), "rejected although no quota is reached"
             case AddGroup() if isinstance(reply.error, ResourceExhausted):
@@ -285,10 +272,6 @@ class ReferenceModel:
         indexes = range(*command.tasks[0]) if command.tasks else None
         if not job.can_retry(command.group, indexes):
             assert isinstance(reply.error, Rejected)
-        elif job.framework and not job.closed:
-            assert reply.error is None
-            job.start_waiting(command.group, indexes, now_ms)
-            job.retried_by = command.token
         elif job.job.spec.project not in self.projects:
             assert isinstance(reply.error, NotFound)
         elif not self.within_quotas(job.job.spec):
@@ -387,7 +370,6 @@ class ReferenceModel:
     def _add(self, command: AddGroup, reply: Reply) -> None:
         job, group = self.jobs[command.uid], command.group
         assert reply.value.uid == command.uid
-        assert not job.framework
         if command.number == job.numbers + 1:
             job.numbers += 1
             for name in command.drop:
@@ -413,79 +395,6 @@ class ReferenceModel:
         job.specs[group.name] = group
         job.added.append(group.name)
 
-    def is_master_running(self, uid: int, attempt: int) -> bool:
-        """Whether this attempt of the job master is running."""
-        job = self.jobs.get(uid)
-        if job is None or not job.framework:
-            return False
-        (master,) = job.tasks["master"]
-        return bool(master.placement) and master.attempt == attempt
-
-    def _ask_once(self, now_ms: int, command: AskOnce, reply: Reply) -> None:
-        inner = command.command
-        if not self.is_master_running(inner.uid, inner.attempt):
-            assert isinstance(reply.error, FailedPrecondition | NotFound)
-            return
-        job = self.jobs[inner.uid]
-        settled = job.settled.get(inner.attempt, 0)
-        if command.number < settled:
-            assert reply.error is None
-            assert reply.value is None
-            return
-        before = set(job.tasks)
-        self._apply(now_ms, inner, reply)
-        if set(job.tasks) != before:
-            job.settled[inner.attempt] = max(settled, command.settled)
-
-    def _start_workers(self, command: StartWorkers, now_ms: int, reply: Reply) -> None:
-        if not self.is_master_running(command.uid, command.attempt) or self.jobs[command.uid].closed:
-            assert isinstance(reply.error, FailedPrecondition | NotFound)
-            return
-        job, group = self.jobs[command.uid], command.group
-        if group.name in job.tasks:
-            known = job.specs[group.name]
-            same = (known.work, known.count, known.items) == (group.work, group.count, group.items)
-            assert isinstance(reply.error, AlreadyExists) is not same
-        elif not self.can_queue(job.job.spec.project, group.count):
-            assert isinstance(reply.error, ResourceExhausted)
-        else:
-            assert reply.error is None
-            self._insert(job, group)
-            if job.removed_attempt:
-                job.attempts[group.name], job.cursors[group.name] = job.removed_attempt, group.count
-                for task in job.tasks[group.name]:
-                    task.attempt, task.due_ms = job.removed_attempt + 1, (now_ms, now_ms)
-
-    def _update(self, command: UpdateJob, now_ms: int, reply: Reply) -> None:
-        job = self.jobs[command.uid]
-        changes = job.specs["master"] != command.master
-        stands_still = job.paused or job.closed
-        refused = job.done or (stands_still and any(task.placement for task in job.all()))
-        assert (reply.error is not None) is (changes and refused)
-        if changes and not refused:
-            job.specs["master"], job.policies["master"] = command.master, command.master.retry
-            job.start_waiting("master", None, now_ms)
-            for name in list(job.added) if stands_still else ():
-                if not any(task.state is TaskState.SUCCEEDED for task in job.tasks[name]):
-                    for task in job.tasks[name]:
-                        if task.state is WAITING:
-                            task.move(TaskState.CANCELED)
-                    job.drop(name)
-
-    def _stop_workers(self, command: StopWorkers, reply: Reply) -> None:
-        if not self.is_master_running(command.uid, command.attempt):
-            assert isinstance(reply.error, FailedPrecondition | NotFound)
-            return
-        job = self.jobs[command.uid]
-        for task in job.tasks.get(command.group, [])[command.start : command.stop]:
-            task.revoked = task.revoked or (not job.closed and task.state in (WAITING, PLACED, RUNNING))
-            if task.state is WAITING:
-                task.move(TaskState.CANCELED)
-        if command.forget:
-            job.drop(command.group)
-        assert reply.error is None
-        assert reply.value is (command.group not in job.tasks)
-
     def _seal(self, command: CloseGroups, reply: Reply) -> None:
         job = self.jobs.get(command.uid)
         fails = job is not None and job.alive and not job.closed and bool(command.failure)
@@ -494,14 +403,12 @@ class ReferenceModel:
             job.failed = True
             job.cancel_waiting()
         elif job is not None and job.open and not job.closed:
-            assert not job.framework
             for name in () if job.sealed else command.drop:
                 job.drop(name)
             job.sealed = True
 
     def _cancel_tasks(self, command: CancelTasks, reply: Reply) -> None:
         job = self.jobs.get(command.uid)
-        assert job is None or not job.framework
         tasks = job.tasks.get(command.group, []) if job is not None and not job.closed else []
         selected = dict(list(enumerate(tasks))[command.start : command.stop])
         revoked = [i for i, task in selected.items() if task.state is WAITING]
@@ -557,7 +464,6 @@ class ReferenceModel:
             assert self.limits_allow(placement.uid, placement.group, i, now_ms), "exceeds a limit"
             task.move(PLACED)
             task.placed = True
-            task.placed_ms = self.wall_ms
             task.placement = placement.id
             known = self.projects.get(job.job.spec.project, SetProject(job.job.spec.project))
             assert not 0 < known.slots_max < self.usage(known.name)[2], "exceeds the quota of the project"
@@ -584,7 +490,7 @@ class ReferenceModel:
         return all(self.limits.allows(need, held, unstarted, now_ms) for need in needs)
 
     def needs_free_slot(self, uid: int, group: str) -> bool:
-        return self.jobs[uid].framework or bool(self._spec(uid, group).limits)
+        return bool(self._spec(uid, group).limits)
 
     def overloads(self, executor: Executor, uid: int, group: str, more: int) -> str:
         """Return which limit an executor would exceed with `more` tasks of a group; empty: none."""
@@ -619,9 +525,9 @@ class ReferenceModel:
     def fits(self, executor: Executor, uid: int, group: str, target: int) -> bool:
         """Whether an executor can get one more task of a group, if at most `target` tasks can be placed on it."""
         labels, running = executor.labels, self._tasks_on(executor)
-        members = min(executor.slots, sum(self.needs_free_slot(*task) for task in running))
+        limited = min(executor.slots, sum(self.needs_free_slot(*task) for task in running))
         depth = 0 if self.needs_free_slot(uid, group) else BOUNDS.backlog_per_slot_max
-        room = executor.slots + (executor.slots - members) * depth  # members have no backlog
+        room = executor.slots + (executor.slots - limited) * depth  # tasks with limits have no backlog
         wanted = all(selects(selector, labels.get(selector.key)) for selector in self._spec(uid, group).selectors)
         return (
             wanted
@@ -773,8 +679,6 @@ class ReferenceModel:
                 task.lost_on += (self.placements[event.placement].executor,)
                 task.wait(now_ms, now_ms + BOUNDS.fault_backoff_ms)
                 return
-            if policy.backoff_reset_s and event.run_ms >= policy.backoff_reset_s * 1_000:
-                task.failures = 0
             task.failures += 1
             reasons = {event.exit_code} if 0 < event.exit_code < NOT_STARTED else {event.exit_code, TASK_FAILED}
             excluded = policy.retry_on and not event.exception and reasons.isdisjoint(policy.retry_on)
@@ -788,12 +692,7 @@ class ReferenceModel:
         elif job.closed:
             task.move(TaskState.CANCELED)
         else:
-            self._reset_failures(job, policy, task)
             task.wait(now_ms, now_ms)
-
-    def _reset_failures(self, job: ModelJob, policy: RetryPolicy, task: Task) -> None:
-        if job.framework and 0 < policy.backoff_reset_s * 1_000 <= self.wall_ms - task.placed_ms:
-            task.failures = 0
 
     def _lose(self, executor: Executor, now_ms: int) -> None:
         for placement in self.placements.values():
@@ -809,9 +708,7 @@ class ReferenceModel:
 
     def _lose_tasks(self, job: ModelJob, placement: Placement, tasks: dict[int, Task], now_ms: int) -> None:
         for task in tasks.values():
-            ran_long = job.framework and self.wall_ms - task.placed_ms >= BOUNDS.lost_reset_ms
-            task.lost_on = (placement.executor,) if ran_long else (*task.lost_on, placement.executor)
-            self._reset_failures(job, job.policies[placement.group], task)
+            task.lost_on += (placement.executor,)
             if job.closed or task.revoked:
                 task.move(TaskState.CANCELED)
             elif len(set(task.lost_on)) < BOUNDS.lost_executors_max and len(task.lost_on) < BOUNDS.losses_max:
@@ -829,7 +726,6 @@ class ReferenceModel:
         job = self.jobs[command.uid]
         row = job.rows[command.row]
         assert row.outcome == "succeeded"
-        assert not job.framework
         keeper = self.executors.get(row.placement.executor)
         alive = keeper is not None and keeper.incarnation == row.placement.incarnation
         assert not row.dropped

@@ -29,7 +29,7 @@ from tiflow.sched.state.model import Executor, Job, JobState, Placement, TaskSta
 from tiflow.sched.state.room import room_max
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
-THREE_ATTEMPTS = RetryPolicy(3, 1.0, 1.2, 300.0, 0.0)
+THREE_ATTEMPTS = RetryPolicy(3, 1.0, 1.2, 300.0)
 START_MS = 1_000_000
 POLICY = replace(THREE_ATTEMPTS, backoff_multiplier=2.0)
 KEPT = msgpack.encode([[1_000_000, "sha"]])  #: results of a task whose value is stored by the executor

@@ -17,7 +17,7 @@ from tiflow.master.archive.rows import pack_archive
 from tiflow.master.views.schedules import schedule_info
 from tiflow.meta.queries import unpack_archive
 from tiflow.sched.apply.archiving import unarchive
-from tiflow.sched.apply.archiving.prune import archive_of, prunable
+from tiflow.sched.apply.archiving.prune import prunable
 from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state import commands
 from tiflow.sched.state.commit import State
@@ -80,7 +80,7 @@ def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytes
     assert prune_all(cluster) > 5
 
     for change in changes:
-        for command in unarchive.unarchive_commands(unpack_archive(pack_archive(change.job)), change.checkpoints):
+        for command in unarchive.unarchive_commands(unpack_archive(pack_archive(change.job))):
             restart(cluster)
             cluster.apply(command)
 
@@ -88,7 +88,6 @@ def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytes
         "ended",
         "results",
         "attempt_logs",
-        "checkpoints",
         "archived_jobs",
         "summary",
         "steps",
@@ -101,7 +100,7 @@ def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytes
 def test_a_job_does_not_return_in_part_or_after_its_deletion():
     cluster, changes = current_cluster(), []
     job = finished(cluster, "j")
-    parts = unarchive.unarchive_commands(archive_of(cluster.state, job), ())
+    parts = unarchive.unarchive_commands(cluster.state.copy_of(job))
     prune_all(cluster)
     cluster.machine.on_archived = lambda _, change: changes.append((change.uid, change.deleted))
 

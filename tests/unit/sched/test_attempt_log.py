@@ -3,7 +3,6 @@
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.state.attempt_log import add_steps, last_steps, steps_of, steps_of_task
 from tiflow.sched.state.commands import CancelJob, DeleteJob
 from tiflow.sched.state.model import AttemptLog, Job, TaskStep
@@ -39,7 +38,7 @@ def test_the_story_contains_every_attempt_of_a_task_even_if_its_executors_are_go
     ]
     revisions = [step.revision for step in steps_of(cluster.state.attempt_logs[job.uid])]
     assert revisions == sorted(revisions)
-    assert archive_of(cluster.state, job).attempt_logs == {job.uid: cluster.state.attempt_logs[job.uid]}
+    assert cluster.state.copy_of(job).attempt_logs == {job.uid: cluster.state.attempt_logs[job.uid]}
 
 
 def test_a_task_that_is_canceled_while_it_waits_gets_a_step_and_keeps_its_last_attempt(cluster):

@@ -14,7 +14,6 @@ from tiflow.errors import FailedPrecondition, Rejected
 from tiflow.master.archive.backup_check import Available, problems
 from tiflow.master.views.apps import call_warnings
 from tiflow.python.signatures import parameters_of
-from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.plan.duties import due
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.release import Cursors, releases
@@ -37,9 +36,8 @@ from tiflow.sched.state.commands import (
     SetProject,
     SubmitJob,
     SuspendJob,
-    WriteCheckpoints,
 )
-from tiflow.sched.state.model import Job, JobState, Saved
+from tiflow.sched.state.model import Job, JobState
 from tiflow.sched.state.quota import Level, shortage
 from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate, limit_id
@@ -173,7 +171,6 @@ def test_calls_that_a_rebuild_pauses_fit_into_the_quota_as_they_did_before(clust
     ids = [f"shop:j{number}" for number in range(30)]
     for id in ids:
         cluster.apply(RestoreJob("lost", 500, JobSpec(id, (CALL,), project="shop"), id, paused=True))
-    cluster.apply(WriteCheckpoints(cluster.state.jobs[ids[-1]].uid, COPIED, 0, (Saved("key", 1, 1, 1, b"1"),)))
     cluster.register()
     for id in ids:
         cluster.apply(ResumeJob(id))

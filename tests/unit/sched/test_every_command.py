@@ -12,9 +12,8 @@ from tests.support.entries import encode_entry
 from tests.support.invariants import check
 from tiflow.master.api.repairs import check_spec
 from tiflow.sched.apply.admission import admit
-from tiflow.sched.apply.archiving.prune import archive_of, prunable
+from tiflow.sched.apply.archiving.prune import prunable
 from tiflow.sched.apply.archiving.unarchive import unarchive_commands
-from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.repairs import plan_digest, plan_retry, plan_upgrade
 from tiflow.sched.plan.duties import due, due_timers
@@ -28,7 +27,6 @@ from tiflow.sched.state.commands import (
     AdmitExecutor,
     AnyCommand,
     AppendCalls,
-    AskOnce,
     BlockTasks,
     CancelJob,
     CancelTasks,
@@ -64,7 +62,6 @@ from tiflow.sched.state.commands import (
     RebindJobs,
     RecordSteps,
     RegisterExecutor,
-    ReleaseFiles,
     ReleaseJobs,
     RerunLost,
     ResealSecrets,
@@ -82,9 +79,7 @@ from tiflow.sched.state.commands import (
     SetLimit,
     SetProject,
     StartBackfill,
-    StartWorkers,
     StopBackfill,
-    StopWorkers,
     SubmitJob,
     SuspendJob,
     SweepLimits,
@@ -92,11 +87,9 @@ from tiflow.sched.state.commands import (
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
-    UpdateJob,
     UpgradeJob,
     UseToken,
     WakeJobs,
-    WriteCheckpoints,
     decode_entry,
 )
 from tiflow.sched.state.model import (
@@ -110,7 +103,6 @@ from tiflow.sched.state.model import (
     Placement,
     ResultRow,
     Retry,
-    Saved,
     Secret,
     TaskStep,
     job_state,
@@ -129,7 +121,6 @@ from tiflow.spec.model import (
     Cause,
     Command,
     Files,
-    Framework,
     GroupSpec,
     JobSpec,
     OutputsOf,
@@ -268,8 +259,6 @@ class Recorder:
         for step in range(60):
             self.run_step(step)
             self.use_pool(step)
-            self.use_framework_jobs(step)
-            self.use_storage(step)
             if step % 12 == 11:
                 self.prune()
         for number in range(12, 20):  # so that the final state contains all kinds of records
@@ -278,7 +267,6 @@ class Recorder:
             self.propose(UndrainExecutor(executor.name))
             self.register(int(executor.uid[-1]), boot=100)
         for step in (60, 64, 68):
-            self.use_framework_jobs(step)
             self.run_step(step)
         self.use_archive()
         self.use_tokens()
@@ -325,7 +313,7 @@ class Recorder:
         state = self.machine.state
         self.propose(RegisterExecutor("gang", "b", "gang", "g:1", 2))
         incarnation = state.executors["gang"].incarnation
-        group = GroupSpec("g", Command(("true",)), 2, retry=RetryPolicy(3, 0, 1, 0, 0), gang=True)
+        group = GroupSpec("g", Command(("true",)), 2, retry=RetryPolicy(3, 0, 1, 0), gang=True)
         self.propose(SubmitJob(JobSpec("gang", (group,)), "token-gang", self.now_ms))
         for attempt, ended in ((1, 2), (2, 1)):
             self.propose(PlaceTasks((Place(state.jobs["gang"].uid, "g", 0, 2, attempt, "gang", incarnation),)))
@@ -459,7 +447,6 @@ class Recorder:
             backoff_s=0.1,
             backoff_multiplier=1.2,
             backoff_max_s=300,
-            backoff_reset_s=0.5 * limited,
         )
         selectors = (Selector("gpu", "exists"),) if number % 4 == 0 else ()
         items = (msgpack.encode(list(range(256))), msgpack.encode(list(range(44)))) if number % 2 else ()
@@ -583,43 +570,6 @@ class Recorder:
         if step % 20 == 19:
             self.propose(CloseGroups(job.uid, "its client is gone" * (step % 40 == 39), old[:1]))
 
-    def use_framework_jobs(self, step: int) -> None:
-        """Job masters start and stop workers. Requests of earlier and later attempts are rejected."""
-        if step % 4 == 0:
-            work = Framework("copy", "", msgpack.encode({"parts": 3}), ("/p",))
-            master = GroupSpec("master", work, retry=RetryPolicy(2, 0.1, 1.2, 300, 0))
-            spec = JobSpec(f"copy-{step}", (master,), open=True, max_failures=4 * (step % 8 == 0))
-            self.propose(SubmitJob(spec, f"token-{spec.id}", self.now_ms))
-            uid, changed = self.machine.state.jobs[spec.id].uid, replace(master, grace_ms=7)
-            if step % 16 == 0:
-                successor = SubmitJob(replace(spec, id=f"from-{step}"), f"from-{step}", self.now_ms, from_uid=uid)
-                self.propose(UpdateJob(uid, changed, ("grace",), "löwe"), UpdateJob(uid, changed), successor)
-        for row in tuple(self.machine.state.placements.values()):
-            if row.group != "master":
-                continue
-            for count, name in enumerate(("one", f"many-{step % 3}"), start=1):
-                items = (msgpack.encode([{"part": part} for part in range(count)]),)
-                spec = GroupSpec(
-                    name, Framework("copy", "worker"), count, items, retry=RetryPolicy(2, 0.1, 1.2, 300, 0)
-                )
-                start = StartWorkers(row.uid, row.attempt, spec)
-                self.propose(
-                    start, start, StartWorkers(row.uid, row.attempt - 1, spec), AskOnce(step + 1, step, start)
-                )
-            stop = StopWorkers(row.uid, row.attempt, f"many-{(step + 1) % 3}", step % 2, 2, forget=step % 4 != 1)
-            self.propose(stop, stop, StopWorkers(row.uid, row.attempt + 1, "one", 0, 1))
-
-    def use_storage(self, step: int) -> None:
-        """Jobs write checkpoints."""
-        uids = list(self.machine.state.job_ids)
-        uid, file = uids[step % len(uids)], f"{step:03}-file"
-        puts = Saved("small", 1, 2, self.now_ms, b"v"), Saved("large", 99_999, 2, self.now_ms, file=file)
-        if step == 20:
-            self.propose(ReleaseFiles("001"), WriteCheckpoints(uid, COPIED, 1, puts))
-        elif step > 20:
-            write = WriteCheckpoints(uid, "w", 2, puts[step % 2 :], ("small",), f"{step + 1:03}")
-            self.propose(write, replace(write, attempt=1))
-
     def use_archive(self) -> None:
         """A job with many rows is archived, returns, is archived again, expires, and is deleted."""
         state = self.machine.state
@@ -628,10 +578,10 @@ class Recorder:
         submit, incarnation = SubmitJob(spec, f"{token}2", self.now_ms), state.revision
         self.propose(submit)
         uid, placement = state.jobs["rows"].uid, state.next_placement
-        self.propose(PlaceTasks((Place(uid, "g", 0, 70, 1, "uid-8", incarnation),)), WriteCheckpoints(uid, "", 2))
+        self.propose(PlaceTasks((Place(uid, "g", 0, 70, 1, "uid-8", incarnation),)))
         ends = tuple(TaskEvent(placement, at, at + 1, "failed", error=str(at), final=True) for at in range(70))
         self.propose(TaskEvents("uid-8", incarnation, ends))
-        parts = unarchive_commands(archive_of(state, state.jobs["rows"]), [Saved("small", 1, 2, 3, b"v")])
+        parts = unarchive_commands(state.copy_of(state.jobs["rows"]))
         archived = ArchivedJob("rows", uid, "failed", 1, 2)
         expiry = ExpireArchived(state.expired_total, (archived,))
         removal = [
@@ -714,7 +664,7 @@ class Recorder:
     def use_durable_jobs(self) -> None:
         """A job takes steps of each kind, waits, fails, is archived, and continues with its child."""
         state, work = self.machine.state, Python("m:f", durable=True, code=b"m")
-        master = GroupSpec("master", work, 1, (msgpack.encode([{}]),), retry=RetryPolicy(2, 0.1, 1.2, 300, 0))
+        master = GroupSpec("master", work, 1, (msgpack.encode([{}]),), retry=RetryPolicy(2, 0.1, 1.2, 300))
         spec = JobSpec("durable", (master,), open=True)
         self.propose(SubmitJob(spec, "durable", self.now_ms))
         self.propose(RegisterExecutor("uid-6", "boot", "e6", "h6:1", 9))
@@ -754,7 +704,7 @@ class Recorder:
         self.propose(RecordSteps(own, begin=(StepSpec(10, END, needs=(2,)),), outcome=Outcome(b"e", "an error")))
         self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "failed", error="an error", final=True, step=11),)))
         cancels = [one for one in due(state, (), self.now_ms) if isinstance(one, CancelJob)]
-        parts = unarchive_commands(archive_of(state, job := state.jobs["durable"]), ())
+        parts = unarchive_commands(state.copy_of(job := state.jobs["durable"]))
         self.propose(*cancels, PruneJobs(state.revision, ((uid, job.mod_revision),)), *parts)
         self.propose(RetryTasks("durable", "again"), *cancels)
         assert not any(state.jobs[id].closed for id in ("durable", "child"))

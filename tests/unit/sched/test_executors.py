@@ -250,7 +250,7 @@ def test_an_executor_on_which_no_task_can_start_is_excluded_if_they_start_elsewh
 @pytest.mark.parametrize("code", [NOT_STARTED, EXECUTOR_FAULT])
 def test_a_task_without_retries_survives_a_few_faults_of_executors(cluster, code):
     executor = cluster.register()
-    group = GroupSpec("g", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0, 0))
+    group = GroupSpec("g", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0))
     job = cluster.apply(SubmitJob(JobSpec("j", (group,)), "token", cluster.now_ms))
 
     for attempt in range(1, BOUNDS.faults_free + 2):

@@ -198,17 +198,33 @@ def test_only_the_failures_in_retry_on_are_retried(cluster, work, event, is_retr
         assert cluster.task(job)[0] is (TaskState.WAITING if expected else TaskState.FAILED)
 
 
-def test_a_long_healthy_run_resets_the_number_of_failures(cluster):
-    retry = RetryPolicy(attempts=2, backoff_s=1, backoff_multiplier=10, backoff_max_s=300, backoff_reset_s=60)
-    job, executor = submit(cluster, retry=retry), cluster.register()
+def test_a_task_with_unlimited_attempts_is_retried_for_ever_with_a_growing_backoff(cluster):
+    job, executor = submit(cluster, retry=RetryPolicy(0, 1, 2, 60)), cluster.register()
+    waits = []
+    for attempt in range(1, 12):
+        cluster.event(cluster.place(job, executor, 0, 1, attempt=attempt), "failed")
+        (retry,) = cluster.state.retries[job.uid, "g"].values()
+        waits.append(round((retry.due_at_ms - cluster.state.now_ms) / 1_000))
+        cluster.now_ms += 70_000
 
-    for attempt, run_ms in enumerate((10, 60_000, 70_000), start=1):
-        cluster.event(cluster.place(job, executor, 0, 1, attempt=attempt), "failed", run_ms=run_ms)
-        cluster.now_ms += 1_100  # the first backoff, each time
-    assert cluster.task(job) == (TaskState.WAITING, 4)
-    cluster.event(cluster.place(job, executor, 0, 1, attempt=4), "failed", run_ms=59_999)
+    assert waits[:3] == [1, 2, 4]
+    assert all(54 <= wait <= 66 for wait in waits[6:])
+    assert cluster.status(job) is JobState.RUNNING
 
-    assert cluster.task(job)[0] is TaskState.FAILED
+
+def test_a_task_with_unlimited_attempts_that_crashes_executors_waits_longer_each_time(cluster):
+    job, waits = submit(cluster, retry=RetryPolicy(0, 1, 2, 60)), []
+    for attempt in range(1, 15):
+        executor = cluster.register(f"e{attempt}", boot_id=str(attempt))
+        cluster.place(job, executor, 0, 1, attempt=attempt)
+        cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
+        (retry,) = cluster.state.retries[job.uid, "g"].values()
+        waits.append(round((retry.due_at_ms - cluster.state.now_ms) / 1_000))
+        cluster.now_ms += 70_000
+
+    assert waits[:7] == [0, 0, 0, 0, 1, 2, 4]
+    assert min(waits[11:]) >= 54
+    assert cluster.status(job) is JobState.RUNNING
 
 
 def test_a_job_fails_as_soon_as_max_failures_is_reached(cluster):

@@ -24,7 +24,6 @@ from msgspec.structs import replace
 from tests.support.invariants import JOB_TRANSITIONS, check
 from tests.unit.sched.machine_base import KINDS, pick
 from tests.unit.sched.machine_rules import Rules
-from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.duties import next_due_ms
@@ -110,15 +109,15 @@ class MachineTest(Rules):
             self.parked = state, ScanBudget()
         now_ms, targets = max(self.now_ms, state.now_ms), self.targets(0)
         cached, fresh = plan(state, now_ms, targets, scans=self.parked[1]), plan(state, now_ms, targets)
-        if state.limit_index.queued:  # the cache remembers warm executors, and may split ranges differently
+        if state.limit_index.queued:  # the cache relimited warm executors, and may split ranges differently
             assert bool(cached) == bool(fresh)
         else:
             assert cached == fresh
 
     def without_backlog(self, reasons: dict[tuple[int, str], Explanation]) -> list[int]:
         """Return the jobs that may get no backlog although there is room, because others wait for free slots."""
-        members = [key for key, reason in reasons.items() if self.reference.needs_free_slot(*key) and not reason.held]
-        return [uid for uid, name in reasons if not self.reference.needs_free_slot(uid, name)] if members else []
+        limited = [key for key, reason in reasons.items() if self.reference.needs_free_slot(*key) and not reason.held]
+        return [uid for uid, name in reasons if not self.reference.needs_free_slot(uid, name)] if limited else []
 
     def reasons(self, now_ms: int, targets: dict[str, int]) -> dict[tuple[int, str], Explanation]:
         state = self.machine.state
@@ -265,7 +264,7 @@ class MachineTest(Rules):
 
     # Time, and entries with several commands.
 
-    @rule(passed_ms=st.sampled_from([1, 900, 5_000, BOUNDS.lost_reset_ms]))
+    @rule(passed_ms=st.sampled_from([1, 900, 5_000, 60_000]))
     def time_passes(self, passed_ms: int) -> None:
         self.now_ms += passed_ms
 

@@ -7,7 +7,6 @@ from msgspec import msgpack
 
 from tests.unit.sched.support import KEPT, POLICY, Cluster
 from tiflow.errors import FailedPrecondition, NotFound, Rejected, ResourceExhausted
-from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.duties import due
 from tiflow.sched.plan.planner import plan
@@ -412,7 +411,7 @@ def test_an_archive_has_no_rows_of_dropped_groups(cluster: Cluster, dropped: str
     cluster.apply(CloseGroups(job.uid, "its client is gone"))
 
     job = cluster.state.jobs[job.id]
-    archive = decode_state(b"".join(encode_state(archive_of(cluster.state, job))))
+    archive = decode_state(b"".join(encode_state(cluster.state.copy_of(job))))
 
     assert [number for number, _ in results(archive, job.uid, 0, 9)] == rows
     assert archive.jobs[job.id].result_rows == cluster.state.jobs[job.id].result_rows

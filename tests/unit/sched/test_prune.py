@@ -8,7 +8,7 @@ from tests.unit.sched.support import KEPT, START_MS, Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.archiving import prune
-from tiflow.sched.apply.archiving.prune import archive_of, prunable
+from tiflow.sched.apply.archiving.prune import prunable
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.tasks import job_state, results, tasks
@@ -178,7 +178,7 @@ def test_a_replica_that_starts_from_a_snapshot_has_the_same_state(cluster: Clust
 def test_an_archive_contains_only_its_job(cluster: Cluster):
     job = finished(cluster, "j", count=3, results=b"\x93\xc4\x01a\xc4\x01b\xc4\x01c")
     cluster.submit("other")
-    archive = archive_of(cluster.state, job)
+    archive = cluster.state.copy_of(job)
     assert archive.jobs == {"j": job}
     assert archive.results == cluster.state.results
 
@@ -201,7 +201,7 @@ def test_an_archive_contains_the_arguments_of_a_pool(cluster: Cluster):
     cluster.apply(CloseGroups(job.uid))
     job = cluster.state.jobs["pool"]
 
-    archive = decode_state(b"".join(encode_state(archive_of(cluster.state, job))))
+    archive = decode_state(b"".join(encode_state(cluster.state.copy_of(job))))
 
     first, second, third = archive.groups_of(archive.jobs["pool"])
     assert first.spec == cluster.state.groups[job.uid, "g1"].spec
@@ -221,7 +221,7 @@ def test_an_archive_contains_skipped_groups_and_the_usage_of_tasks(cluster: Clus
     placement = cluster.place(job, executor, 0, 2)
     cluster.event(placement, "failed", final=True, cpu_us=70, memory_bytes=9)
     before = cluster.state
-    archive = decode_state(b"".join(encode_state(archive_of(before, before.jobs["j"]))))
+    archive = decode_state(b"".join(encode_state(before.copy_of(before.jobs["j"]))))
     prune_all(cluster)
     assert cluster.state.jobs == {}
 

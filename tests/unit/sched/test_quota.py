@@ -34,9 +34,8 @@ from tiflow.sched.state.commands import (
     SetProject,
     SubmitJob,
     SuspendJob,
-    WriteCheckpoints,
 )
-from tiflow.sched.state.model import Job, Placement, Saved, Secret
+from tiflow.sched.state.model import Job, Placement, Secret
 from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level, QuotaExceeded, memory_quota, shortage
 from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Command, GroupSpec, JobSpec, Python
 from tiflow.spec.steps import ANY, CALL, JOB, Need, Outcome, StepSpec
@@ -104,7 +103,6 @@ def reasons(cluster: Cluster, uid: int) -> list[tuple[str, str]]:
         ("calls", Level.ADDED),
         ("children", Level.ADDED),
         ("signals", Level.RUNNING),
-        ("checkpoints", Level.RUNNING),
         ("steps", Level.DONE),
     ],
 )
@@ -118,7 +116,6 @@ def test_whatever_fills_a_project_stops_at_its_quota_and_other_projects_go_on(cl
         "calls": lambda n: AddGroup(pool.uid, n, replace(GROUP, name=f"g{n}")),
         "children": lambda n: child(own, n),
         "signals": lambda n: SendSignal("own", 0, f"t{n}", "go", DATA),
-        "checkpoints": lambda n: WriteCheckpoints(own.uid, "", 1, (Saved(f"k{n}", len(DATA), 1, 1, DATA),)),
         "steps": lambda n: step(own, n),
     }[kind]
 
@@ -226,13 +223,12 @@ def test_a_project_with_many_stalled_tasks_leaves_the_slots_to_others(cluster):
     assert [row.job_id for row in cluster.schedule()] == ["j"]
 
 
-def test_canceled_tasks_and_fences_cannot_exceed_the_quota(cluster):
+def test_canceled_tasks_cannot_exceed_the_quota(cluster):
     job = submit(cluster, "j", groups=(replace(GROUP, count=1_000_000),))
     cluster.apply(SetProject("a", memory_bytes_max=used(cluster) + KIB))
 
     with pytest.raises(QuotaExceeded):
         cluster.apply(CancelTasks(job.uid, "g", 1, 1_000_000))
-    fill(lambda number: cluster.apply(WriteCheckpoints(job.uid, f"holder-{number}", 1)))
     cluster.apply(CancelJob("j"))
 
 
@@ -250,10 +246,8 @@ def test_a_full_pool_can_replace_its_groups(cluster):
 
 @pytest.mark.parametrize("leave", ["delete", "prune"])
 def test_a_job_does_not_count_after_it_was_deleted_or_pruned(cluster, leave):
-    job = submit(cluster, "j")
-    cluster.apply(WriteCheckpoints(job.uid, "", 1, (Saved("file", 1 << 20, 1, 1, file="f"),)))
+    submit(cluster, "j")
     cluster.apply(CancelJob("j"))
-    assert cluster.state.usage["a"].file_bytes == 1 << 20
 
     early = prunable(cluster.state, 0, cluster.now_ms, retention_ms=300_000)
     assert isinstance(early, PruneJobs), "ended jobs must not keep the quota for their retention time"

@@ -17,20 +17,18 @@ from tiflow.sched.plan.scaling import ITEMS_LEAD_MS, RETRY_LEAD_MS, Demands, Gro
 from tiflow.sched.state.commands import (
     DrainExecutor,
     ExpireExecutor,
-    Place,
     PlaceTasks,
     PutSchedule,
     SetProject,
-    SubmitJob,
 )
 from tiflow.sched.state.model import Executor
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, PlacementPolicy, Selector
+from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, Selector
 
 GROUPS = parse_executor_groups(
     {
         "gpu": {"slots": 4, "resources": {"gpu": 2, "cpu": 4}},
         "cpu": {"slots": 4, "resources": {"cpu": 4}},
-        "eu": {"slots": 10, "labels": {"zone": "eu", "job-type.mine": "yes"}, "resources": {"cpu": 1}},
+        "eu": {"slots": 10, "labels": {"zone": "eu", "containers": "yes"}, "resources": {"cpu": 1}},
     }
 )
 
@@ -63,7 +61,7 @@ def start(cluster: Cluster, name: str, ordinal: int = 0, boot_id: str = "b") -> 
         ({"selectors": (Selector("zone", values=("eu",)),)}, {"eu": 1}),
         ({"selectors": (Selector("zone", values=("us",)),)}, {}),
         ({"selectors": (Selector("python", values=("3.11",)),)}, {"cpu": 3}),
-        ({"selectors": (Selector("job-type.mine", "exists"),)}, {"eu": 1}),
+        ({"selectors": (Selector("containers", "exists"),)}, {"eu": 1}),
         ({"placement": PlacementPolicy(max_per_executor=1)}, {"cpu": 10}),
     ],
 )
@@ -116,18 +114,6 @@ def test_running_tasks_are_measured_by_their_executors_and_not_by_the_settings()
         cluster.place(job, executor, index, index + 1)
 
     assert wanted(cluster) == {"cpu": 2}
-
-
-@pytest.mark.parametrize(("cpu", "expected"), [(1_000, 1), (2_000, 2)])
-def test_a_group_shrinks_only_if_its_job_masters_fit_into_any_free_slot(cpu: int, expected: int):
-    cluster = Cluster()
-    master = GroupSpec("master", Framework("copy"), retry=POLICY, resources={"cpu": cpu})
-    for ordinal in range(2):
-        job = cluster.apply(SubmitJob(JobSpec(f"j{ordinal}", (master,), open=True), str(ordinal), cluster.now_ms))
-        executor = start(cluster, "cpu", ordinal)
-        cluster.apply(PlaceTasks((Place(job.uid, "master", 0, 1, 1, executor.uid, executor.incarnation),)))
-
-    assert wanted(cluster) == {"cpu": expected}
 
 
 def test_rounding_errors_add_no_executor():

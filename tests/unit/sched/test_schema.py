@@ -74,7 +74,7 @@ def test_values_reach_the_state_only_with_a_commit_and_are_in_snapshots():
 
 def test_each_undeclared_attribute_of_the_state_is_encoded_by_hand_or_is_an_index():
     """If this fails, declare the new attribute in `schema`, or add it to `snapshot` and to this list."""
-    by_hand = {"jobs", "groups", "placements", "ended", "retries", "results", "steps", "checkpoints"}
+    by_hand = {"jobs", "groups", "placements", "ended", "retries", "results", "steps"}
     by_hand |= {"archived_jobs", "unarchiving", "deferred"}
     indexes = State.__new__(State)
     indexes.deferred = State().deferred

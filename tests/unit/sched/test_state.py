@@ -47,7 +47,7 @@ def lost_result(cluster: Cluster) -> Job:
 @pytest.mark.parametrize("fields", [{}, {"missing": True}, {"others_from": 0}, {"files_stop": 2}])
 @pytest.mark.parametrize("last", ["succeeded", "failed"])
 def test_reading_a_lost_result_does_not_change_an_ended_job(cluster, fields, last):
-    group = GroupSpec("g", Command(("true",)), 2, retry=RetryPolicy(1, 0, 1, 0, 0))
+    group = GroupSpec("g", Command(("true",)), 2, retry=RetryPolicy(1, 0, 1, 0))
     job = cluster.apply(SubmitJob(JobSpec("j", (group,)), "t", cluster.now_ms))
     executor = cluster.register()
     cluster.event(cluster.place(job, executor, 0, 1), "succeeded", results=KEPT)

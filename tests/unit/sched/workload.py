@@ -116,7 +116,7 @@ class Replay:
             "g",
             Python("module:function"),
             len(job.durations_ms),
-            retry=RetryPolicy(1, 1.0, 1.0, 1.0, 0.0),
+            retry=RetryPolicy(1, 1.0, 1.0, 1.0),
             timeout_ms=job.timeout_ms,
             grace_ms=GRACE_MS,
             resources=_amounts(job.cores, job.gpu),

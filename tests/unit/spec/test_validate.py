@@ -15,10 +15,8 @@ from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import (
-    MEMBER_RETRY,
     After,
     Command,
-    Framework,
     GroupSpec,
     JobSpec,
     PlacementPolicy,
@@ -28,7 +26,7 @@ from tiflow.spec.model import (
     Ulimits,
 )
 from tiflow.spec.rules import Rule
-from tiflow.spec.validate import check_group, check_job
+from tiflow.spec.validate import check_job
 
 ids = st.from_regex(r"[a-z][a-z0-9._-]{0,8}", fullmatch=True)
 texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=8)
@@ -61,7 +59,6 @@ retries = st.builds(
     backoff_s=st.none() | st.floats(0, 3_600),
     backoff_multiplier=st.none() | st.floats(1, 10),
     backoff_max_s=st.none() | st.floats(0, 86_400),
-    backoff_reset_s=st.none() | st.floats(0, 86_400),
 )
 
 
@@ -129,13 +126,6 @@ def test_any_valid_job_is_accepted_and_decoded_unchanged(job: JobSpec):
     assert request.spec == job
 
 
-def test_a_job_master_and_its_workers_are_accepted():
-    master, worker = Framework("copy"), Framework("copy", "reader", path=("lib",))
-
-    check_job(JobSpec("j", (GroupSpec("master", master),), open=True))
-    check_group(GroupSpec("w", worker, 2, items_encode([{"part": 1}, {"part": 2}])))
-
-
 @pytest.mark.parametrize("kind", [JobSpec, GroupSpec, RetryPolicy, PlacementPolicy, Ulimits, Selector, After])
 def test_every_number_has_bounds(kind: type):
     unbounded = [
@@ -193,11 +183,6 @@ def of(**changes: object) -> JobSpec:
         (of(work=Command(("true",), result="stderr")), 'result = "stderr": must be one of stdout'),
         (of(work=Python("f")), 'function = "f": must be MODULE:FUNCTION'),
         (of(work=Python(":f")), "must be MODULE:FUNCTION"),
-        (of(work=Framework("")), 'type = "": must be 1 to 128'),
-        (of(work=Framework("x" * 33)), "type: must have 1 to 32 characters, got 33"),
-        (of(work=Framework("a", "b c")), 'kind = "b c": must'),
-        (of(work=Framework("a")), "groups: a long-running job must have a single group"),
-        (of(name="master", work=Framework("a")), "open: must be true for a long-running job"),
         (of(selectors=(Selector("a", "like", ("b",)),)), 'selectors.op = "like": must be one of eq'),
         (of(selectors=(Selector("a"),)), "selectors: eq needs 1 values, got 0"),
         (of(selectors=(Selector("a", "exists", ("b",)),)), "selectors: exists needs 0 values, got 1"),
@@ -251,18 +236,20 @@ def test_an_error_about_a_job_file_uses_its_keys_and_units():
 
 
 def test_a_retry_policy_takes_missing_fields_from_another():
-    masters = RetryPolicy(9, 2, 2, 60, 180)
-    some = RetryPolicy(backoff_s=0.007, backoff_reset_s=0, retry_on=(2,))
+    defaults = RetryPolicy(9, 2, 2, 60)
+    some = RetryPolicy(attempts=0, backoff_s=0.007, retry_on=(2,))
 
-    assert some.with_defaults(masters) == RetryPolicy(9, 0.007, 2, 60, 0, (2,))
-    assert RetryPolicy().with_defaults(masters) == masters
+    assert some.with_defaults(defaults) == RetryPolicy(0, 0.007, 2, 60, (2,))
+    assert RetryPolicy().with_defaults(defaults) == defaults
 
 
 def test_a_retry_policy_allows_a_number_of_attempts_or_any():
     assert [RetryPolicy(3).allows_retry(failures) for failures in (1, 2, 3, 4)] == [True, True, False, False]
-    assert MEMBER_RETRY.allows_retry(10**9)
+    assert RetryPolicy(0).allows_retry(10**9)
 
 
 def test_the_backoff_grows_up_to_a_limit():
-    assert [MEMBER_RETRY.backoff_after_s(failures) for failures in (1, 2, 3, 6, 7, 10**9)] == [1, 2, 4, 32, 60, 60]
+    policy = RetryPolicy(0, 1.0, 2.0, 60.0)
+
+    assert [policy.backoff_after_s(failures) for failures in (1, 2, 3, 6, 7, 10**9)] == [1, 2, 4, 32, 60, 60]
     assert RetryPolicy(0, 1.0, 1.0, 300.0).backoff_after_s(10**9) == 1

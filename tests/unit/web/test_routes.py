@@ -2,7 +2,6 @@
 
 import json
 
-from tiflow.framework.port import RESERVED_ROUTES
 from tiflow.web import openapi
 from tiflow.web.routes import ROUTES
 
@@ -16,7 +15,3 @@ def test_each_array_has_a_schema_for_its_items_as_generators_of_clients_require(
     nodes = []
     json.loads(json.dumps(openapi.document()), object_hook=lambda node: nodes.append(node) or node)
     assert {type(node.get("items")) for node in nodes if node.get("type") == "array"} == {dict}
-
-
-def test_no_route_hides_one_of_a_job_master():
-    assert {route.path.split("/")[2] for route in ROUTES if route.path.startswith("jobs/{id}/")} <= RESERVED_ROUTES

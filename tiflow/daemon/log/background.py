@@ -29,7 +29,7 @@ def in_background(level: str, file: str, file_bytes_max: int, file_backups: int)
     # the sink stays open until the process exits, because the thread may be blocked in it
     sink = RotatingFile(file, file_bytes_max, file_backups).write if file else partial(write_blocking, _copy_stderr())
     _stream = QueuedStream(sink, lines.dropped_notice)
-    lines.configure(level, cast(TextIO, _stream), colors=not file and os.isatty(2), limited=True)
+    lines.configure(level, cast(TextIO, _stream), colors=not file and os.isatty(2))
     _cleanup.callback(_stream.drain, DRAIN_S_MAX)
     try:
         with redirect_stderr(cast(TextIO, _Escaped(_stream))):

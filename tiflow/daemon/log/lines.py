@@ -13,17 +13,19 @@ _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARN
 _add_time = structlog.processors.TimeStamper(fmt="iso", utc=True)
 
 
-def configure(level: str, stream: TextIO, *, colors: bool = False, limited: bool = False) -> None:
-    """Write this process's log to `stream`. With `limited`, events are throttled and truncated.
+def configure(level: str, stream: TextIO, *, colors: bool = False) -> None:
+    """Write this process's log to `stream`. Events are throttled and truncated.
 
     Warnings and errors that libraries such as pysyncobj and grpc log through the standard library are included.
     """
-    processors: list[Processor] = [structlog.contextvars.merge_contextvars]
-    if limited:
-        processors.append(Throttle())
-    processors += [structlog.processors.add_log_level, _add_time, structlog.processors.format_exc_info]
-    if limited:
-        processors.append(truncate)
+    processors: list[Processor] = [
+        structlog.contextvars.merge_contextvars,
+        Throttle(),
+        structlog.processors.add_log_level,
+        _add_time,
+        structlog.processors.format_exc_info,
+        truncate,
+    ]
     structlog.configure(
         processors=[*processors, _Lines(colors=colors)],
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
@@ -33,7 +35,7 @@ def configure(level: str, stream: TextIO, *, colors: bool = False, limited: bool
     # gRPC logs a traceback for each malformed message, so any client could fill the disk
     logging.getLogger("grpc._cython.cygrpc").setLevel(logging.CRITICAL)
     root = logging.getLogger()
-    root.handlers = [_ToStructlog(throttled=limited)]
+    root.handlers = [_ToStructlog()]
     root.setLevel(max(logging.WARNING, _LEVELS[level]))
 
 
@@ -65,16 +67,12 @@ _COLORS = {"debug": 2, "info": 32, "warning": 33, "error": 31, "critical": 31}
 
 
 class _ToStructlog(logging.Handler):
-    """Forwards records of the standard library's logging to structlog."""
-
-    def __init__(self, *, throttled: bool) -> None:
-        super().__init__()
         self._throttled = throttled
 
     def emit(self, record: logging.LogRecord) -> None:
         fields: dict[str, object] = {"logger": record.name}
-        if record.exc_info:
-            fields["exc_info"] = record.exc_info
+        # uvicorn and asyncio log each invalid request
+        fields["throttle"] = record.pathname, record.lineno, record.exc_info and record.exc_info[0]
         if self._throttled:  # uvicorn and asyncio log each invalid request
             fields["throttle"] = record.pathname, record.lineno, record.exc_info and record.exc_info[0]
         try:
