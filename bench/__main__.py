@@ -9,22 +9,17 @@ BENCHMARKS = {
     "warm": "the first call of an app after five idle minutes, compared with Celery",
     "failover": "how long a killed leader or executor delays tasks",
     "executors": "recovery from faults of executors, and memory over 100,000 tasks (needs root)",
-    "framework": "recovery of long-running jobs after faults",
     "scale": "masters with up to a million jobs and 1,000 executors",
     "sched": "commands applied and tasks planned per second, without a cluster",
     "mixed": "utilization and waiting times of small, large and gang jobs, in simulated time",
     "raft": "consensus compared with etcd: commits, failover, large snapshots",
-    "checkpoints": "checkpoint writes per second, to the masters and to MariaDB",
     "access": "the cost of authentication and authorization per call",
     "web": "the REST API, metrics, event streams and the dashboard",
     "cli": "the CPU time of each command",
     "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
     "durable": "workflows: steps per second, replays, and the memory of waiting workflows",
     "async_calls": "10,000 async calls that share four worker processes",
-    "replicate": "the job type replicate compared with mysqldump, and changes per second",
 }
-#: the benchmarks that are not in this directory
-MODULES = {"replicate": "packages.replicate.bench"}
 
 
 def main(args: list[str]) -> None:
@@ -36,7 +31,7 @@ def main(args: list[str]) -> None:
     name, *arguments = args
     if name not in BENCHMARKS:
         sys.exit(f"There is no benchmark {name!r}. Choose from: {', '.join(BENCHMARKS)}")
-    os.execv(sys.executable, [sys.executable, "-m", MODULES.get(name, f"bench.{name}"), *arguments])
+    os.execv(sys.executable, [sys.executable, "-m", f"bench.{name}", *arguments])
 
 
 if __name__ == "__main__":

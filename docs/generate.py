@@ -84,7 +84,6 @@ MODULES = (
     "tiflow.errors",
     "tiflow.testing",
     "tiflow.django",
-    "tiflow.framework",
     "tiflow.types",
 )
 #: classes that users reach through attributes of the client instead of importing them

@@ -34,17 +34,16 @@ part_chaos() { # two minutes of partitions, full disks, power failures and wrong
     $python -m tests.system.chaos --seconds 120 "$@"
 }
 
-part_long-faults() { # a minute without MariaDB, three minutes of kills for workflows, 100 kills of workers
+part_long-faults() { # a minute without MariaDB, and three minutes of kills for workflows
     scripts/test-setup.sh 1
-    TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 TIFLOW_KILLS=100 $python "${pytest[@]}" -o faulthandler_timeout=0 \
-        tests/system/faults/test_{database_outage,durable_faults}.py \
-        tests/system/framework/test_{framework,long_running}.py "$@"
+    TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 $python "${pytest[@]}" -o faulthandler_timeout=0 \
+        tests/system/faults/test_{database_outage,durable_faults}.py "$@"
 }
 
 part_mysql() { # the metadata database with MySQL 9 instead of MariaDB
     scripts/mysql-server.sh
     TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/metadata \
-        tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention,checkpoints}.py "$@"
+        tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention}.py "$@"
 }
 
 part_pythons() { # the unit tests with each installed Python from 3.12 on

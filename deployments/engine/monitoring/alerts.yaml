@@ -1,5 +1,4 @@
 # Alerts for one cluster, whose masters are the targets of the Prometheus job "tiflow"; see docs/operate/monitoring.md.
-# The alerts about replication need the Prometheus job "tiflow-jobs".
 # deployments/engine/monitoring and helm/tiflow/files hold identical copies of this file.
 groups:
   - name: tiflow
@@ -154,19 +153,3 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }}, or its CA, expires soon."
           runbook_url: docs/operate/runbooks.md#tiflowcertificateexpires
-      - alert: TiflowReplicationLag
-        expr: |
-          max by (exported_job, source) (max_over_time(tiflow_job_replicate_lag_seconds{job="tiflow-jobs"}[1m])) > 60
-        for: 10m
-        labels: {severity: ticket, job: tiflow}
-        annotations:
-          summary: "Job {{ $labels.exported_job }} is {{ $value | humanizeDuration }} behind source {{ $labels.source }}."
-          runbook_url: docs/operate/runbooks.md#tiflowreplicationlag
-      - alert: TiflowReplicationWaiting
-        expr: |
-          max by (exported_job) (max_over_time(tiflow_job_replicate_waiting{job="tiflow-jobs"}[1m])) == 1
-        for: 5m
-        labels: {severity: page, job: tiflow}
-        annotations:
-          summary: "Job {{ $labels.exported_job }} cannot replicate; `tiflow job get` says why."
-          runbook_url: docs/operate/runbooks.md#tiflowreplicationwaiting

@@ -70,7 +70,6 @@ export function countsOf(job) {
   return Object.fromEntries(keys.map((key) => [key, sum([...job.groups, job.dropped], (group) => group[key])]));
 }
 
-export const isLongRunning = (job) => !["command", "python", "calls", "workflow", "notification"].includes(job.type);
 export const isWorkflow = (job) => job.type === "workflow";
 
 /** Return the main reason why the tasks of a job wait, without their number. */

@@ -48,8 +48,8 @@ serverMaster:
   config: ""
   logLevel: info
   storage:
-    # Holds the archive ([archive] size-max, 4 GiB) and two snapshots ([metadata] memory-max, 4 GiB each), plus large
-    # checkpoints, the data of schedules, and all data while fewer than two nodes have an executor (docs/operate/backups.md).
+    # Holds the archive ([archive] size-max, 4 GiB) and two snapshots ([metadata] memory-max, 4 GiB each), plus
+    # the data of schedules, and all data while fewer than two nodes have an executor (docs/operate/backups.md).
     # This size fits two projects with the default [data] quota of 8 GiB.
     size: 40Gi
     # If empty, global.storageClass or the cluster's default is used. "-" means no storage class.

@@ -4,7 +4,7 @@ import { get, pathOf, send } from "../api.js";
 import { Action, TYPED_FROM, confirm } from "../confirm.js";
 import { number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
-import { countsOf, isWorkflow, isLongRunning } from "../ui.js";
+import { countsOf, isWorkflow } from "../ui.js";
 
 const NAMES_MAX = 10;
 const ORDERS = [
@@ -114,9 +114,7 @@ function retry(job) {
 }
 
 function clone(job) {
-  const effect = isLongRunning(job)
-    ? "It starts without checkpoints."
-    : `It runs ${isWorkflow(job) ? "all steps again" : plural(countsOf(job).total, "task")}.`;
+  const effect = `It runs ${isWorkflow(job) ? "all steps again" : plural(countsOf(job).total, "task")}.`;
   confirm({
     title: `Clone ${job.id}?`,
     text: `This submits a new job with the same spec. ${effect}`,
@@ -162,7 +160,7 @@ function sendSignal(job) {
 
 export function JobActions({ job }) {
   const isOfClient = job.type === "calls";
-  const canRetry = !isOfClient && !isLongRunning(job) && ["failed", "canceled"].includes(job.state);
+  const canRetry = !isOfClient && ["failed", "canceled"].includes(job.state);
   const takesSignals = isWorkflow(job) && !job.ended_at_ms;
   return html`
     ${takesSignals && html`<${Action} needs="submitter" text="Signal" onClick=${() => sendSignal(job)} />`}
@@ -177,6 +175,6 @@ export function merged(old, job) {
   const isSame = old.state === job.state && old.uid === job.uid;
   const { waiting, explanations, error, follow_up, result, traceback, usage } = old;
   const details = isSame ? { waiting, explanations, error, follow_up, result, traceback, usage } : { waiting: [] };
-  const { members, parent, arguments: given } = old;
-  return { ...job, members, parent, arguments: given, progress: isSame ? old.progress : null, ...details };
+  const { parent, arguments: given } = old;
+  return { ...job, parent, arguments: given, progress: isSame ? old.progress : null, ...details };
 }

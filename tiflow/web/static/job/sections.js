@@ -1,8 +1,8 @@
-// Sections of the first tab of a job: its call, why it waits, what has followed its end, and a plug-in's panel.
-import { html, useEffect, useErrorBoundary, useState } from "../vendor/preact.js";
+// Sections of the first tab of a job: its call, why it waits, and what has followed its end.
+import { html } from "../vendor/preact.js";
 import { capital, number, plural } from "../format.js";
 import { href, taskHref } from "../route.js";
-import { Note, Section, State, Table, isWorkflow } from "../ui.js";
+import { Section, State, Table, isWorkflow } from "../ui.js";
 import { Failure, Part, StepName, Text, useSteps } from "./steps.js";
 
 const FAILED_MAX = 3;
@@ -53,7 +53,7 @@ const LimitReason = ({ reason, name, project }) =>
   html`${capital(reason)}. <a href=${href("limits", "", { name, project })}>Open limit ${name}</a>`;
 
 export function Explanation({ job, group }) {
-  const groups = job.explanations.filter((each) => each.waiting); // what the job master waits for has a banner
+  const groups = job.explanations.filter((each) => each.waiting); // the steps that a workflow awaits are shown elsewhere
   const one = groups.find((each) => each.group === group?.name) ?? groups[0];
   if (!one) return null;
   // the steps of a workflow are in many groups, which may wait for different limits
@@ -88,22 +88,3 @@ export function FollowUp({ id, state, reason, is_notification, attempts, group }
     </div>
   <//>`;
 }
-
-// See tiflow/web/panels.py.
-const TYPES = document.documentElement.dataset.panels.split(" ");
-
-function LoadedPanel({ job }) {
-  const [renderError] = useErrorBoundary();
-  const [{ View, loadError }, setLoaded] = useState({});
-  useEffect(() => {
-    import(`../panels/${job.type}.js`).then(
-      (module) => setLoaded({ View: module.default }),
-      (error) => setLoaded({ loadError: error }),
-    );
-  }, []);
-  const error = loadError ?? renderError;
-  if (error) return html`<${Note}>The panel for ${job.type} jobs failed: ${String(error)}<//>`;
-  return View && html`<${View} job=${job} />`;
-}
-
-export const Panel = ({ job }) => TYPES.includes(job.type) && html`<${LoadedPanel} key=${job.type} job=${job} />`;

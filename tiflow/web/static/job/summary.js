@@ -1,28 +1,14 @@
 // The first tab of a job.
 import { html } from "../vendor/preact.js";
 import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
-import { here, href, taskHref } from "../route.js";
-import {
-  Icon,
-  Name,
-  Note,
-  Progress,
-  Section,
-  Stat,
-  State,
-  Table,
-  Took,
-  countsOf,
-  isWorkflow,
-  isLongRunning,
-} from "../ui.js";
-import { paged } from "../controls.js";
+import { here, href } from "../route.js";
+import { Icon, Note, Progress, Section, Stat, State, Took, countsOf, isWorkflow } from "../ui.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
-import { Call, Explanation, FollowUp, Panel } from "./sections.js";
-import { JobStatus, textOf } from "./status.js";
+import { Call, Explanation, FollowUp } from "./sections.js";
+import { JobStatus } from "./status.js";
 import { Steps } from "./steps.js";
-import { useGroup, executorLink } from "./tasks.js";
+import { useGroup } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
 
 const stateOf = (group) =>
@@ -64,35 +50,11 @@ function Groups({ job, chosen, specs }) {
   return html`<nav class="groups" aria-label="Groups">${inColumns(job.groups, after).map(column)}</nav>`;
 }
 
-function Status({ of }) {
-  if (textOf(of.summary)) return html`<p>${of.summary.slice(0, 200)}</p>`;
-  const pairs = Object.entries(of).filter(([, value]) => value !== "");
-  const text = (value) => (typeof value === "string" ? value : JSON.stringify(value)).slice(0, 200);
-  return html`<p class="pairs">
-    ${pairs.slice(0, 20).map(([key, value]) => html`<span><span class="muted">${key}</span> ${text(value)}</span>`)}
-  </p>`;
-}
-
-function Members({ job }) {
-  const columns = [
-    ["Member", "w4", (one) => html`<${Name} href=${taskHref(job.id, one.name, 0)} text=${one.name} />`],
-    ["State", "w3 shape", (one) => html`<${State} of=${one.state} />`],
-    ["Executor", "w3 wide", (one) => executorLink(one.executor)],
-    ["Attempt", "w2 number wide", (one) => one.attempt || "–"],
-    ["Status", "wrap", (one) => html`<p class="error">${one.error}</p><${Status} of=${one.status} />`],
-  ];
-  if (!job.members) return html`<${Note}>Members are unavailable while there is no leader.<//>`;
-  return paged(
-    job.members.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true })),
-    (rows) => html`<${Table} label="Members" columns=${columns} rows=${rows} id=${(one) => one.name} />`,
-  );
-}
-
 function Stats({ job, counts, isCall }) {
   const memory = Math.max(0, ...job.groups.map((one) => one.memory_bytes));
   const failed = html`<span class=${counts.failed ? "error" : ""}>${number(counts.failed)}</span>`;
   const ofTasks = html`<${Stat} label="Succeeded" value=${number(counts.succeeded)}>
-      of ${plural(counts.total, isLongRunning(job) ? "member" : "task")}
+      of ${plural(counts.total, "task")}
     <//>
     <${Stat} label="Failed" value=${failed}>${percent(counts.failed, counts.total)}<//>
     <${Stat} label="Running" value=${number(counts.running)}>${number(counts.waiting)} waiting<//>`;
@@ -138,8 +100,7 @@ export const Summary = (props) => html`<${isWorkflow(props.job) ? WorkflowSummar
 function TaskSummary({ job, query, specs }) {
   const counts = countsOf(job);
   const group = useGroup(job, query);
-  const hasMembers = isLongRunning(job);
-  const isBatch = !hasMembers && job.type !== "calls";
+  const isBatch = job.type !== "calls";
   const isCall = job.type === "python" && counts.total === 1 && !job.is_map;
   const showsError = !isCall && job.error && (!counts.failed || counts.canceled > 0);
   const error = showsError && html`<p class="lines">${capital(job.error.message)}</p>`;
@@ -151,12 +112,10 @@ function TaskSummary({ job, query, specs }) {
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
     ${isCall && html`<${Call} job=${job} />`}
     <${JobStatus} job=${job} />
-    <${Panel} job=${job} />
     <${Stats} job=${job} counts=${counts} isCall=${isCall} />
     ${!job.started_at_ms && waits}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     ${counts.failed > 0 && !isCall && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
-    ${hasMembers && html`<${Section} title="Members"><${Members} job=${job} /><//>`}
     ${isBatch && !isCall && group && html`<${TaskSection} job=${job} group=${group} query=${query} specs=${specs} />`}
     ${isBatch && job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;

@@ -19,10 +19,7 @@ const byVersion = (a, b) => byName(sortable(a), sortable(b));
 export const stateOf = (one) => (one.trouble && one.state === "alive" ? "unhealthy" : one.state);
 export const usedSlots = (one) => Math.min(one.slots, one.running);
 const usedShare = (one, resource) => usedOf(one, resource) / one.capacity[resource] || 0;
-export const labelsOf = (one) =>
-  Object.entries(one.labels)
-    .filter(([key]) => !key.startsWith("job-type."))
-    .map((pair) => pair.join("="));
+export const labelsOf = (one) => Object.entries(one.labels).map((pair) => pair.join("="));
 
 async function read(response) {
   const pages = [await response.json()];

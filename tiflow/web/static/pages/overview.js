@@ -21,7 +21,6 @@ import {
   Took,
   countsOf,
   isWorkflow,
-  isLongRunning,
   loaded,
   shortReason,
 } from "../ui.js";
@@ -178,7 +177,7 @@ function progressCell(job) {
   const [counts, reason] = [countsOf(job), shortReason(job)];
   if (reason && !job.ended_at_ms) return html`<p class="muted small clamped" title=${reason}>${capital(reason)}</p>`;
   if (isWorkflow(job) || counts.total === 1) return html`<span class="muted">–</span>`;
-  if (isLongRunning(job) || job.type === "calls") return html`<span class="muted">${counts.running} running</span>`;
+  if (job.type === "calls") return html`<span class="muted">${counts.running} running</span>`;
   return html`<${Progress} of=${counts} />
     ${counts.failed > 0 && html`<p class="error small">${number(counts.failed)} failed</p>`}`;
 }

@@ -2,7 +2,6 @@
 {{- $job := include "tiflow.masters" . }}
 {{- $rules := .Files.Get "files/alerts.yaml" }}
 {{- $rules = replace `job="tiflow"` (printf "job=%q, namespace=%q" $job .Release.Namespace) $rules }}
-{{- $rules = replace `job="tiflow-jobs"` (printf `job="%s-jobs", namespace=%q` $job .Release.Namespace) $rules }}
 {{- $rules = replace "job: tiflow" (printf "job: %q, namespace: %q" $job .Release.Namespace) $rules }}
 {{- $rules = replace "docs/operate/runbooks.md" .Values.prometheusRule.runbookUrl $rules }}
 apiVersion: monitoring.coreos.com/v1

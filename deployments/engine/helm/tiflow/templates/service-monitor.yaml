@@ -7,12 +7,11 @@ spec:
     matchLabels: {{- include "tiflow.selector" (list . "server-master") | nindent 6 }}
       tiflow.io/metrics: "true"
   endpoints:
-    {{- range $path, $suffix := dict "/metrics" "" "/metrics/jobs" "-jobs" }}
     - port: http
-      path: {{ $path }}
+      path: /metrics
       {{- pick $.Values.serviceMonitor "interval" "scrapeTimeout" "metricRelabelings" | toYaml | nindent 6 }}
       relabelings:
-        - {targetLabel: job, replacement: {{ include "tiflow.masters" $ }}{{ $suffix }}}
+        - {targetLabel: job, replacement: {{ include "tiflow.masters" $ }}}
         {{- with $.Values.serviceMonitor.relabelings }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -26,7 +25,6 @@ spec:
         # a name in the certificate of each master, and in no other
         serverName: master.tiflow.invalid
       {{- end }}
-    {{- end }}
 {{- if .Values.serviceMonitor.executors }}
 ---
 apiVersion: monitoring.coreos.com/v1
