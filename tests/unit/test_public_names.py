@@ -5,8 +5,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import tiflow
 import tiflow.framework
+
+import tiflow
 import tiflow.types
 
 ROOT = Path(__file__).parents[2]

@@ -9,7 +9,7 @@ processes must start quickly, so each module imports as little as it can, and th
     `stderr` writes the final output of a process without blocking.
 - `clock` is the wall clock, which tests replace. `ids` generates ids, and `parts` splits large data into messages.
 - `grpc_channel` is the one place that creates gRPC channels, and `threads` marks the threads of the client.
-- `startup` defers imports, `entry_points` finds plug-ins, and `systems` checks what this installation can do.
+- `startup` defers imports, and `systems` checks what this installation can do.
 
 Helpers that only masters and executors need, such as logs, metrics and background tasks, are in `tiflow.daemon`.
 """

@@ -33,11 +33,11 @@ def as_job_file(value: Any, key: str) -> dict[str, Any]:
         return _COMMAND | {"argv": value}
     table = {"url": value} if isinstance(value, str) else dict(value)
     if "url" not in table:
-        if "group" in table or "type" in table:
+        if "group" in table:
             return table
         return _COMMAND | table
     url = table.pop("url")
-    for other in ("type", "argv", "function", "items", "items-glob", "items-file", "count", "secrets", "group"):
+    for other in ("argv", "function", "items", "items-glob", "items-file", "count", "secrets", "group"):
         if other in table:
             raise InvalidArgument(f"{key}.{other}: has no effect with url; remove one of them")
     if isinstance(url, str) and url.startswith(SECRET):

@@ -16,7 +16,7 @@ from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Selector
 from tiflow.views import stale
 from tiflow.views.job_filter import STATES, JobFilter
-from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
+from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo
 from tiflow.web.route import Parameters
 
 FAKE_JOB = "FakeJob"
@@ -69,7 +69,6 @@ class Job(JobInfo, frozen=True):
     error: JobError | None = None  # type: ignore[assignment]
     spec: dict[str, Any] | None = None  # type: ignore[assignment]
     waiting: tuple[str, ...] | None = ()  # type: ignore[assignment]
-    members: tuple[MemberInfo, ...] | None = ()  # type: ignore[assignment]
     config: bytes = b""  #: JSON of the config of a FakeJob
     detail: bytes = b""  #: JSON of the progress of a FakeJob
     selectors: tuple[EngineSelector, ...] = ()
@@ -93,8 +92,7 @@ class Master(MasterInfo, frozen=True):
 
 
 def job_view(info: JobInfo) -> Job:
-    members = tuple(map(_as_json, info.members))
-    more: dict[str, Any] = {"error": None, "members": members}
+    more: dict[str, Any] = {"error": None}
     if info.error:
         code = "JOB_FAILED" if info.state == "failed" else "TASK_FAILED"
         more["error"] = JobError(code, info.error)
@@ -181,11 +179,3 @@ def _check_toml_size(data: bytes) -> None:
     dots = max(line.count(b".") for line in data.split(b"\n"))
     if values * dots > TOML_STEPS_MAX:
         raise InvalidArgument(f"config: has a line with {dots} dots, which is too many; split it, or use JSON")
-
-
-def _as_json(member: MemberInfo) -> MemberInfo:
-    try:
-        json.encode(member.status)
-    except (TypeError, ValueError, RecursionError) as error:  # msgpack supports types that JSON does not
-        return replace(member, status={"unreadable": str(error)})
-    return member

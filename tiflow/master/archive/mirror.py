@@ -30,8 +30,7 @@ class Mirror:
 
     async def run(self) -> None:
         """Write to the database until canceled."""
-        with self._source.watching():
-            await self.projector.run()
+        await self.projector.run()
 
     async def read(self, work: Callable[[History], T]) -> T:
         """Run a query in a thread. Raises Unavailable."""
@@ -56,7 +55,6 @@ class Mirror:
         projector, masters = self.projector, self._source.position()
         behind = max(0, masters.revision - projector.position.revision)
         behind += max(0, masters.archived - projector.position.archived)
-        behind += self._source.jobs_with_new_checkpoints
         state = "unavailable" if projector.error else "available"
         notes = [projector.revert_note]
         if projector.refused:
