@@ -48,7 +48,7 @@ def run(capfd: pytest.CaptureFixture[str]):
 
 
 def test_there_are_at_most_70_commands():
-    """A new command must replace another one. The commands of the replicate plug-in count, too."""
+    """A new command must replace another one."""
     assert len(COMMANDS.keys() | OTHERS) <= 70
 
 

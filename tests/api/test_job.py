@@ -16,7 +16,6 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.errors import NotFound
 
 NOWHERE = ["nowhere"]
-FAKE: dict[str, Any] = {"type": "fake", "selectors": NOWHERE}
 OPERATIONS: list[Callable[[tiflow.Job[Any]], object]] = [
     lambda job: job.info(details=True),
     lambda job: job.wait(),
@@ -29,7 +28,6 @@ OPERATIONS: list[Callable[[tiflow.Job[Any]], object]] = [
     lambda job: job.files(),
     lambda job: job.history(),
     lambda job: job.signal("go"),
-    lambda job: job.ask("status"),
     lambda job: job.retry(),
     lambda job: job.pause(),
     lambda job: job.resume(),
@@ -45,16 +43,14 @@ def client(cluster: Cluster) -> Iterator[tiflow.Client]:
 
 
 def test_a_deleted_job_is_not_confused_with_a_newer_one_that_has_its_id(client: tiflow.Client):
-    old = client.start(FAKE, id="nightly")
-    spec = old.info(spec=True).spec
-    assert spec is not None
+    old = client.command(["true"], id="nightly", selectors=NOWHERE)
     old.cancel()
     old.wait()
     old.delete()
-    new = client.start(FAKE, id="nightly")
+    new = client.command(["true"], id="nightly", selectors=NOWHERE)
     before = new.info()
 
-    for operation in (*OPERATIONS, lambda job: job.update(spec)):
+    for operation in OPERATIONS:
         with pytest.raises(NotFound, match="deleted"):
             operation(old)
     assert new.info().revision == before.revision

@@ -251,11 +251,10 @@ def test_raft_status_shows_all_masters_and_one_leader(cluster: Cluster):
 
 
 EXAMPLES = sorted((REPOSITORY / "examples").glob("*.toml"))
-WITH_JOB_MASTERS = [path for path in EXAMPLES if "[config]" in path.read_text()]
 
 
 @pytest.mark.tier(2)
-@pytest.mark.parametrize("example", [path.name for path in EXAMPLES if path not in WITH_JOB_MASTERS])
+@pytest.mark.parametrize("example", [path.name for path in EXAMPLES])
 def test_every_example_runs(cluster: Cluster, example: str):
     done = cluster.cli("job", "run", str(REPOSITORY / "examples" / example), "--json", "--on-failure", "")
 

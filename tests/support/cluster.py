@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from signal import SIGKILL
 from types import TracebackType
 from typing import Any, ClassVar, Self, TypeVar
 from urllib.request import ProxyHandler, Request, build_opener
@@ -324,24 +323,6 @@ class Cluster:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         process.wait()
-
-    def signal_member(self, job_id: str, name: str, sig: int = SIGKILL) -> bool:
-        """Send a signal to the process of a job master or a worker. Return whether it has one."""
-        for pid in self.member_pids(job_id, name):
-            with suppress(ProcessLookupError):
-                os.kill(pid, sig)
-                return True
-        return False
-
-    def member_pids(self, job_id: str, name: str) -> list[int]:
-        """Return the processes of a job master or a worker."""
-        marks = {f"TIFLOW_JOB_ID={job_id}".encode(), f"TIFLOW_GROUP={name}".encode()}
-        pids = []
-        for pid in self._left_behind():
-            with suppress(OSError):  # the process has ended
-                if marks <= set(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")):
-                    pids.append(pid)
-        return pids
 
     def wait_exit(self, name: str) -> int:
         """Wait until a process has ended by itself. Return its exit code."""

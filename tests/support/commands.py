@@ -22,7 +22,7 @@ FILES = {
     "job.toml": 'argv = ["sh", "-c", "echo hello | tee out"]\ncount = 2\nresult = "stdout"\noutputs = ["out"]',
     "bad.toml": 'argv = ["sh", "-c", "echo no >&2; exit 3"]\nretries = 0',
     "stuck.toml": 'argv = ["true"]\nselectors = ["nowhere"]',
-    "long.toml": 'type = "fake"\n[config]\nworker-count = 1',
+    "long.toml": 'function = "time:sleep"\nitems = [600]',
     "app/pyproject.toml": '[tool.tiflow]\napp = "shop"\nmodules = ["asking"]',
     "app/asking.py": "import tiflow\n@tiflow.workflow\ndef ask(name): return tiflow.signal(name).result()",
 }
@@ -65,10 +65,7 @@ LINES = (
     Line("job pause stuck", _Job),
     Line("job resume stuck", _Job),
     Line("job retry bad --wait", _Job, code=1),
-    Line("job signal long workers", records.MemberReply),
     Line("job logs long --stack", TaskStack),
-    Line("job update long long.toml", records.JobChange),
-    Line("job retry long", _Job),
     Line("deploy app", Deployment),
     Line("app list", list[AppInfo]),
     Line("app get shop", AppInfo),
@@ -128,12 +125,10 @@ LINES = (
     Line("config set-context other --no-use", ContextInfo),
     Line("config delete-context other", Deleted),
 )
-#: servers, and commands that work on the data of masters, on a database or on keys; their own tests run them
+#: servers, and commands that work on the data of masters or on keys; their own tests run them
 OTHERS = {
     "dev", "master", "executor", "cert ca", "cert issue", "cert rotate",
     "cluster backup", "cluster restore",
-    "replicate precheck", "replicate status", "replicate check", "replicate skip",
-    "replicate cutover",
 }  # fmt: skip
 
 
@@ -154,6 +149,6 @@ def prepared(cluster: Cluster) -> Iterator[tuple[Line, list[str]]]:
             text = text.format(version=client.apps.get("shop").version)
         if "{token}" in text:
             text = text.format(token=next(one.id for one in client.tokens.list() if one.name == "ada"))
-        if text.startswith("job signal long"):
-            eventually(lambda: client.job("long").ask("workers").status == 200, retry=(TiflowError,))
+        if text.startswith("job logs long"):
+            eventually(client.job("long").stack, retry=(TiflowError,))
         yield line, text.split()

@@ -4,7 +4,6 @@ from pathlib import Path
 from typing import Any
 
 import tiflow
-from tiflow.framework import JobMaster
 from tiflow.replay import data
 
 
@@ -54,8 +53,3 @@ def impatient(path: str, broken: str) -> int:
 def break_and_return(path: str, broken: str) -> str:
     Path(broken).touch()
     return letters(path, 70_000)
-
-
-class Letters(JobMaster):
-    async def run(self) -> str:
-        return letters(self.config["path"], self.config["size"])

@@ -14,8 +14,7 @@ from pathlib import Path
 import click
 import pytest
 
-from tests.support.checkpoints import checkpoints_of
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster
 from tiflow.cli.job import log_printer, results
 from tiflow.cli.main import main
 
@@ -139,16 +138,3 @@ def test_a_job_that_cannot_be_placed_is_explained(job: Job, cluster: Cluster, mo
     monkeypatch.setattr(results, "echo", lambda text, err: (said.append(text), cluster.client().job("gpu").cancel()))
     job("results gpu", 1)
     assert reason in said[0]
-
-
-def test_a_job_master_answers_and_its_checkpoints_are_listed(job: Job, cluster: Cluster):
-    client = cluster.client()
-    fake = client.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}}, id="fake")
-    eventually(lambda: list(checkpoints_of(client.job("fake")).list()))
-
-    assert "worker-0" in job("signal fake workers")[0]
-    assert "status 404" in job("signal fake /nothing?a=b", 1)[1]
-    assert "\nkey-0 " in job("get fake")[0]
-    fake.cancel()
-    fake.wait()
-    assert "is not running" in job("signal fake workers", 5)[1]

@@ -40,7 +40,7 @@ def cluster() -> Iterator[Cluster]:
         submit(client, "old-red", project="red", labels={"team": "a"}).cancel()
         submit(client, "new-red", project="red", labels={"team": "b"}).pause()
         submit(client, "old-label", labels={"project": "red", "team": "a"}).cancel()
-        client.start({"type": "fake", "config": {}}, id=RUN).cancel()
+        client.start({"function": "builtins:abs"}, id=RUN).cancel()
         submit(client, "new-label", labels={"team": "a"})
         eventually(lambda: leader_overview(client).archived == 3, 30)
         yield cluster
@@ -61,7 +61,7 @@ def test_filters_find_active_and_archived_jobs(cluster: Cluster):
         ({"state": ["paused", "CANCELED", "failed"], "search": "-red"}, ["red:new-red", "red:old-red"]),
         ({"search": "red:new"}, ["red:new-red"]),
         ({"search": "red", "labels": {"team": "a"}}, ["red:old-red"]),
-        ({"type": "fake"}, [RUN]),
+        ({"type": "python"}, [RUN]),
         ({"schedule": "night"}, [RUN]),
         ({"schedule": "nigh"}, []),
         ({"search": "ü"}, []),

@@ -21,7 +21,6 @@ BUSY = {
     **{tab: f"jobs/convert?tab={tab}" for tab in ("timeline", "logs")},
     "running": "jobs/media:render",
     "waiting": "jobs/research:train-9",
-    "members": "jobs/replicate",
     "run": "jobs/orders-17",
     "step": "jobs/orders-17?step=8",
     "graph": "jobs/orders-17?tab=graph",
@@ -76,7 +75,6 @@ def make_busy(http: Http, seconds: float) -> None:
     submit("nightly-17", group=groups, project="research", labels={"team": "search"}, waits=True)
     submit("convert", argv=["sh", "-c", CONVERT], count=80, retries=1, waits=True)
     submit("train-9", argv=["true"], count=8, resources={"gpu": 1}, project="research")
-    submit("replicate", type="fake", config={"worker-count": 2})
     for number in range(int(seconds / 5)):
         submit(f"import-{number}", **work, count=int(4_000 + 2_000 * math.sin(number / 11) + number * 7_919 % 1_500))
         time.sleep(5)

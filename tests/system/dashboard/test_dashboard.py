@@ -12,8 +12,7 @@ from playwright.sync_api import Browser, expect
 
 import tiflow
 from bench.scale.__main__ import simulated
-from tests.support.cluster import REPOSITORY, Cluster, eventually
-from tests.support.plugins import write_plugin
+from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
 from tests.system.dashboard.browser import DESKTOP, Person
 from tests.system.dashboard.proxy import proxy
@@ -22,26 +21,6 @@ from tiflow.client.workflows.submission import submit
 #: then only events can change a page
 NO_POLLING = """const later = setTimeout;
 window.setTimeout = (call, ms, ...more) => [3000, 5000].includes(ms) ? 0 : later(call, ms, ...more)"""
-
-
-def test_a_broken_panel_leaves_the_page_of_its_job_usable(visit, new_cluster, tmp_path: Path):
-    panels = {
-        "good.js": 'import { html } from "../plugin.js"; export default ({ job }) => html`Panel of ${job.id}`;',
-        "throws.js": 'export default () => { throw new Error("on purpose"); };',
-        "invalid.js": "not JavaScript",
-    }
-    entry_points = "".join(f"{file.removesuffix('.js')} = sample:{file}\n" for file in panels)
-    write_plugin(tmp_path, "sample", f"[tiflow.panels]\n{entry_points}", panels)
-    cluster = new_cluster(masters=1, executors=0, env={"PYTHONPATH": f"{REPOSITORY}:{tmp_path}"})
-    person = visit(Http.of(cluster))
-
-    for job_type, text in {
-        "throws": "The panel for throws jobs failed: Error: on purpose",
-        "invalid": "The panel for invalid jobs failed: SyntaxError",
-        "good": "Panel of good",
-    }.items():
-        cluster.client().start({"type": job_type}, id=job_type)
-        person.opens(f"jobs/{job_type}", text, "Members")
 
 
 def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, tmp_path: Path):

@@ -47,7 +47,6 @@ def check_strangers_are_refused(cluster: Cluster, executor: str, master: str, ca
         (f"{https}/readyz", "200"),
         (f"{https}/api/v1/jobs", "401"),
         (f"{https}/metrics", "401"),
-        (f"{https}/metrics/jobs", "401"),
         (f"{curl} http://{master}:10250/readyz", "000"),
     ):
         if expected not in (printed := cluster.shell(executor, command)):

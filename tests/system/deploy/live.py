@@ -213,7 +213,7 @@ def keep_keys_private(cluster: Cluster) -> None:
     check_keys_are_private(cluster, EXECUTOR)
     for job in (
         'argv = ["sh", "-c", "! getent hosts mysql"]\nretries = 0',
-        'type = "fake"\n[config]\nworker-count = 1\ntarget-tick = 3\ntick-interval = "100ms"',
+        'function = "builtins:abs"',
     ):
         cluster.tiflow("job", "run", "/dev/stdin", input=job)
 
@@ -327,7 +327,7 @@ def run_the_pods_of_the_chart(cluster: Cluster) -> None:
     cluster.stop()
     values = (
         "executor.replicas=1,executor.slots=2,metadata.mysql.enabled=false,"
-        "chaosTestCase.enabled=true,chaosTestCase.duration=1s,chaosTestCase.jobs=1,chaosTestCase.workers=2"
+        "chaosTestCase.enabled=true,chaosTestCase.duration=1s,chaosTestCase.jobs=1"
     )
     groups = json.dumps({executor.group: group for executor, group in GROUPS.items() if group})
     options = ("--set", values, "--set-json", f"executorGroups={groups}")

@@ -86,9 +86,6 @@ CASES: list[tuple[str, Series, Series]] = [
     ("MetadataBehind ticket", {"metadata_refused_jobs": 1}, {"metadata_refused_jobs": 0}),
     ("MetadataBehind ticket", {"archive_available": 0}, {"archive_available": 1}),
     ("CertificateExpires ticket", {"certificate_expires_soon": 1}, {"certificate_expires_soon": 0}),
-    ("ReplicationLag ticket", {"job_replicate_lag_seconds": 61}, {"job_replicate_lag_seconds": "0x8 900x8"}),
-    ("ReplicationLag ticket", {"job_replicate_lag_seconds": 61}, {"job_replicate_lag_seconds": 59}),
-    ("ReplicationWaiting page", {"job_replicate_waiting": "0x9 1x6"}, {"job_replicate_waiting": "0x12 1x3"}),
 ]
 
 
@@ -104,8 +101,7 @@ def case(series: Series, target: str, alert: str = "", *severities: str) -> dict
         name, _, labels = key.partition(" ")
         name = name if name == "up" else f"tiflow_{name}"
         values = value if isinstance(value, str) else f"{value}x70"
-        scraped = re.sub(r'job="(.*?)"', r'job="\1-jobs"', target) if name.startswith("tiflow_job_") else target
-        inputs.append({"series": f'{name}{{{scraped},instance="m1",{labels}}}', "values": values})
+        inputs.append({"series": f'{name}{{{target},instance="m1",{labels}}}', "values": values})
     firing = [{"labels": f'{{alertname="Tiflow{alert}",severity="{one}"}}', "value": 1} for one in severities]
     query = f'max by (alertname, severity) (ALERTS{{alertstate="firing",{target}}}) # {series}'
     check = {"expr": query, "eval_time": f"{minute}m", "exp_samples": firing}
@@ -149,14 +145,3 @@ def test_the_queries_of_the_dashboard_are_valid(tmp_path: Path):
     (tmp_path / "rules.json").write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
 
     promtool("check", "rules", tmp_path / "rules.json")
-
-
-def test_the_job_type_has_the_metrics_that_alerts_and_panels_use():
-    texts = "".join(file.read_text() for file in MONITORING.iterdir())
-    code = "".join(
-        file.read_text() for file in (REPOSITORY / "packages/replicate/src/tiflow_replicate").rglob("*.py")
-    )
-    used = {name.removesuffix("_total") for name in re.findall(r"tiflow_job_(replicate_\w+)", texts)}
-
-    assert used
-    assert used <= set(re.findall(r'"(replicate_\w+)"', code))

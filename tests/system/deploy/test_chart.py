@@ -63,7 +63,7 @@ INVALID = {
     "metadata.mysql.storage.size=big": "size",
     "image.pullPolicy=Sometimes": "pullPolicy",
     "chaosTestCase.enabled=true,chaosTestCase.duration=soon": "duration",
-    "chaosTestCase.workers=0": "workers",
+    "chaosTestCase.jobs=0": "jobs",
     "serviceMonitor.interval=often": "interval",
     "executor.config=[security]": "executor.config: the chart sets security; remove it",
     "executor.config=slots = 8": "use the value executor.slots",

@@ -14,8 +14,7 @@ from tiflow.cli.main import cli
 
 DOCS = REPOSITORY / "docs"
 TUTORIALS = sorted(DOCS.glob("start/*.md"))
-MANUAL = REPOSITORY / "packages/replicate/MANUAL.md"
-PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", MANUAL, *sorted(DOCS.rglob("*.md"))]
+PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
 WITH_CODE = [page for page in PAGES if blocks(page) and page.stem != "search-index"]  # see with_search_model.py
 
 

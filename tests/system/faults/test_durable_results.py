@@ -158,22 +158,20 @@ def full_store(tmp_path: Path) -> Iterator[Path]:
 
 def test_a_result_waits_for_a_full_disk(full_store: Path, new_cluster: NewCluster, tmp_path: Path):
     store = {"results": {"store": f"file://{full_store.parent}"}}
-    types = {"job-types": {"letters": "single:Letters"}}
     client, runs = (
-        new_cluster(masters=1, executors=1, slots=3, master_config=store, executor_config=store | types).client(),
+        new_cluster(masters=1, executors=1, slots=3, master_config=store, executor_config=store).client(),
         tmp_path / "runs",
     )
     script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero"
     jobs = [run_function(client, runs, 8_000), client.command(["sh", "-c", script], result="stdout")]
-    jobs.append(client.start({"type": "letters", "config": {"path": str(runs), "size": 10_000}, "path": [WORK]}))
 
     for job in jobs:
         eventually(lambda job=job: b"waiting for room" in log_of(job), within_s=LONG_S)
         assert job.info().running
     full_store.unlink()
 
-    assert [len(next(job.results())) for job in jobs] == [8_000, 9_000, 10_000]
-    assert sizes_in(runs) == [8_000, 9_000, 10_000]
+    assert [len(next(job.results())) for job in jobs] == [8_000, 9_000]
+    assert sizes_in(runs) == [8_000, 9_000]
 
 
 def log_of(job: tiflow.Job[Any]) -> bytes:

@@ -3,7 +3,6 @@
 import hashlib
 import os
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,6 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_map
-from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
 from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK, LONG_S, MIB
@@ -105,21 +103,6 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
     assert [job.result() for job in jobs] == [value for _, value in jobs.values()]
     names = log.read_text().split()
     assert len(names) == len(set(names)) == 26
-
-
-def test_a_checkpoint_waits_for_room(new_cluster: NewCluster):
-    client = new_cluster(masters=1, executors=0, master_config=CONFIG).client()
-    client.projects.set("default", data_max="100KiB")
-    checkpoints = checkpoints_of(client.job(client.start({"type": "fake"}).id), attempt=1)
-
-    with ThreadPoolExecutor() as threads:
-        write = threads.submit(checkpoints.put, "state", bytes(200_000))
-        with pytest.raises(TimeoutError):
-            write.result(timeout=2)
-        client.projects.set("default", data_max="1MiB")
-        write.result()
-
-    assert eventually(lambda: client.projects.get("default").data_bytes) == 200_000
 
 
 def test_a_step_waits_for_room_for_its_arguments(new_cluster: NewCluster, tmp_path):

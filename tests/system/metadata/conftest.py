@@ -152,19 +152,13 @@ class State:
     def histories(self) -> tuple[model.History, ...]:
         return self.restores
 
-    def restart(self) -> None:
-        pass
-
-    def read_value(self, file: str) -> bytes:
-        raise NotImplementedError
-
     async def unknown(self, uids: Collection[int]) -> list[int]:
         return [uid for uid in uids if uid not in self.jobs]
 
     async def version(self, uid: int) -> JobVersion | None:
         return self._version(self.jobs[uid]) if uid in self.jobs else None
 
-    async def batch(self, after: Position, refused: Collection[int]) -> Batch:
+    async def batch(self, after: Position) -> Batch:
         self.asked.append(after.revision)
         return self.changes(after.revision)
 

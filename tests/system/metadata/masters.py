@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 from msgspec.structs import replace
 
@@ -14,14 +13,11 @@ from tests.system.metadata.test_projector import until
 from tests.unit.sched.support import Cluster
 from tiflow.daemon.tasks import Scope
 from tiflow.master.archive.archive import Archive, Retention
-from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.mirror_source import MirrorSource
-from tiflow.master.archive.values import Values
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
-from tiflow.meta.value_files import ValueFiles
 from tiflow.sched.state.commands import AnyCommand
 
 #: Each ended job is due at once, but the test decides when the leader looks for due jobs.
@@ -37,8 +33,6 @@ class Master:
         self._term = 0
         peers = SimpleNamespace(addresses=[])
         self._copy = ArchiveCopy(ArchiveFile(directory), self.cluster.machine, peers)
-        self._values = Values(ValueFiles(directory), self.cluster.machine, peers)
-        self._values.open()
 
     async def propose(self, command: AnyCommand, term: int | None = None) -> object:
         await asyncio.sleep(0)
@@ -51,15 +45,14 @@ class Master:
     async def leading(self, url: str = "", *, writes: bool = True, **retention: object) -> AsyncIterator[Archive]:
         """Run a term, in which the projector runs unless `writes` is false."""
         self._term += 1
-        machine, copy, values = self.cluster.machine, self._copy, self._values
+        machine, copy = self.cluster.machine, self._copy
         engine = open_engine(url) if url else None
-        mirror = engine and Mirror(engine, self._cluster_id, self._term, MirrorSource(machine, copy, values))
-        checkpoints = ReplicatedCheckpoints(machine, self, AsyncMock(), copy, values, mirror, self._term)
+        mirror = engine and Mirror(engine, self._cluster_id, self._term, MirrorSource(machine, copy))
         async with Scope("term") as scope:
             scope.spawn(copy.run())
             if mirror and writes:
                 scope.spawn(mirror.run())
-            yield Archive(machine, self, copy, checkpoints, mirror, replace(AT_ONCE, **retention), self._term)
+            yield Archive(machine, self, copy, mirror, replace(AT_ONCE, **retention), self._term)
             await until(lambda: copy.require(self.state.archived))
         if engine:
             engine.dispose()

@@ -8,7 +8,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.support.mysql import Server
-from tests.system.metadata.conftest import backup, create_database, history_of, refusing_large, revert
+from tests.system.metadata.conftest import backup, create_database, refusing_large, revert
 from tests.system.metadata.masters import Master, mirrored
 from tests.system.metadata.test_projector import in_database, until
 from tests.unit.sched.test_prune import finished
@@ -16,7 +16,6 @@ from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.archive import mirror_source
 from tiflow.master.archive.archive import Archive
-from tiflow.master.archive.checkpoints import ResolvedOwner
 from tiflow.meta.archive_file import Keep
 from tiflow.meta.tables import PROJECTION
 from tiflow.rpc import api
@@ -24,7 +23,6 @@ from tiflow.sched.state.commands import CancelJob, DeleteJob, PauseJob, ResumeJo
 from tiflow.sched.state.model import History
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
-LARGE = os.urandom(100_000)
 GROUPS = (GroupSpec("g", Command(("true",))),)
 
 
@@ -33,31 +31,10 @@ def master(tmp_path: Path) -> Master:
     return Master(tmp_path / "master")
 
 
-def checkpoints_in(url: str, uid: int) -> dict[str, bytes]:
-    with history_of(url) as history:
-        return {saved.key: saved.value for saved in history.checkpoints(uid)}
-
-
 async def expire_all(archive: Archive) -> None:
     await archive.prune_once()
     await mirrored(archive)
     assert await archive.expire_once()
-
-
-async def test_the_database_has_the_newest_checkpoints_even_if_the_leader_changes(master: Master, url: str):
-    uid = master.cluster.submit("j").uid
-    holder = ResolvedOwner(uid, "", 1)
-    async with master.leading(url) as archive:
-        for key, value in (("large", LARGE[1:]), ("small", b"1"), ("gone", b""), ("same", LARGE), ("large", LARGE)):
-            await archive.checkpoints.put(holder, key, value)
-            await mirrored(archive)
-        assert checkpoints_in(url, uid) == {"large": LARGE, "small": b"1", "gone": b"", "same": LARGE}
-    async with master.leading(url, writes=False) as archive:
-        for key, value in (("large", LARGE[2:]), ("small", b"2"), ("gone", None)):
-            await archive.checkpoints.put(holder, key, value)
-    async with master.leading(url) as archive:
-        await mirrored(archive)
-    assert checkpoints_in(url, uid) == {"large": LARGE[2:], "small": b"2", "same": LARGE}
 
 
 async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(master: Master, url: str):
@@ -68,8 +45,6 @@ async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(
     cluster.event(placement, "succeeded", 0, 1, results=msgpack.encode([b"a result"]))
     cluster.event(placement, "failed", 1, 2, error="☃", final=True)
     async with master.leading() as archive:
-        for key, value in (("large", LARGE), ("small", b"1")):
-            await archive.checkpoints.put(ResolvedOwner(job.uid, "", 1), key, value)
         assert await archive.prune_once() == 1
         events = await archive.events(job, (0, 0), 1_000)
         listed = (await list_jobs(master.state, archive, api.ListJobs())).jobs
@@ -77,20 +52,15 @@ async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(
     async with master.leading(url) as archive:
         await expire_all(archive)
 
-        assert (master.state.job_counts(), master.state.checkpoints.files) == ({}, {})
+        assert master.state.job_counts() == {}
         found = await archive.job("old")
         assert found.jobs["old"].expired
         assert [(row.error, row.results) for row in found.results.values()] == [("☃", b"")]
         assert await archive.events(found.jobs["old"], (0, 0), 1_000) == events
         assert len(events.events) > 80
         assert (await list_jobs(master.state, archive, api.ListJobs())).jobs == listed
-        reader = ResolvedOwner(job.uid, "", 0)
-        assert [one.key for one in await archive.checkpoints.list(reader, "", "", 0)] == ["large", "small"]
-        assert (await archive.checkpoints.get(reader, "large")).value == LARGE
         with pytest.raises(FailedPrecondition, match="job old has expired"):
             await archive.unarchive("old")
-        new = cluster.apply(SubmitJob(JobSpec("new", GROUPS), "token", cluster.now_ms, from_uid=job.uid))
-        assert (await archive.checkpoints.get(ResolvedOwner(new.uid, "", 1), "large")).value == LARGE
 
 
 async def test_a_job_expires_only_when_the_database_has_it(master: Master, url: str):
@@ -99,15 +69,16 @@ async def test_a_job_expires_only_when_the_database_has_it(master: Master, url: 
         await mirrored(archive)
         before_archiving = backup(url)
     async with master.leading(url, writes=False) as archive:
-        await archive.checkpoints.put(ResolvedOwner(job.uid, "", 1), "last", b"1")
         assert await archive.prune_once() == 1
-        assert await archive.expire_once() == 0, "the database has this version of the job, but not its checkpoint"
+        assert await archive.expire_once() == 0, (
+            "the database has the job, but not as an archived job"
+        )
         assert archive.mirror.status()["behind"]
     async with master.leading(url) as archive:
         await mirrored(archive)
         revert(url, before_archiving | {PROJECTION: backup(url)[PROJECTION]})  # the position does not show it
         assert await archive.expire_once() == 0
-        await until(lambda: bool(checkpoints_in(url, job.uid)))
+        await until(lambda: in_database(url)[job.uid].archived_bytes > 0)
         assert await archive.expire_once() == 1
 
 
@@ -123,10 +94,11 @@ async def test_no_job_expires_by_an_untrusted_clock_or_during_a_backup(master: M
         assert await archive.job("j") is None
 
 
-async def test_the_size_limit_counts_large_checkpoints(master: Master):
-    async with master.leading(in_archive=Keep(1 << 40, 1 << 40), archive_bytes_max=len(LARGE)) as archive:
-        large = finished(master.cluster, "large")
-        await archive.checkpoints.put(ResolvedOwner(large.uid, "", 1), "key", LARGE)
+async def test_the_size_limit_counts_large_specs(master: Master):
+    async with master.leading(in_archive=Keep(1 << 40, 1 << 40), archive_bytes_max=100_000) as archive:
+        groups = (GroupSpec("g", Command(("true",)), env={"LARGE": os.urandom(120_000).hex()}),)
+        master.cluster.apply(SubmitJob(JobSpec("large", groups), "token", master.cluster.now_ms))
+        master.cluster.apply(CancelJob("large"))
         master.cluster.now_ms += 1
         finished(master.cluster, "small")
         await archive.prune_once()
@@ -238,5 +210,5 @@ async def test_a_batch_is_limited_by_the_size_of_its_specs(master: Master, url: 
         spec = JobSpec(f"j{number}", (GroupSpec("g", Command(("true",)), env={"LARGE": "x" * 10_000}),))
         master.cluster.apply(SubmitJob(spec, f"t{number}", master.cluster.now_ms))
     async with master.leading(url, writes=False) as archive:
-        batch = await archive.mirror._source.batch(archive.mirror.projector.position, ())
+        batch = await archive.mirror._source.batch(archive.mirror.projector.position)
     assert (len(batch.written), batch.is_cut, batch.to.revision) == (4, True, batch.written[-1].job.mod_revision)

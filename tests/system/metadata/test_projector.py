@@ -5,7 +5,6 @@ import os
 import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any
 
 import pytest
 import sqlalchemy as sa
@@ -26,7 +25,7 @@ from tests.system.metadata.conftest import (
 from tiflow.errors import InvalidArgument
 from tiflow.meta.projector import Projector, Source
 from tiflow.meta.records import Batch, JobRow, Position
-from tiflow.meta.tables import JOB_CHECKPOINTS, JOBS, PROJECTION, open_engine
+from tiflow.meta.tables import JOBS, PROJECTION, open_engine
 from tiflow.meta.writer import ForeignWriter, Store
 from tiflow.sched.state.model import History
 
@@ -38,7 +37,7 @@ def projector_of(url: str, source: Source, cluster_id: str = CLUSTER, *, term: i
 
 
 def store_of(url: str, cluster_id: str = CLUSTER, *, term: int = 1) -> Store:
-    return Store(open_engine(url), cluster_id, term, State().read_value)
+    return Store(open_engine(url), cluster_id, term)
 
 
 @asynccontextmanager
@@ -92,20 +91,10 @@ async def test_deleted_jobs_are_removed_and_their_ids_can_be_reused(url: str) ->
     projector = projector_of(url, state)
     async with running(projector):
         await until(lambda: projector.position.revision == 2)
-        engine = open_engine(url)
-        with engine.begin() as connection:
-            checkpoints = [
-                {"uid": uid, "key": "k", "value": b"v", "attempt": 1, "updated_at_ms": 1, "file": ""}
-                for uid in (old, kept)
-            ]
-            connection.execute(JOB_CHECKPOINTS.insert(), checkpoints)
         state.delete(old)
         new = state.put("a")
         projector.wake()
         await until(lambda: projector.position.revision == state.revision)
-        with engine.connect() as connection:
-            assert connection.scalars(sa.select(JOB_CHECKPOINTS.c.uid)).all() == [kept]
-        engine.dispose()
     assert in_database(url) == state.jobs
     assert set(state.jobs) == {kept, new}
 
@@ -298,10 +287,10 @@ async def test_the_projector_continues_after_an_error_of_its_source(url: str) ->
     broken = True
 
     class Broken(State):
-        async def batch(self, after: Position, refused: Any) -> Batch:
+        async def batch(self, after: Position) -> Batch:
             if broken:
                 raise ZeroDivisionError("a bug")
-            return await super().batch(after, refused)
+            return await super().batch(after)
 
     source = Broken()
     source.put("job")

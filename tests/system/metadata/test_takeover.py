@@ -7,18 +7,17 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from tests.system.metadata.masters import Master, mirrored
-from tests.system.metadata.test_mirror import GROUPS, LARGE
+from tests.system.metadata.test_mirror import GROUPS
 from tests.system.metadata.test_projector import in_database, store_of
 from tests.unit.sched.test_prune import finished
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, OutcomeUnknown
-from tiflow.master.archive.checkpoints import ResolvedOwner
 from tiflow.master.archive.takeover import Takeover, why_it_cannot_continue
 from tiflow.meta.tables import JOBS, open_engine
 from tiflow.meta.takeover import adopt, find
 from tiflow.meta.writer import ForeignWriter
-from tiflow.sched.state.commands import AnyCommand, MarkState, SetBounds, SubmitJob
+from tiflow.sched.state.commands import AnyCommand, MarkState, SubmitJob
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import Attachment, Blob, JobSpec, Python
 
@@ -41,8 +40,8 @@ class FailingMaster(Master):
 
 async def take_over(master: Master, url: str) -> bool:
     engine = open_engine(url)
-    async with master.leading(url, writes=False) as archive, Scope("takeover") as scope:
-        takeover = Takeover(MasterConfig(), engine, "new", master.cluster.machine, master, archive.checkpoints)
+    async with master.leading(url, writes=False), Scope("takeover") as scope:
+        takeover = Takeover(MasterConfig(), engine, "new", master.cluster.machine, master)
         try:
             await takeover.run(scope, wanted=True)
         except OutcomeUnknown:
@@ -52,14 +51,12 @@ async def take_over(master: Master, url: str) -> bool:
     return True
 
 
-async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_continue(url: str, tmp_path: Path):
+async def test_a_takeover_restores_jobs_and_names_those_that_cannot_continue(url: str, tmp_path: Path):
     lost = Master(tmp_path / "lost", "lost")
     async with lost.leading(url) as archive:
-        good, bare, done = lost.cluster.submit("good"), lost.cluster.submit("bare"), finished(lost.cluster, "done")
+        lost.cluster.submit("good")
+        bare, done = lost.cluster.submit("bare"), finished(lost.cluster, "done")
         lost.cluster.apply(SubmitJob(JobSpec("pool", (), open=True), "pool", lost.cluster.now_ms))
-        lost.cluster.apply(SubmitJob(JobSpec("heir", GROUPS), "heir", lost.cluster.now_ms, from_uid=done.uid))
-        for uid, key, value in ((good.uid, "small", b"1"), (good.uid, "large", LARGE), (done.uid, "small", b"2")):
-            await archive.checkpoints.put(ResolvedOwner(uid, "", 3), key, value)
         await mirrored(archive)
     engine = open_engine(url)
     with engine.begin() as connection:
@@ -72,7 +69,7 @@ async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_co
 
     assert {entry["job_id"] for entry in logs if entry["event"] == "job_cannot_continue"} == {"bare", "pool"}
     jobs = new.state.jobs
-    assert {id: job.paused for id, job in jobs.items()} == {"good": False, "pool": True, "heir": False}
+    assert {id: job.paused for id, job in jobs.items()} == {"good": False, "pool": True}
     assert "its calls and their results are lost" in jobs["pool"].restore_note
     repeated = new.cluster.apply(SubmitJob(done.spec, done.token, new.cluster.now_ms))
     assert (repeated.uid, "done" in jobs) == (done.uid, False), "a repeated submission does not run again"
@@ -80,27 +77,14 @@ async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_co
     async with new.leading(url) as archive:
         assert await archive.deleted([done.uid]) == [], "executors have the only copy of its files"
         await mirrored(archive)
-        for id, key, value in (("good", "small", b"1"), ("good", "large", LARGE), ("heir", "small", b"2")):
-            assert (await archive.checkpoints.get(ResolvedOwner(jobs[id].uid, "", 1), key)).value == value
         assert (await archive.job("done")).jobs["done"].uid == done.uid
     states = {row.id: row.state for row in in_database(url).values()}
-    assert states == {"good": "waiting", "bare": "failed", "done": "succeeded", "pool": "paused", "heir": "waiting"}
+    assert states == {"good": "waiting", "bare": "failed", "done": "succeeded", "pool": "paused"}
     assert await take_over(new, "sqlite:////no/such/directory.db"), "later leaders do not need the database"
     assert not adopt(engine, before, "newer", {}), "another cluster was faster"
     with pytest.raises(ForeignWriter, match="belongs to cluster new"):
         store_of(url, "lost").claim()
     engine.dispose()
-
-
-async def test_checkpoints_beyond_the_default_quota_do_not_stop_a_takeover(url: str, tmp_path: Path):
-    lost, new = Master(tmp_path / "lost", "lost"), Master(tmp_path / "new", "new")
-    async with lost.leading(url) as archive:
-        await archive.checkpoints.put(ResolvedOwner(lost.cluster.submit("large").uid, "", 1), "key", LARGE)
-        await mirrored(archive)
-    new.cluster.apply(SetBounds(replace(new.state.bounds, project_data_bytes=1_000)))
-
-    assert await take_over(new, url)
-    assert new.state.usage_of("default").file_bytes == len(LARGE)
 
 
 @pytest.mark.parametrize(

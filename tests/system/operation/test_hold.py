@@ -8,7 +8,6 @@ from signal import SIGTERM
 
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
-from tests.support.fake_job import FakeJob
 from tests.support.work import marks
 from tests.system.operation.test_runbooks import move
 
@@ -25,26 +24,21 @@ def test_jobs_keep_running_while_one_master_becomes_three(new_cluster: Callable[
     file, gate = tmp_path / "marks", tmp_path / "gate"
     start_map(one.client(), "marks:gated", [str(gate)], path=WORK, id="ends")
     start_map(one.client(), "marks:hold", [[str(file), 600]], path=WORK)
-    with FakeJob(one, **{"worker-count": 1}) as job:
-        job.assert_exact()
-        (before,) = one.client().admin.executors()
+    eventually(lambda: one.client().job("ends").info().running and marks.read(file))
+    (before,) = one.client().admin.executors()
 
-        one.kill("m1", SIGTERM)
-        stopped_s = time.monotonic()
-        gate.touch()
-        job.change()  # the worker tries to save a checkpoint
-        move(one, three, ["m1"])
-        eventually(lambda: marks.read(file)[-1]["at"] > stopped_s + TTL_S + 1, every_s=0.3)
-        new_cluster(prepared=three)
+    one.kill("m1", SIGTERM)
+    stopped_s = time.monotonic()
+    gate.touch()
+    move(one, three, ["m1"])
+    eventually(lambda: marks.read(file)[-1]["at"] > stopped_s + TTL_S + 1, every_s=0.3)
+    new_cluster(prepared=three)
 
-        client = three.client()
-        job.handle = client.job(job.handle.id)
-        assert client.job("ends").wait(timeout=60).state == "succeeded"
-        job.assert_exact()
-        assert job.attempts() == {"master": 1, "worker-0": 1}
-        assert client.admin.executors()[0].incarnation == before.incarnation
-        assert len({mark["pid"] for mark in marks.read(file)}) == 1
-        assert "executors keep their tasks" in three.cli("status", "-o", "wide").stdout
+    client = three.client()
+    assert client.job("ends").wait(timeout=60).state == "succeeded"
+    assert client.admin.executors()[0].incarnation == before.incarnation
+    assert len({mark["pid"] for mark in marks.read(file)}) == 1
+    assert "executors keep their tasks" in three.cli("status", "-o", "wide").stdout
 
     one.kill("e1")  # its crash report does not wait for the hold
     eventually(lambda: client.admin.executors()[0].state != "alive")

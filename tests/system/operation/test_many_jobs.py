@@ -19,7 +19,7 @@ from tiflow.rpc import api
 from tiflow.spec.data.blobs import Part
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
-from tiflow.spec.model import Blob, Command, Framework, GroupSpec, JobSpec, Python, Selector
+from tiflow.spec.model import Blob, Command, GroupSpec, JobSpec, Python, Selector
 from tiflow.views.job_filter import JobFilter
 
 STEP_S_MAX = 0.025 * SLOWDOWN  #: CPU time: 10 ms with a margin; one pass over all jobs takes 250 ms
@@ -27,10 +27,8 @@ PATCH = """
 from tests.support import many_jobs; many_jobs.install()
 from tests.system.security import probe; probe.install("step", 0.001)
 """
-#: these need other masters or a running job master, and read no job but its own
-NOT_SENT = {"RaftTransfer", "ReadArchive", "ReadValue", "WriteValue", "StartWorkers", "StopWorkers"}
-NOT_SENT |= {"FindMember", "ReadMember", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
-NOT_SENT |= {"PostToMember"}
+#: these need other masters, and read no job
+NOT_SENT = {"RaftTransfer", "ReadArchive", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
 NOT_SENT |= {"FindOutputs"}  # it needs a placement
 NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
@@ -80,7 +78,6 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
             read,
             change_jobs,
             use_pool,
-            use_long_running_job,
             use_schedule,
             use_durable,
             use_app,
@@ -188,21 +185,6 @@ def use_pool(ask: Ask) -> None:
     ask(api.CancelTasks(uid, calls.name, 0, 2))
     ask(api.CloseGroups(uid))
     ask(api.DeleteJob("pool"))
-
-
-def use_long_running_job(ask: Ask) -> None:
-    master = replace(NOWHERE, name="master", work=Framework("fake", "", b"\x80"))
-    spec, holder = JobSpec("long", (master,), open=True), api.CheckpointOwner("long", attempt=1)
-    ask(api.SubmitJob(spec, *token()))
-    ask(api.PutCheckpoint(holder, "key", b"value"))
-    for kind in (api.GetCheckpoint, api.ListCheckpoints, api.DeleteCheckpoint):
-        ask(kind(holder, "key"))
-    ask(api.UpdateJob(replace(spec, groups=(replace(master, grace_ms=7),))))
-    ask(api.RetryJob("long", token()[0]))
-    ask(api.CancelJob("long"))
-    ask(api.ContinueJob(replace(spec, id="next"), "long", *token()))
-    for request in (api.CancelJob("next"), api.DeleteJob("next"), api.DeleteJob("long")):
-        ask(request)
 
 
 def use_schedule(ask: Ask) -> None:

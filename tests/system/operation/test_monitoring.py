@@ -54,8 +54,7 @@ def check_names(*texts: str) -> None:
     assert documented ^ set(re.findall(r"# TYPE (tiflow_\w+)", "".join(texts))) == {"tiflow_backup_timestamp_seconds"}
     for file in (ENGINE / "monitoring").iterdir():
         used = set(re.findall(r"(?:tiflow|process)_\w+", file.read_text()))
-        of_jobs = {name for name in used if name.startswith("tiflow_job_replicate_")}  # see test_alerts.py
-        assert used - of_jobs <= set(re.findall(r"(?m)^\w+", texts[0])), file
+        assert used <= set(re.findall(r"(?m)^\w+", texts[0])), file
 
 
 def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster, monkeypatch, tmp_path):

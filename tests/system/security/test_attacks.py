@@ -21,7 +21,7 @@ from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, Selector
 
 SESSION = "/tiflow.internal.Sessions/Session"
 RAFT = "/tiflow.raft.v1.Raft"
@@ -76,10 +76,6 @@ REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
     "classes": (lambda: submit([group(selectors=regexes("(?i)" + r"\PL{0}" * 40, 16))]), "Unicode classes"),
     "drop": (lambda: api.AddGroups(1, 1, (group(),), array("a", 40_000)), "length <= 1000"),
     "ranges": (lambda: api.RetryJob("j", "t", tasks=array((0, 1), 700_000)), TOO_MANY),
-    "config": (
-        lambda: api.UpdateJob(submit([group(Framework("t", config=api.encode({"k": array([], 2_000_000)})))]).spec),
-        TOO_MANY,
-    ),
 }
 
 

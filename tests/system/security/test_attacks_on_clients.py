@@ -138,10 +138,8 @@ PYTHON_LINES = [
 #: commands that this test does not run, and why they need not run
 UNAFFECTED = {
     *("master", "executor"),  # import contracts keep pickles out of the servers
-    *("cert ca", "cert issue", "cert rotate", "cluster restore", "replicate precheck"),  # no executor answers them
+    *("cert ca", "cert issue", "cert rotate", "cluster restore"),  # no executor answers them
     "dev",  # it reads from executors only through `Apps.deploy`
-    # they need MySQL. Like any plug-in, they cannot load pickles: test_the_process_of_a_command_cannot_load_a_pickle
-    *("replicate status", "replicate check", "replicate skip", "replicate cutover"),
 }
 
 

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -42,12 +41,12 @@ def callers() -> Iterator[Callers]:
         yield callers
 
 
-def served(callers: Callers, tls: Tls, ticket: bytes, job_uid: int, **deliver: Any) -> set[str]:
+def served(callers: Callers, tls: Tls, ticket: bytes, job_uid: int) -> set[str]:
     """Return the methods of the executor that do not refuse a caller."""
     found, address = set(), callers.admin.admin.executors()[0].address
     with open_channel(address, tls, [], to_master=False) as channel:
         for name, method in METHODS.items():
-            request = getattr(pb, method.input_type.name)(**(deliver if name == "Deliver" else {}))
+            request = getattr(pb, method.input_type.name)()
             if hasattr(part := getattr(request, "task", request), "job_uid"):
                 part.job_uid = job_uid
             call = channel.unary_stream(f"/tiflow.internal.Executor/{name}")
@@ -173,35 +172,6 @@ def test_an_executor_finds_only_the_outputs_that_its_tasks_need(callers: Callers
     job.cancel()
 
 
-def test_only_the_executor_of_an_attempt_acts_for_it(callers: Callers):
-    job = callers.admin.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}})
-    eventually(lambda: job.info().running == 2)
-    own, other = callers.certificate(named("e1")), callers.certificate(named("e9"))
-
-    def bodies(attempt: int) -> dict[str, bytes]:
-        holder = api.CheckpointOwner(job.id, job.uid, "", attempt)
-        requests = (
-            api.PutCheckpoint(holder, "key", b""),
-            api.GetCheckpoint(holder, "key"),
-            api.ListCheckpoints(holder),
-            api.DeleteCheckpoint(holder, "key"),
-            api.FindMember(holder, "master"),
-            api.StopWorkers(job.uid, attempt, "none"),
-        )
-        return {type(one).__name__: api.encode(one) for one in requests}
-
-    assert "PERMISSION_DENIED" not in callers.walk(own, callers.follower, bodies(1)).values()
-    for tls, attempt in ((other, 1), (other, 0), (own, 0), (own, 4_000_000_000)):
-        assert set(callers.walk(tls, callers.follower, bodies(attempt)).values()) == {"PERMISSION_DENIED"}
-    _, ticket = callers.client(own)._masters.call(
-        api.FindMember(api.CheckpointOwner(job.id, job.uid, "", 1), "master")
-    )
-    assert served(callers, own, ticket, job.uid, attempt=1, to="x") == {"Deliver", "AskMember"}
-    assert served(callers, own, ticket, job.uid, attempt=1, to="x", sender="worker-0") == {"AskMember"}
-    assert not served(callers, own, ticket, job.uid + 1, attempt=1)
-    job.cancel()
-
-
 def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Callers, tmp_path: Path):
     script = (
         f"cd {tmp_path}; trap '' TERM; cp $TIFLOW_TOKEN_FILE new; mv new token; until [ -e end ]; do sleep .1; done"
@@ -272,7 +242,7 @@ def test_a_request_is_not_awaited_before_its_caller_is_known_and_not_many_at_onc
 
 
 def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: Callers):
-    job = callers.admin.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}})
+    job = callers.admin.command(["sleep", "600"], count=2)
     eventually(lambda: job.info().running == 2)
     hello = pb.Hello(uid="e8", boot_id="b", name="e8", address="127.0.0.1:1", slots=1, draining=True)
     events = [pb.TaskEvent(placement=number, stop=1, kind="failed", error="forged") for number in placements(callers)]

@@ -36,7 +36,7 @@ servers.application = application
 OPEN = r"GET /(healthz|readyz|docs|static/.*)?|POST /logout"
 #: Written independently of the table, so that a slip in it fails. Each role also has the routes of those before it.
 ALLOWED = {
-    "viewer": r"POST /login|GET /(metrics.*|openapi.json|(?!.*/(checkpoints|log|backup|tokens|secrets|audit)$).*/.*)",
+    "viewer": r"POST /login|GET /(metrics.*|openapi.json|(?!.*/(log|backup|tokens|secrets|audit)$).*/.*)",
     "submitter": r"\w+ /api/v1/(jobs|schedules).*|POST /api/v1/(limits|overview/.*|apps/.*/(start|rollback))",
     "operator": r"PUT /api/v1/projects/.*|\w+ /api/v1/(executors/.*(drain|acknowledge)|leader/resign)",
     "admin": r"\w+ /(?!forgotten).*",
@@ -242,9 +242,8 @@ def test_the_audit_log_has_refusals_logins_and_writes_but_no_secret(web: Web):
     assert web.send(ops, "PUT /api/v1/secrets/red/db", {"value": "hunter2"})[0] == 200
     assert [one["name"] for one in json.loads(web.send(ops, "GET /api/v1/secrets")[1])["secrets"]] == ["red/db"]
     assert web.send(ops, "DELETE /api/v1/secrets/red/db")[0] == 200
-    web.admin.start({"type": "fake", "config": {}}, id="member", project="red", selectors=["never"])
-    eventually(lambda: web.send(token, "GET /api/v1/jobs/member/master/x")[0] == 503)
-    for row in ("POST /login", "GET /api/v1/tokens", "PUT /api/v1/jobs/member/master/x"):
+    eventually(lambda: web.send(token, "GET /api/v1/whoami")[0] == 200)
+    for row in ("POST /login", "GET /api/v1/tokens"):
         web.send(token, row)
 
     own, leaders = (web.send(ops, f"GET /api/v1/audit?master={one}")[1] for one in ("", web.callers.leader))
@@ -253,7 +252,6 @@ def test_the_audit_log_has_refusals_logins_and_writes_but_no_secret(web: Web):
     assert [(line["method"], line["outcome"], line["project"]) for line in lines] == [
         ("POST /login", "OK", ""),
         ("GET /api/v1/tokens", "PERMISSION_DENIED", ""),
-        ("PUT /api/v1/jobs/member/master/x", "UNKNOWN", "red"),
     ]
     assert "PutSecret" in leaders
     assert not re.search(f"hunter2|{token[-64:]}", own + leaders)

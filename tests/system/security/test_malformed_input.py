@@ -23,8 +23,7 @@ from tiflow.raft.wire import raft_pb2 as raft
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.spec.model import Framework, GroupSpec, RetryPolicy, advertised
-from tiflow.views.records import MemberInfo
+from tiflow.spec.model import GroupSpec
 
 decode_group = msgpack.Decoder(GroupSpec).decode
 
@@ -195,7 +194,7 @@ def test_masters_refuse_invalid_peers(attacked: Cluster, canary: tuple[bytes, Pa
 
 
 class Rogue:
-    """A fake executor that sends what the test wants. No other executor knows the job type `odd`."""
+    """A fake executor that sends what the test wants. No other executor has the label `odd`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._outgoing: queue.SimpleQueue[pb.ExecutorMessage | None] = queue.SimpleQueue()
@@ -203,7 +202,7 @@ class Rogue:
         self.assigned: dict[str, pb.Assignment] = {}  #: group name → assignment
         address = cluster.addresses[cluster.wait_leader()]
         self.channel = channel_of("master", address)
-        labels = {"job-type.odd": "1"}
+        labels = {"odd": "1"}
         self.send(hello=pb.Hello(uid="rogue", boot_id=address, name="rogue", address="h:1", slots=9, labels=labels))
         self.send(heartbeat=pb.Heartbeat(seq=1))
         self._receiver = threading.Thread(target=self._receive)
@@ -234,48 +233,28 @@ class Rogue:
 
 
 def answer_with_garbage(rogue: Rogue, client: Client) -> Job[Any]:
-    """Run a job with a job master and a worker on the fake executor, and report an invalid result of the worker."""
-    job = client.start({"type": "odd"})
-    eventually(lambda: "master" in rogue.assigned)
-    work, retry = Framework("odd", "k"), RetryPolicy(attempts=1)
-    group = GroupSpec("w", work, items=(b"\x91\x80",), retry=retry, selectors=(advertised("odd"),))
-    rogue.channel.unary_unary(api.path(api.StartWorkers))(api.encode_request(api.StartWorkers(job.uid, 1, group)))
-    eventually(lambda: "w" in rogue.assigned)
+    """Run a task on the fake executor, and report an invalid result."""
+    job = client.start({"function": "builtins:abs"}, selectors=["odd"], retries=0)
+    eventually(lambda: "main" in rogue.assigned)
     answered = set()
 
-    def has_ended() -> bool:  # the first faults of executors do not count, so the worker is placed again
-        placement = rogue.assigned["w"].placement
+    def has_ended() -> bool:  # the first faults of executors do not count, so the task is placed again
+        placement = rogue.assigned["main"].placement
         if placement not in answered:
             answered.add(placement)
-            rogue.send(report=pb.Report(placement=placement, status=b"\xc1"))
-            rogue.end("w", "succeeded", results=b"\xc1")
-        return worker(job).state in ("succeeded", "failed")
+            rogue.end("main", "succeeded", results=b"\xc1")
+        return job.info().ended
 
     eventually(has_ended)
     return job
-
-
-def worker(job: Job[Any]) -> MemberInfo:
-    return job.info().members[1]
-
-
-def test_a_job_master_cannot_start_a_group_of_many_workers(attacked: Cluster):
-    with Rogue(attacked) as rogue:
-        job = answer_with_garbage(rogue, attacked.client())
-        group = GroupSpec("many", Framework("odd", "k"), 2, (b"\x92\x80\x80",), selectors=(advertised("odd"),))
-        start = rogue.channel.unary_unary(api.path(api.StartWorkers))
-
-        with pytest.raises(grpc.RpcError, match="count = 2: must be 1"):
-            start(api.encode_request(api.StartWorkers(job.uid, 1, group)))
-        job.cancel()
 
 
 def test_a_result_that_cannot_be_decoded_fails_its_task(attacked: Cluster):
     with Rogue(attacked) as rogue:
         job = answer_with_garbage(rogue, attacked.client())
 
-        assert worker(job).state == "failed"
-        assert worker(job).error.startswith("its executor reported results that cannot be read: MessagePack data is")
+        assert job.info().state == "failed"
+        assert "its executor reported results that cannot be read: MessagePack data is" in job.info().error
 
 
 def test_a_master_starts_although_its_log_has_a_result_that_cannot_be_decoded():
@@ -291,4 +270,4 @@ def test_a_master_starts_although_its_log_has_a_result_that_cannot_be_decoded():
         cluster.restart("m1")
         cluster.wait_leader()
 
-        assert (worker(job).state, worker(job).error) == ("succeeded", "")
+        assert (job.info().state, job.info().error) == ("succeeded", "")

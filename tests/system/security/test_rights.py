@@ -12,11 +12,10 @@ from typing import Any
 import grpc
 import pytest
 from grpc_reflection.v1alpha import reflection_pb2
-from msgspec.structs import fields, replace
+from msgspec.structs import fields
 
 import tiflow
-from tests.support.calls import spec_of, steps_of
-from tests.support.checkpoints import checkpoints_of
+from tests.support.calls import steps_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
 from tiflow.client.workflows.submission import submit
@@ -47,15 +46,15 @@ ALLOWED = {
     "|Get(Grid|Attempts|Errors|Stack|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|GetScheduleGrid|GetApp|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
-    "|ListLimits|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
-    "submitter": ".*(Job|Schedule|Backfill|Checkpoints?)"
+    "|ListLimits|WaitJobs|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
+    "submitter": ".*(Job|Schedule|Backfill)"
     "|Acknowledge(All)?"
     "|RerunLost|AddGroups|AppendCalls|CloseGroups|CancelTasks|RenewClient|IsHolderDown"
-    "|(Deploy|Rollback|Delete)App|WatchCalls|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|PostToMember|SetLimit|StartCall",
+    "|(Deploy|Rollback|Delete)App|WatchCalls|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
-    "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
+    "executor": "GetCaller|Sessions/Session|FindOutputs|IssueCertificate"
     "|(Find|Read|Report)Blobs|RefusePlacement|JoinGang|KeepResult|IsHolderDown",
     "metrics": "GetCaller",
     "join": "GetCaller|IssueCertificate",
@@ -180,17 +179,14 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     admin._masters.call(schedule("theirs", "red"))
     eventually(lambda: not archived or (job.info().ended_at_ms and leader_overview(admin).archived > before))
     spec = JobSpec(job.id, (GROUP,), project="red")
-    objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec, "holder": api.CheckpointOwner(job.id)}
+    objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec}
     bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
     # see test_blob_rights
     bodies = {name: body for name, body in bodies.items() if not name.endswith(("Blobs", "HolderDown"))}
     mixed = (  # one field names an object of the caller, and the other one does not
         api.WatchJob(own.id, job.uid),
         api.RerunLost(own.id, job.uid, 0, 0),
-        api.GetCheckpoint(api.CheckpointOwner(own.id, job.uid, "", 9), "key"),
-        api.ContinueJob(replace(spec, id="new", project="blue"), job.id, "t", 1),
         api.CancelJob(own.id, uid=job.uid),
-        api.UpdateJob(replace(spec, project="default")),
         schedule("red:theirs", "default"),
     )
     outsider = callers.token("operator", "blue")
@@ -202,7 +198,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     (update, *_) = callers.client(outsider)._masters.stream(lambda: api.WatchCalls(((job.uid, 0),)))
     assert (update.job.state, update.rows) == ("deleted", ())
     codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
-    for_executors = {"StartWorkers", "StopWorkers", "FindMember", "FindOutputs"}
+    for_executors = {"FindOutputs"}
     assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == for_executors
 
 
@@ -217,7 +213,7 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     with submitter.executor(id="pool") as pool:
         assert pool.submit(abs, -1).result() == 1
         assert viewer.job("pool").info().project == "green"
-    long = submitter.start({"type": "fake", "config": {"key-prefix": "hunter2"}}, selectors=["never"])
+    long = submitter.command(["true"], env={"WORD": "hunter2"}, selectors=["never"])
     running = admin.command(["sleep", "600"], id="hidden-running", **theirs)
     admin._masters.call(schedule("hidden", "red"))
     eventually(lambda: leader_overview(admin).archived >= before + 6 and running.info().running)
@@ -285,25 +281,11 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
         lambda: greedy.command(["true"]),
         lambda: greedy._masters.call(schedule("more", "greedy")),
         lambda: greedy.job("archived").retry(),
-        lambda: callers.admin.start({"type": "fake"}, project="greedy"),
+        lambda: callers.admin.command(["true"], project="greedy"),
     ):
         with pytest.raises(tiflow.errors.ResourceExhausted, match="tiflow project set greedy --memory-max"):
             add()
     assert callers.client(callers.token("submitter", "blue")).command(["true"]).wait().state == "succeeded"
-
-
-def test_a_job_cannot_inherit_the_checkpoints_of_another_project(callers: Callers):
-    admin, thief = callers.admin, callers.client(callers.token("submitter", "red"))
-    first = admin.start({"type": "fake"}, id="first", project="blue", selectors=["never"])
-    checkpoints_of(admin.job(first.id), attempt=1).put("key", b"private")
-    first.cancel()
-    spec = replace(spec_of(admin.job(first.id)), project="red")
-
-    with pytest.raises(tiflow.NotFound):
-        thief.start(spec, from_job="first")
-    with pytest.raises(tiflow.errors.PermissionDenied):
-        thief.start(spec, from_job="blue:first")
-    assert admin.start(replace(spec, id="second", project="blue"), from_job="first").id == "blue:second"
 
 
 def test_deleting_a_project_ends_its_certificates_and_the_streams_that_see_it(callers: Callers):

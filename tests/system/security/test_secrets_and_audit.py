@@ -65,7 +65,7 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
             repr(pool.submit(careless, None).exception()) == "ValueError('cannot connect with [secret payroll/db]')"
         )
         assert "[secret payroll/db]" in str(pool.submit(lambda: os.stat(os.environ["DB"])).exception())
-    long = client.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}}, **ONCE)
+    long = client.command(["sleep", "600"], count=2, **ONCE)
     eventually(lambda: sum(f"DB={PASSWORD}".encode() in environ(pid) for pid in cluster._left_behind()) == 2)
     long.cancel()
     for job in (

@@ -97,7 +97,6 @@ def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tupl
         spy.schedules.trigger,
         lambda id: spy.job(id, uid=own.uid).cancel(),
         lambda id: spy.job(id, uid=0).signal("go"),
-        lambda id: spy.start(SPEC, from_job=id),
     ]
 
     def error(call: Callable[[str], object], id: str) -> str:
@@ -164,9 +163,6 @@ def test_rest_and_the_hints_of_commands_name_the_right_job(
     monkeypatch.setenv("TIFLOW_PROJECT", name)
     client = cluster.client()
     assert [job.id for job in client.jobs(search="same")] == ["default:same", "same"]
-    long = client.start({"type": "fake"}, id="long", project="default", selectors=["never"])
-    with pytest.raises(tiflow.errors.FailedPrecondition, match="`tiflow job update default:long FILE`"):
-        client.start({"type": "fake"}, project="default", from_job=long.id)
 
     (cluster.directory / "fails.toml").write_text('argv = ["sh", "-c", "echo mine; false"]\nretries = 0\n')
     done = cluster.cli("job", "run", "fails.toml", "--id", "fails", "--project", name)

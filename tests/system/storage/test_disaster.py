@@ -11,7 +11,6 @@ import pytest
 
 from tests.support.apps import write_app
 from tests.support.calls import start_map
-from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, channel_of, eventually, leader_overview
 from tests.support.mysql import Server
 from tests.system.faults.test_database_outage import metadata
@@ -79,7 +78,6 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     assert list(done.results()) == [-1, -2, -3]
     half = client.command([sys.executable, "-c", MARK, str(ran), str(go)], id="half")
     eventually(ran.exists)
-    checkpoints_of(client.job("half"), attempt=3).put("epoch", b"7")
     was_paused = tmp_path / "was-paused"
     client.command(["sh", "-c", f"until test -e {was_paused}; do sleep 0.05; done"], count=5, id="paused")
     client.job("paused").pause()
@@ -118,7 +116,6 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
         client.job("gone").info()
     cluster.wait_executors(1, within_s=30)
     eventually(lambda: len(ran.read_text()) == 2, within_s=40)
-    assert checkpoints_of(client.job("half"), attempt=1).get("epoch") == b"7", "the numbers of attempts start over"
     go.write_text("")
     assert client.job("half").wait(timeout=40).state == "succeeded"
     assert len(ran.read_text()) == 2, "it ran exactly once more"

@@ -9,10 +9,10 @@ import pytest
 
 import tiflow
 from tests.support.calls import start, start_map
-from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import eventually, leader_overview
 from tests.support.rest import Http
 
+LARGE_ENV = {name: os.urandom(45_000).hex() for name in "AB"}  #: about 100 KB in the archive, which compresses it
 FAST = "import tiflow.master.archive.archive as archive; archive.EXPIRE_INTERVAL_S = archive.PRUNE_INTERVAL_S = 0.1"
 #: the loop that archives jobs has a bug, once a file exists
 BUG = """
@@ -51,8 +51,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         cluster.restart(name)
         cluster.wait_leader()
     for id in ("large", "larger"):
-        client.command(["true"], id=id, selectors=["nowhere"])
-        checkpoints_of(client.job(id), attempt=1).put("key", bytes(100_000))
+        client.command(["true"], id=id, selectors=["nowhere"], env=LARGE_ENV)
         client.job(id).cancel()
 
     for name in cluster.masters:
@@ -61,7 +60,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     assert (client.job("succeeded").info(), list(client.job("succeeded").history().events)) == before
     assert client.job("failed").wait(timeout=30).error
     assert client.job("succeeded").tasks()
-    assert checkpoints_of(client.job("large")).get("key") == bytes(100_000)
+    assert client.job("large").info(spec=True).spec.groups[0].env == LARGE_ENV
     for needs_masters in (
         lambda: list(client.job("succeeded").results(details=True)),
         lambda: client.job("failed").retry(),

@@ -10,7 +10,6 @@ from uuid import uuid4
 import pytest
 
 from tests.support.calls import failures, start_map
-from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.client import job as job_module
 from tiflow.client.client import Client
@@ -81,8 +80,6 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     for job in client.jobs():
         client.job(job.id).wait(timeout=20)
     client.command(["true"], id="waiting", selectors=["nowhere"])
-    for key in ("kept", "deleted"):
-        checkpoints_of(client.job("bad"), attempt=1).put(key, b"value")
     before = everything(cluster, client)
 
     archive(cluster, client, 5)
@@ -104,7 +101,6 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     mended.touch()
     assert client.job("bad").retry().uid == bad.uid
     assert (bad.wait(timeout=20).state, (cluster.directory / "ran").read_text()) == ("succeeded", "0\n1\n")
-    checkpoints_of(client.job("bad"), attempt=1).delete("deleted")
     cluster.kill("e1", SIGTERM)
     cluster.add_executor("e2")
     assert list(large.results()) == [bytes(9_000)], "it has survived its executor"
@@ -113,7 +109,6 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     before = everything(cluster, client)
     archive(cluster, client, 1)
     assert everything(cluster, client) == before
-    assert [checkpoints_of(client.job("bad")).get(key) for key in ("kept", "deleted")] == [b"value", None]
 
     for id in ("good", "bad", "repeated"):
         job = client.job(id)

@@ -1,11 +1,10 @@
-"""Archived jobs and checkpoints on masters without a database: failures and backups."""
+"""Archived jobs on masters without a database: failures and backups."""
 
 import json
 import os
 import shutil
 import zipfile
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +12,8 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_map
-from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.master.archive import backup as backup_file
-from tiflow.rpc import api
 
 ARCHIVE_AT_ONCE = {"metadata": {"retention": "0s"}}
 LARGE = os.urandom(1_500_000)
@@ -25,22 +22,17 @@ SHORT_LOG = """
 import functools, tiflow.raft.driver as driver
 driver.Limits = functools.partial(driver.Limits, kept_entries=0)
 """
-#: a job can have one checkpoint, and each backup breaks after its first parts
+#: each backup breaks after its first parts
 FAILING = """
-import msgspec, tiflow, tiflow.master.leader.scheduling_loop as leader, tiflow.master.archive.values as values
-leader.BOUNDS = msgspec.structs.replace(leader.BOUNDS, job_checkpoints_max=1)
+import tiflow, tiflow.master.archive.backup as backup
 def fail(*_): raise tiflow.errors.Unavailable("no answer")
-values.Values.find = fail
+backup.page_parts = fail
 """
 
 
 def add_job(client: tiflow.Client, id: str) -> None:
-    """Submit a job that never starts, with checkpoints and with more events than the state keeps."""
+    """Submit a job that never starts, with more events than the state keeps."""
     client.command(["true"], id=id, selectors=["nowhere"])
-    checkpoints = checkpoints_of(client.job(id), attempt=2)
-    for key, value in (("large", LARGE[1:]), ("large", LARGE), ("small", id.encode()), ("empty", b""), ("no", b"x")):
-        checkpoints.put(key, value)
-    checkpoints.delete("no")
     for _ in range(35):
         client.job(id).pause()
         client.job(id).resume()
@@ -56,31 +48,23 @@ def fill(client: tiflow.Client) -> None:
 
 
 def contents(client: tiflow.Client) -> dict[str, Any]:
-    """Return what a user can read, after checking that attempt 1 is still fenced."""
-    with pytest.raises(tiflow.errors.FailedPrecondition, match="replaced by attempt 2"):
-        checkpoints_of(client.job("active"), attempt=1).put("small", b"late")
+    """Return what a user can read."""
     found: dict[str, Any] = {"values": list(client.job("results").results())}
     for job in client.jobs():
-        checkpoints = checkpoints_of(client.job(job.id))
-        values = {one: hash(checkpoints.get(one.key)) for one in checkpoints.list()}
-        found[job.id] = client.job(job.id).info().state, list(client.job(job.id).history().events), values
+        found[job.id] = client.job(job.id).info().state, list(client.job(job.id).history().events)
     return found
-
-
-def files(cluster: Cluster, name: str) -> list[Path]:
-    return sorted((cluster.data_dir(name) / "raft/checkpoints").iterdir())
 
 
 def lead(cluster: Cluster, client: tiflow.Client, name: str) -> None:
     """Make a master the leader when it has everything."""
     index = cluster.status()[cluster.wait_leader()].applied_index
     eventually(lambda: (one := cluster.status().get(name)) and one.applied_index >= index and not one.learner)
-    eventually(lambda: not cluster.status()[name].missing and len(files(cluster, name)) == 2)
+    eventually(lambda: not cluster.status()[name].missing)
     if cluster.wait_leader() != name:
         client.admin.transfer_leadership(name)
 
 
-def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
+def test_the_history_survives_the_loss_of_each_disk(new_cluster):
     patches = dict.fromkeys(("m1", "m2", "m3"), SHORT_LOG)
     cluster = new_cluster(executors=1, master_config=ARCHIVE_AT_ONCE, patches=patches, tls=True)
     client = cluster.client()
@@ -89,8 +73,7 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     client.job("deleted").delete()
     expected = contents(client)
     assert sorted(expected) == ["active", "archived", "results", "values"]
-    assert (len(expected["archived"][1]), len(expected["archived"][2])) == (73, 3)
-    assert checkpoints_of(client.job("archived")).get("large") == LARGE
+    assert len(expected["archived"][1]) == 73
 
     client.admin.raft_snapshot()
     cluster.restart("m1")  # it lags
@@ -105,25 +88,15 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     assert contents(client) == expected
 
     cluster.kill("m3")
-    for path in (*(cluster.data_dir("m3") / "raft").glob("archive.db*"), *files(cluster, "m3")):
+    for path in (cluster.data_dir("m3") / "raft").glob("archive.db*"):
         path.write_bytes(b"damaged" * 1_000)
     cluster.restart("m3")
     lead(cluster, client, "m3")
     cluster.kill("m1")
     assert contents(client) == expected
 
-    def is_repaired() -> bool:
-        with suppress(FileNotFoundError):  # a temporary file was renamed just now
-            return all(path.read_bytes() == LARGE for path in files(cluster, "m3"))
-        return False
 
-    eventually(is_repaired)
-
-    with pytest.raises(tiflow.errors.PermissionDenied):
-        client._masters.call(api.WriteValue(leader_overview(client).cluster_id, "name", b"value"))
-
-
-def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
+def test_backups_contain_the_history(new_cluster, tmp_path):
     scheduled = tmp_path / "scheduled"
     config = ARCHIVE_AT_ONCE | {"backup": {"to": f"file://{scheduled}", "every": "1s", "keep": 2}}
     cluster = new_cluster(masters=1, executors=1, master_config=config)
@@ -165,8 +138,6 @@ def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path
     client, directory = cluster.client(), cluster.data_dir("m1")
     add_job(client, "active")
     client.admin.raft_snapshot()
-    files(cluster, "m1")[-1].write_bytes(b"damaged")
-    assert "lacks the values of 1 checkpoints;" in cluster.cli("cluster", "backup", str(tmp_path / "online")).stderr
 
     cluster.kill("m1")
     for path in directory.glob("raft/archive.db*"):
@@ -180,25 +151,17 @@ def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path
     own = "--data-dir", str(directory), "--advertise-addr", address, "--peers", address
     refused = cluster.cli("cluster", "restore", str(tmp_path / "offline"), *own)
     assert "use --allow-loss" in refused.stderr
-    assert "job active of project default: 1 of its checkpoints" in refused.stdout
     assert (
-        "without the values"
-        in cluster.cli("cluster", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
+        "without up to" in cluster.cli("cluster", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
     )
     cluster.restart("m1")
-    assert checkpoints_of(client.job("active")).get("small") == b"active"
+    assert client.job("active").info().state == "waiting"
 
 
-def test_failed_requests_end_and_leave_no_files(new_cluster):
+def test_a_backup_that_breaks_ends_with_an_error(new_cluster):
     cluster = new_cluster(masters=1, executors=0, patches={"m1": FAILING})
-    client = cluster.client()
-    client.command(["true"], id="job", selectors=["nowhere"])
-    checkpoints = checkpoints_of(client.job("job"), attempt=1)
-    checkpoints.put("first", LARGE)
+    add_job(cluster.client(), "job")
 
-    with pytest.raises(tiflow.errors.ResourceExhausted):
-        checkpoints.put("second", LARGE)
-    eventually(lambda: len(files(cluster, "m1")) == 1)
     with pytest.raises(tiflow.errors.Unavailable):
         sum(map(len, cluster.client(timeout=1).admin.backup()))
 
