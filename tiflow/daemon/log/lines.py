@@ -67,14 +67,14 @@ _COLORS = {"debug": 2, "info": 32, "warning": 33, "error": 31, "critical": 31}
 
 
 class _ToStructlog(logging.Handler):
-        self._throttled = throttled
+    """Forwards records of the standard library's logging to structlog."""
 
     def emit(self, record: logging.LogRecord) -> None:
         fields: dict[str, object] = {"logger": record.name}
+        if record.exc_info:
+            fields["exc_info"] = record.exc_info
         # uvicorn and asyncio log each invalid request
         fields["throttle"] = record.pathname, record.lineno, record.exc_info and record.exc_info[0]
-        if self._throttled:  # uvicorn and asyncio log each invalid request
-            fields["throttle"] = record.pathname, record.lineno, record.exc_info and record.exc_info[0]
         try:
             structlog.get_logger().log(min(record.levelno, logging.ERROR), record.getMessage(), **fields)
         except Exception:  # noqa: BLE001  like all handlers: an invalid record must not fail the code that logs it
