@@ -22,7 +22,7 @@ PLANTS = {
     "snapshot-sent-without-end": Plant(
         (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
         changes={"isolate": 0.01, "slow_threads": 0.01, "members": 3, "clients": 0.3, "database": False},
-        seeds=(6,),
+        seeds=(5,),
     ),
     "change-skipped": Plant(
         (Edit(ArchiveCopy, "_step", "for n, one in changes", "for n, one in changes[-1:]"),),
@@ -36,12 +36,12 @@ PLANTS = {
     "page-ends-too-late": Plant(
         (Edit(ArchiveFile, "read", "until if is_last", "until if True"),),
         changes=_WIPES,
-        seeds=(3,),
+        seeds=(1,),
     ),
     "lost-too-soon": Plant(
         (Edit(ArchiveCopy, "_fetch", "if problems or ", "if "),),
         changes={"isolate": 0.01, "damage_archive": 0.05, "members": 3},
-        seeds=(2,),
+        seeds=(1,),
     ),
     "archive-read-too-soon": Plant(
         (Edit(ArchiveCopy, "read", "self.position < position or ", ""),),
@@ -50,26 +50,26 @@ PLANTS = {
     ),
     "old-events-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "known is not None and known.archived", "False"),),
-        seeds=(6,),
+        seeds=(0,),
     ),
     "unarchived-job-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "job.unarchived", "False"),),
         changes={"clients": 0.4},
-        seeds=(3,),
+        seeds=(4,),
     ),
     "expires-before-mirror": Plant(
         (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),
         changes=_DATABASE,
-        seeds=(6,),
+        seeds=(9,),
     ),
     "deletion-forgotten-too-soon": Plant(
         (Edit(Archive, "_due", "if self.mirror is not None", "if False"),),
         changes=_DATABASE,
-        seeds=(5,),
+        seeds=(0,),
     ),
     "horizon-ignored": Plant(
         (Edit(Extent, "can_take", "page.horizon <= self.position", "True"),),
         changes={"clients": 0.4, "isolate": 0.01, "members": 3, "horizon_step": 1},
-        seeds=(2,),
+        seeds=(9,),
     ),
 }

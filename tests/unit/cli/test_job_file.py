@@ -248,7 +248,7 @@ def test_items_come_from_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         read('items-file = "none"')
 
 
-@pytest.mark.parametrize("name", ["wordcount", "command", "groups", "dag", "replicate"])
+@pytest.mark.parametrize("name", ["wordcount", "command", "groups", "dag"])
 def test_the_examples_are_good(name: str):
     assert load_job(str(EXAMPLES / f"{name}.toml")).groups
 

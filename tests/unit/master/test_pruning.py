@@ -29,7 +29,7 @@ async def test_pruning_waits_for_a_page_of_changes_and_then_continues_at_once(mo
 
     proposer: Any = SimpleNamespace(propose=propose, wall_ms=lambda: cluster.now_ms)
     retention = archive.Retention(0, Keep(0, 0), 0, lambda: True)
-    pruner = archive.Archive(cluster.machine, proposer, copy, None, None, retention, 1)  # type: ignore[arg-type]
+    pruner = archive.Archive(cluster.machine, proposer, copy, None, retention, 1)  # type: ignore[arg-type]
     monkeypatch.setattr(asyncio, "sleep", sleep)
 
     with pytest.raises(asyncio.CancelledError):

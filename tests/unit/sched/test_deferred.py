@@ -162,7 +162,7 @@ def test_a_backup_without_their_data_names_all_deferred_jobs(cluster):
     start(cluster, "without-data", delay_ms=10)
     cluster.apply(CancelJob("f"))
 
-    assert sorted(problem.name for problem in problems(cluster.state, Available((), (), ()))) == list("abcde")
+    assert sorted(problem.name for problem in problems(cluster.state, Available((), ()))) == list("abcde")
 
 
 def test_calls_that_a_rebuild_pauses_fit_into_the_quota_as_they_did_before(cluster):

@@ -84,7 +84,7 @@ def logs(
       tiflow job logs nightly --all -f --timestamps
       tiflow job logs nightly --task convert/3 --previous --stderr
       tiflow job logs order-42 --step 7
-      tiflow job logs mirror --task worker-0 --since 10m
+      tiflow job logs nightly --task main/0 --since 10m
       tiflow job logs nightly --task convert/3 --stack
     """
     from tiflow.cli.job.log_printer import LogPrinter
