@@ -21,7 +21,7 @@ from tiflow.meta.archive_file import FILE_NAME, ArchiveFile, Page
 from tiflow.meta.job_records import JobRecord
 from tiflow.raft import backup
 from tiflow.sched.apply.admission import admit
-from tiflow.sched.apply.archiving.prune import ENDED_KEPT_MAX, archive_of
+from tiflow.sched.apply.archiving.prune import ENDED_KEPT_MAX
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state import commands
 from tiflow.sched.state.draft import ArchiveChange
@@ -58,7 +58,7 @@ class _Recorder:
         (placement,) = self.apply(commands.PlaceTasks((commands.Place(uid, "main", 0, 1, 1, *self.executor),)))
         end = commands.TaskEvent(placement.id, 0, 1, "succeeded" if number % FAILED_EVERY else "failed", final=True)
         self.apply(commands.TaskEvents(*self.executor, (end,)))
-        return ArchiveChange(uid, archive_of(self.state, self.state.jobs[spec.id]), self.state.events[uid])
+        return ArchiveChange(uid, self.state.copy_of(self.state.jobs[spec.id]), self.state.events[uid])
 
 
 def write(directories: dict[str, Path], jobs: int) -> None:

@@ -23,7 +23,6 @@ from tiflow.master.archive.rows import job_row, pack_for_mirror, with_spec
 from tiflow.meta.records import JobRow
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_EVENTS, JOBS, open_engine
 from tiflow.raft.backup import read_member
-from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.machine import Machine
 
 OUTAGE_S = float(os.environ.get("TIFLOW_OUTAGE_S", "0"))
@@ -96,7 +95,7 @@ def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:
             history.setdefault(uid, []).append(kind)
     engine.dispose()
     assert rows == {job.uid: with_spec(job_row(job, state.groups_of(job)), job) for job in jobs}
-    assert archives == {job.uid: pack_for_mirror(archive_of(state, job)) for job in jobs if job.ended_at_ms}
+    assert archives == {job.uid: pack_for_mirror(state.copy_of(job)) for job in jobs if job.ended_at_ms}
     assert set(ids) <= {row.id for row in rows.values()}
     assert set(history) == set(rows)
     for row in rows.values():

@@ -175,6 +175,8 @@ def damaged_copies(path: Path) -> Iterator[Path]:
                 for name in set(whole.namelist()) - {missing}:
                     part.writestr(name, whole.read(name))
             yield copy
-    for content in (data[:100_000] + bytes([data[100_000] ^ 1]) + data[100_001:], data[:-100]):
+        largest = max(whole.infolist(), key=lambda one: one.compress_size)
+    at = largest.header_offset + largest.compress_size  # near the end of its data, which follows a short header
+    for content in (data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :], data[:-100]):
         copy.write_bytes(content)
         yield copy
