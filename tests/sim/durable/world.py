@@ -90,7 +90,7 @@ class Archive(dict[int, bytes]):
         self.return_job(uid)
 
     def return_job(self, uid: int) -> None:
-        for command in unarchive_commands(decode_state(self[uid]), ()):
+        for command in unarchive_commands(decode_state(self[uid])):
             self._world.apply(command)
 
 

@@ -212,7 +212,7 @@ def test_shows_the_version_and_completes(run: Run):
         ("job run", "specify a job file, a deployed function, -- COMMAND, or --from ID"),
         ("job run a.py", "tiflow job run -- python a.py"),
         ("job run a.toml -- x", "takes no arguments"),
-        ("job run --from a -- true", "--from can only be combined with a job file"),
+        ("job run --from a -- true", "--from runs a copy of a job unchanged"),
         ("job run --from a --set retries=1", "need a job file or a command"),
         ("job run --set argv=1 -- true", "conflicts with the command"),
         ("job run --set cron=@daily -- true", "cron"),
