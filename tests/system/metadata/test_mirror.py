@@ -99,7 +99,7 @@ async def test_the_size_limit_counts_large_specs(master: Master):
         groups = (GroupSpec("g", Command(("true",)), env={"LARGE": os.urandom(120_000).hex()}),)
         master.cluster.apply(SubmitJob(JobSpec("large", groups), "token", master.cluster.now_ms))
         master.cluster.apply(CancelJob("large"))
-        master.cluster.now_ms += 1
+        master.cluster.now_ms += 1_000
         finished(master.cluster, "small")
         await archive.prune_once()
 

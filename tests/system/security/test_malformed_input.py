@@ -234,7 +234,7 @@ class Rogue:
 
 def answer_with_garbage(rogue: Rogue, client: Client) -> Job[Any]:
     """Run a task on the fake executor, and report an invalid result."""
-    job = client.start({"function": "builtins:abs"}, selectors=["odd"], retries=0)
+    job = client.start({"function": "builtins:abs", "items": [1]}, selectors=["odd"], retries=0)
     eventually(lambda: "main" in rogue.assigned)
     answered = set()
 

@@ -131,7 +131,6 @@ def retry(
       tiflow job retry nightly --task convert/3 --task convert/7 --wait
       tiflow job retry --all --function shop/send_invoice --since 2h
       tiflow job retry order-42 --from charge --same-version
-      tiflow job retry mirror --task worker-3
     """
     for task in tasks:
         group = task.of(group).group

@@ -66,8 +66,8 @@ def logs(
 ) -> int:
     """Print the output of tasks, or the stack trace of a running Python task.
 
-    By default, this prints the output of the first failed tasks. If no task failed, it prints the output of the job
-    master, or of all tasks. When several tasks are printed, each line begins with [GROUP/INDEX].
+    By default, this prints the output of the first failed tasks. If no task failed, it prints the output of all
+    tasks. When several tasks are printed, each line begins with [GROUP/INDEX].
 
     For a workflow, it prints all attempts of the function and its steps, one after the other. --tail applies to each
     attempt, and --follow continues until the job has ended.
@@ -84,7 +84,7 @@ def logs(
       tiflow job logs nightly --all -f --timestamps
       tiflow job logs nightly --task convert/3 --previous --stderr
       tiflow job logs order-42 --step 7
-      tiflow job logs mirror --task worker-0 --since 10m
+      tiflow job logs nightly --since 10m
       tiflow job logs nightly --task convert/3 --stack
     """
     from tiflow.cli.job.log_printer import LogPrinter
