@@ -70,9 +70,7 @@ async def test_a_job_expires_only_when_the_database_has_it(master: Master, url: 
         before_archiving = backup(url)
     async with master.leading(url, writes=False) as archive:
         assert await archive.prune_once() == 1
-        assert await archive.expire_once() == 0, (
-            "the database has the job, but not as an archived job"
-        )
+        assert await archive.expire_once() == 0, "the database has the job, but not as an archived job"
         assert archive.mirror.status()["behind"]
     async with master.leading(url) as archive:
         await mirrored(archive)
@@ -99,7 +97,7 @@ async def test_the_size_limit_counts_large_specs(master: Master):
         groups = (GroupSpec("g", Command(("true",)), env={"LARGE": os.urandom(120_000).hex()}),)
         master.cluster.apply(SubmitJob(JobSpec("large", groups), "token", master.cluster.now_ms))
         master.cluster.apply(CancelJob("large"))
-        master.cluster.now_ms += 1
+        master.cluster.now_ms += 1_000
         finished(master.cluster, "small")
         await archive.prune_once()
 

@@ -118,7 +118,7 @@ async def test_each_part_of_results_and_logs_waits_for_its_turn():
         assert 0 < len([part async for part in parts]) <= turn.await_count
 
 
-@pytest.mark.parametrize(("path", "is_open"), [("/metrics", True), ("/metrics/jobs", False)])
+@pytest.mark.parametrize(("path", "is_open"), [("/metrics", True), ("/metrics/other", False)])
 async def test_other_sites_cannot_read_the_ids_of_jobs_from_metrics(path: str, is_open: bool):
     scope = {"type": "http", "method": "GET", "path": path, "headers": [(b"host", b"evil.example")]}
     await SiteGuard(app := AsyncMock(), (), lambda _: None)(scope, AsyncMock(), AsyncMock())
