@@ -264,11 +264,10 @@ def test_a_job_without_tasks_succeeds(cluster: Cluster, tmp_path: Path):
 
 
 EXAMPLES = sorted((REPOSITORY / "examples").glob("*.toml"))
-WITH_JOB_MASTERS = [path for path in EXAMPLES if "[config]" in path.read_text()]
 
 
 @pytest.mark.tier(2)
-@pytest.mark.parametrize("example", [path.name for path in EXAMPLES if path not in WITH_JOB_MASTERS])
+@pytest.mark.parametrize("example", [path.name for path in EXAMPLES])
 def test_every_example_runs(cluster: Cluster, example: str):
     done = cluster.cli("job", "run", str(REPOSITORY / "examples" / example), "--json", "--on-failure", "")
 

@@ -94,9 +94,6 @@ class JobReader:
         self._watches = 0  #: number of watches opened so far
         self._done: dict[str, bytearray] = {}  #: by group, one byte per task: 1 if its result was yielded
         self._not_run: dict[str, int] = {}  #: by group, the number of canceled or skipped tasks
-        #: groups that have no results and no failures: workers that were stopped or removed, and groups with
-        #: `on = "failure"` in a job that has finished
-        self._stopped: set[str] = set()
         self._states: dict[Key, str] = {}  #: the states of some tasks that have no row
         self._arrived: OrderedDict[Key, Outcome] = OrderedDict()  #: not yielded yet; oldest first
         self._threads = Threads("tiflow-fetch", FETCH_THREADS)
@@ -165,9 +162,7 @@ class JobReader:
                 count += 1
                 for index in range(len(done)):
                     if not done[index]:
-                        result = self._wait_for(group, index)
-                        if group not in self._stopped:
-                            yield result
+                        yield self._wait_for(group, index)
 
     def _wait_for(self, group: str, index: int) -> Result:
         key = group, index
@@ -312,9 +307,6 @@ class JobReader:
             done = self._done.setdefault(group.name, bytearray())
             done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name
             self._not_run[group.name] = group.canceled + group.skipped
-        if job.long_running:
-            current = {group.name for group in job.groups if not group.canceled}
-            self._stopped = self._done.keys() - current - {MASTER_GROUP}
 
 
 class Results(Generic[T]):

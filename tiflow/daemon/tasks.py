@@ -125,7 +125,7 @@ class Scope:
         error = task.exception()
         if error is None or isinstance(error, expected):
             return
-        import structlog  # imported late, because member processes use scopes and must start fast
+        import structlog  # imported late, because `tiflow.daemon.log` must be the first to import it
 
         log = structlog.get_logger()
         log.error("background_task_failed", scope=self._name, task=task.get_name(), exc_info=error)

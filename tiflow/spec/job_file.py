@@ -1,6 +1,6 @@
 """Job files: the description of a job in TOML. REST takes the same keys in JSON.
 
-    function = "wordcount:count_words"   # or argv = ["gzip", "{item}"], or a job type: type = "fake" with [config]
+    function = "wordcount:count_words"   # or argv = ["gzip", "{item}"]
     items-glob = "*.txt"                 # or items = [...], items-file = "paths.txt", or count = 10
     retries = 2                          # any of `options.Options`, with dashes
     max-failures = 5
@@ -33,16 +33,13 @@ from tiflow.spec.images import with_selector
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
-    MASTER_GROUP,
     STDLIB,
     Command,
     Files,
-    Framework,
     GroupSpec,
     JobSpec,
     Python,
     Work,
-    advertised,
     is_automatic,
 )
 from tiflow.spec.names import project_in
@@ -52,7 +49,6 @@ from tiflow.spec.options import (
     COMMAND,
     FOLLOW_UPS,
     JOB_KINDS,
-    JOB_TYPE,
     SCHEDULE_KINDS,
     START,
     WORKFLOW,
@@ -63,7 +59,6 @@ from tiflow.spec.options import (
     plain,
     with_call_options,
 )
-from tiflow.spec.parse import master_work
 
 
 class TasksFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -82,19 +77,9 @@ class TasksFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     count: int | None = None
 
 
-def _with_keys(name: str, base: type[Struct], kinds: Mapping[str, Kind], *more: Any) -> Any:
-    """Return a subclass of `base` with a field for each option. The OpenAPI document shows these classes."""
-    fields = [(option, kind.type | None, None) for option, kind in kinds.items()]
-    return defstruct(name, [*fields, *more], bases=(base,), module=__name__, frozen=True, kw_only=True)
-
-
-JobFile = _with_keys(
-    "JobFile",
-    TasksFile,
-    {**CALL_KINDS, **JOB_KINDS},
-    ("type", str, ""),
-    ("config", dict[str, Any], {}),
-)
+_OPTION_FIELDS = [(option, kind.type | None, None) for option, kind in {**CALL_KINDS, **JOB_KINDS}.items()]
+#: All keys of a job file. The OpenAPI document shows this class.
+JobFile: Any = defstruct("JobFile", _OPTION_FIELDS, bases=(TasksFile,), module=__name__, frozen=True, kw_only=True)
 _OWN_KEYS = [field.replace("_", "-") for field in TasksFile.__struct_fields__]
 #: maps each option that sets a single field of a job to that field
 JOB_FIELDS = {
@@ -157,13 +142,11 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
     except msgspec.ValidationError as error:
         raise type_error(error, tree, lambda key: f"{path}: {key}") from None
     at = f"{path}: "
-    if file.config and not file.type:
-        raise InvalidArgument(f"{at}config: applies only to job types; remove it, or set type")
-    group = _job_master(file, tree, at, directory) if file.type else _group(file, tree, at, directory)
+    group = _group(file, tree, at, directory)
     given = _checked(tree, JOB_KINDS, START, at)
     if id:
         given["id"] = id
-    return with_job_options(JobSpec("", (group,), open=bool(file.type)), given, directory, at, depth)
+    return with_job_options(JobSpec("", (group,)), given, directory, at, depth)
 
 
 def with_dashes(tree: Mapping[str, Any]) -> dict[str, Any]:
@@ -193,7 +176,7 @@ def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
     groups = []
     for group in spec.groups:
         place = _place_of(group.work)
-        check_options(given, place._replace(is_retried=place.is_retried or group.retry.attempts is not None))
+        check_options(given, place._replace(is_retried=group.retry.attempts is not None))
         if CALL_KINDS.keys().isdisjoint(given):
             groups.append(group)
             continue
@@ -277,8 +260,6 @@ def _checked(table: Mapping[str, Any], kinds: Mapping[str, Kind], place: Place, 
 def _place_of(work: Work) -> Place:
     if isinstance(work, Command):
         return COMMAND
-    if isinstance(work, Framework):
-        return JOB_TYPE
     if isinstance(work, Python) and work.durable:
         return WORKFLOW
     return START
@@ -337,18 +318,6 @@ def _with_table(group: GroupSpec, table: Mapping[str, Any], at: str, directory: 
         return with_item_keys(with_call_options(group, given, None if directory is None else str(directory)))
     except InvalidArgument as error:
         raise InvalidArgument(f"{at}{error}") from None
-
-
-def _job_master(file: Any, tree: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
-    """Return the group of the job master, with which a long-running job starts."""
-    others = [key for key in _OWN_KEYS if key != "path"]
-    reason = f"has no effect with type = {show(file.type)}, which names a long-running job type; remove one of them"
-    _refuse_keys(tree, others, at, reason)
-    if directory is None:
-        _check_absolute(file, tree, at)
-    work = master_work(file.type, file.config, _import_path(file.path or (), directory), at=at)
-    group = _with_table(GroupSpec(MASTER_GROUP, work), tree, at, directory)
-    return replace(group, selectors=(*group.selectors, advertised(file.type)))
 
 
 def _work(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None) -> Work:

@@ -63,7 +63,7 @@ INVALID = {
     "metadata.mysql.storage.size=big": "size",
     "image.pullPolicy=Sometimes": "pullPolicy",
     "chaosTestCase.enabled=true,chaosTestCase.duration=soon": "duration",
-    "chaosTestCase.workers=0": "workers",
+    "chaosTestCase.jobs=0": "jobs",
     "serviceMonitor.interval=often": "interval",
     "executor.config=[security]": "executor.config: the chart sets security; remove it",
     "executor.config=slots = 8": "use the value executor.slots",
@@ -192,7 +192,7 @@ def test_the_chaos_test_case_has_valid_options(rendered: dict[tuple[str, str], O
         "Never",
     )
     assert container["command"] == ["tini", "--", "python3", "-m", "tiflow.chaos"]
-    assert (given["--duration"], given["--jobs"], given["--advertise-host"]) == ("20m", "2", "$(POD_IP)")
+    assert (given["--duration"], given["--jobs"]) == ("20m", "2")
     assert given.keys() <= {option for parameter in chaos.cli.params for option in parameter.opts}
     assert {one["name"] for one in container["env"]} >= {"TIFLOW_MASTER_ADDRS", "TIFLOW_CA_PATH", "TIFLOW_TOKEN_FILE"}
 

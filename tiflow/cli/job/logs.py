@@ -26,7 +26,7 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 
 @command(follows=True)
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--task", type=TaskType(), help="Only this task, or member of a long-running job.")
+@click.option("--task", type=TaskType(), help="Only this task.")
 @click.option(
     "--step", type=click.IntRange(1, 1 << 32), metavar="N", help="Print the output of this step of a workflow."
 )
@@ -66,8 +66,8 @@ def logs(
 ) -> int:
     """Print the output of tasks, or the stack trace of a running Python task.
 
-    By default, this prints the output of the first failed tasks. If no task failed, it prints the output of the job
-    master, or of all tasks. When several tasks are printed, each line begins with [GROUP/INDEX].
+    By default, this prints the output of the first failed tasks. If no task failed, it prints the output of all
+    tasks. When several tasks are printed, each line begins with [GROUP/INDEX].
 
     For a workflow, it prints all attempts of the function and its steps, one after the other. --tail applies to each
     attempt, and --follow continues until the job has ended.
@@ -84,7 +84,7 @@ def logs(
       tiflow job logs nightly --all -f --timestamps
       tiflow job logs nightly --task convert/3 --previous --stderr
       tiflow job logs order-42 --step 7
-      tiflow job logs mirror --task worker-0 --since 10m
+      tiflow job logs nightly --since 10m
       tiflow job logs nightly --task convert/3 --stack
     """
     from tiflow.cli.job.log_printer import LogPrinter
@@ -178,11 +178,9 @@ def _first_failed(job: Job[Any], info: JobInfo, group: str) -> list[TaskInfo]:
 
 
 def _main_task(info: JobInfo, group: str) -> Task | None:
-    """Return the job master or the only task; None for other jobs."""
+    """Return the only task; None for other jobs."""
     groups = [one for one in groups_of(info, group) if one.total]
-    if info.long_running and not group:
-        note("output of the job master; choose a worker with --task, or --all")
-    elif sum(one.total for one in groups) != 1:
+    if sum(one.total for one in groups) != 1:
         return None
     return Task(groups[0].name, 0)
 

@@ -23,7 +23,6 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.master.api.authorization import (
-    check_placed,
     check_projects,
     check_relayed,
     subject_of,
@@ -52,7 +51,7 @@ from tiflow.rpc.api import (
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security import rights
 from tiflow.security.audit import UNKNOWN
-from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
+from tiflow.security.principal import MASTER, UNVERIFIED, Caller, Principal
 from tiflow.spec import names
 from tiflow.web.route import Subscribe
 
@@ -141,8 +140,6 @@ class RequestRouter:
                 await check_relayed(self._context, principal, request)
             elif principal.projects:
                 await check_projects(self._context, principal, right, request)
-            elif principal.kind == EXECUTOR and right.uid:
-                check_placed(self._context.state, principal, request)
             reply = self._handlers[kind](with_allowed_waiter(self._context.state, principal, request), caller)
             reply, outcome = reply if kind.streams else await reply, "OK"
             return reply

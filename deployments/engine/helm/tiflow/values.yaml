@@ -48,8 +48,8 @@ serverMaster:
   config: ""
   logLevel: info
   storage:
-    # Holds the archive ([archive] size-max, 4 GiB) and two snapshots ([metadata] memory-max, 4 GiB each), plus large
-    # checkpoints, the data of schedules, and all data while fewer than two nodes have an executor (docs/operate/backups.md).
+    # Holds the archive ([archive] size-max, 4 GiB) and two snapshots ([metadata] memory-max, 4 GiB each), plus
+    # the data of schedules, and all data while fewer than two nodes have an executor (docs/operate/backups.md).
     # This size fits two projects with the default [data] quota of 8 GiB.
     size: 40Gi
     # If empty, global.storageClass or the cluster's default is used. "-" means no storage class.
@@ -341,17 +341,16 @@ tests:
     requests: {cpu: 50m, memory: 64Mi}
     limits: {memory: 256Mi}
 
-# A Job that runs `fake` jobs and fails if any count is wrong. Disturb the cluster while it runs: delete pods,
-# drain nodes, pause MySQL. The Job itself does not disturb anything.
+# A Job that runs tasks and workflows, and fails if any work is lost, repeated or wrong. Disturb the cluster while it
+# runs: delete pods, drain nodes, pause MySQL. The Job itself does not disturb anything.
 #   kubectl logs -f job/RELEASE-chaos-test-case
 #   kubectl wait --for=condition=complete --timeout=30m job/RELEASE-chaos-test-case
 chaosTestCase:
   enabled: false
   duration: 20m
-  # Number of concurrent jobs, and maximum number of workers per job. They need jobs * (workers + 1) slots.
+  # Number of concurrent jobs.
   jobs: 2
-  workers: 4
-  # How soon after the last change a job's counts must be exact. Allow time for pods to restart.
+  # How long a job may take to make progress. Allow time for pods to restart.
   within: 5m
   resources:
     requests: {cpu: 50m, memory: 128Mi}
