@@ -133,7 +133,7 @@ web-vendor:
 .PHONY: lock
 lock: dev-setup
 	.venv/bin/uv pip compile $(LOCK_ARGS) pyproject.toml -o requirements.lock
-	.venv/bin/uv pip compile $(LOCK_ARGS) --extra dev --extra otel pyproject.toml -o requirements-dev.lock
+	.venv/bin/uv pip compile $(LOCK_ARGS) --extra dev pyproject.toml -o requirements-dev.lock
 	.venv/bin/uv pip compile $(LOCK_ARGS) -c requirements.lock pyproject.toml tests/system/integrations/requirements.in \
 	    -o tests/system/integrations/requirements.lock
 	grep -o 'hatchling==[0-9.]*' pyproject.toml | head -n 1 | \

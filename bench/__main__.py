@@ -16,7 +16,7 @@ BENCHMARKS = {
     "raft": "consensus compared with etcd: commits, failover, large snapshots",
     "checkpoints": "checkpoint writes per second, to the masters and to MariaDB",
     "access": "the cost of authentication and authorization per call",
-    "web": "the REST API, metrics, event streams and the dashboard",
+    "web": "the REST API, metrics and the dashboard",
     "cli": "the CPU time of each command",
     "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
     "durable": "workflows: steps per second, replays, and the memory of waiting workflows",

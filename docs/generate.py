@@ -97,7 +97,6 @@ CLIENT_PARTS = {
     "client.tokens": "tiflow.client.admin.tokens:Tokens",
     "client.secrets": "tiflow.client.admin.secrets:Secrets",
     "client.admin": "tiflow.client.admin.cluster:Admin",
-    "client.admin.audit": "tiflow.client.admin.audit:Audit",
 }
 #: methods of public classes that only other parts of tiflow call
 INTERNAL_METHODS = {

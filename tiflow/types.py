@@ -5,7 +5,6 @@ from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
 from tiflow.python.running import CurrentAttempt
-from tiflow.security.audit import AuditCheck, AuditLine
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
@@ -21,10 +20,9 @@ from tiflow.views.apps import (
     ParameterInfo,
     VersionInfo,
 )
-from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask
-from tiflow.views.diagnosis import Diagnosis, Finding
+from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask, TaskStack
 from tiflow.views.events import ClusterEvent
-from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Problem
+from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Diagnosis, Problem
 from tiflow.views.records import (
     Acknowledged,
     BackfillInfo,
@@ -55,7 +53,6 @@ from tiflow.views.records import (
     TaskStep,
 )
 from tiflow.views.schedule_grid import GridCell, GridColumn, ScheduleGrid
-from tiflow.views.stacks import Stack, StackFrame, TaskStack
 from tiflow.views.steps import JobSteps, StepInfo
 from tiflow.views.usage import GpuUsage, Usage
 
@@ -64,8 +61,6 @@ __all__ = [
     "Alert",
     "AppInfo",
     "Attempt",
-    "AuditCheck",
-    "AuditLine",
     "BackfillInfo",
     "CallStats",
     "Change",
@@ -79,7 +74,6 @@ __all__ = [
     "ErrorGroup",
     "ExecutorInfo",
     "Explanation",
-    "Finding",
     "FollowUpInfo",
     "FunctionDetails",
     "FunctionError",
@@ -120,8 +114,6 @@ __all__ = [
     "ScheduleGrid",
     "ScheduleInfo",
     "SecretInfo",
-    "Stack",
-    "StackFrame",
     "StepInfo",
     "TaskFile",
     "TaskInfo",

@@ -11,6 +11,7 @@ time. These limits only bound hangs. They are multiplied by TIFLOW_TEST_SLOWDOWN
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -406,6 +407,12 @@ class Cluster:
 
     def log(self, name: str) -> str:
         return self._processes[name].log.read_text(errors="replace")
+
+    def audit(self, *masters: str, **wanted: object) -> list[dict[str, Any]]:
+        """Return the audit records with the wanted fields that these masters, or all masters, have logged."""
+        logs = "".join(map(self.log, masters or self.masters))
+        records = map(json.loads, re.findall(r"^\S+ info +audit (.*)\n", logs, re.MULTILINE))
+        return [record for record in records if wanted.items() <= record.items()]
 
     def data_dir(self, name: str) -> Path:
         return self.directory / name

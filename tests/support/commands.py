@@ -11,12 +11,10 @@ from tiflow.cli.common.several import Deleted
 from tiflow.cli.job.records import JobDescription, LogRecord, ResultRecord, SentSignal, StartedJob
 from tiflow.client.files import TaskFile
 from tiflow.errors import TiflowError
-from tiflow.security.audit import AuditCheck, AuditLine
 from tiflow.security.tokens import TokenInfo
-from tiflow.views import attempts, diagnosis, overview, records
+from tiflow.views import attempts, overview, records
 from tiflow.views.apps import AppInfo, Deployment
 from tiflow.views.events import ClusterEvent
-from tiflow.views.stacks import TaskStack
 
 FILES = {
     "job.toml": 'argv = ["sh", "-c", "echo hello | tee out"]\ncount = 2\nresult = "stdout"\noutputs = ["out"]',
@@ -66,7 +64,7 @@ LINES = (
     Line("job resume stuck", _Job),
     Line("job retry bad --wait", _Job, code=1),
     Line("job signal long workers", records.MemberReply),
-    Line("job logs long --stack", TaskStack),
+    Line("job logs nap --stack", attempts.TaskStack),
     Line("job update long long.toml", records.JobChange),
     Line("job retry long", _Job),
     Line("deploy app", Deployment),
@@ -114,9 +112,7 @@ LINES = (
     Line("token list", list[TokenInfo]),
     Line("token revoke {token}", TokenInfo),
     Line("token revoke --certificates ada", _keys(name=str, revocation=int)),
-    Line("audit", AuditLine, is_stream=True),
-    Line("audit --verify", list[AuditCheck]),
-    Line("doctor", diagnosis.Diagnosis),
+    Line("doctor", overview.Diagnosis),
     Line("raft status", overview.RaftHealth),
     Line("cluster finalize-upgrade", _keys(format=int)),
     Line("cluster close-joining", _keys(joining=str)),
@@ -156,4 +152,10 @@ def prepared(cluster: Cluster) -> Iterator[tuple[Line, list[str]]]:
             text = text.format(token=next(one.id for one in client.tokens.list() if one.name == "ada"))
         if text.startswith("job signal long"):
             eventually(lambda: client.job("long").ask("workers").status == 200, retry=(TiflowError,))
+        if text.startswith("job logs nap"):
+            nap = client.start({"function": "time:sleep", "items": [600]}, id="nap")
+            eventually(nap.stack, retry=(TiflowError,))
         yield line, text.split()
+        if text.startswith("job logs nap"):
+            nap.cancel()
+            nap.wait()

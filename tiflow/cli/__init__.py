@@ -6,7 +6,7 @@ because imports take most of the time of a short command. The commands are group
     job/        runs, inspects and changes jobs
     schedules/  deploys workflows and job files, and manages their schedules
     admin/      shows and maintains the cluster: status, executors, Raft and backups
-    access/     contexts, projects, tokens, secrets, certificates and the audit log
+    access/     contexts, projects, tokens, secrets and certificates
     servers/    runs a master, an executor, or a whole cluster for development
     common/     the options, the connection and the output that all commands share
 

@@ -41,7 +41,7 @@ COMMANDS = {
         "acknowledge": ("admin.acknowledge:acknowledge", "Mark failures as seen, and dismiss their alerts."),
         "events": ("admin.events:events", "Show recent events."),
         "ui": ("admin.ui:ui", "Open the dashboard in a browser."),
-        "doctor": ("admin.doctor:doctor", "Check the cluster and its machines; write a bug report."),
+        "doctor": ("admin.doctor:doctor", "Explain why a client cannot connect; write a bug report."),
     },
     "Run a cluster": {
         "dev": ("servers.dev:dev", "Run a cluster on this machine."),
@@ -56,7 +56,6 @@ COMMANDS = {
         "token": ("access.token:token", "Create, list and revoke tokens; revoke certificates."),
         "secret": ("access.secret:secret", "Store secrets for jobs."),
         "cert": ("access.cert:cert", "Create and rotate TLS certificates."),
-        "audit": ("access.audit:audit", "Show and verify the audit log."),
     },
 }
 PLUGIN_GROUP = "tiflow.commands"

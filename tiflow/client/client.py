@@ -52,7 +52,7 @@ class Client(Connection):
     limits: Limits  #: limits on concurrency and rate; see `Limits`
     tokens: Tokens  #: tokens of people and programs; see `Tokens`
     secrets: Secrets  #: secrets of jobs; see `Secrets`
-    admin: Admin  #: masters, executors and the audit log; see `Admin`
+    admin: Admin  #: masters and executors; see `Admin`
     apps: Apps  #: deployed apps; see `Apps`
     schedules: Schedules  #: schedules, which start jobs according to a cron expression; see `Schedules`
 

@@ -31,9 +31,8 @@ from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
 from tiflow.spec.parse import master_work
 from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
 from tiflow.spec.update import master_of
-from tiflow.views.attempts import JobDetails, JobHistory
+from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import CheckpointInfo, Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
-from tiflow.views.stacks import TaskStack
 from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
@@ -379,9 +378,10 @@ class Job(HasFuture[R_co]):
         return read_logs(self._client._masters, self._client._executors, self.id, request)
 
     def stack(self, index: int | None = None, *, group: str = "") -> TaskStack:
-        """Return the call stacks of a running Python task, for its threads and its waiting coroutines.
+        """Make a running Python task write the stacks of its threads to its stderr, and return a copy of them.
 
-        The task keeps running. ``print(job.stack())`` looks like a traceback.
+        The task's process receives the signal SIGURG, which Python's ``faulthandler`` handles, so this also works
+        while the task is stuck in C code. Coroutines that wait are not shown. Requires the submitter role.
 
         Args:
             index: Index of the task. Default: the first task that is running.

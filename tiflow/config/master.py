@@ -17,7 +17,6 @@ from tiflow.base.values import (
 )
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.security import (
-    AuditConfig,
     MasterSecurity,
     check_master_security,
 )
@@ -110,11 +109,6 @@ class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     keep: Annotated[int, rules.Between(1, 1_000_000)] = 48  #: number of backups; older ones are deleted
 
 
-class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    endpoint: str = ""  #: URL of a receiver of OTLP over HTTP; "": no traces
-    share: float = 0.01  #: fraction of attempts that are traced
-
-
 class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """When the members of long-running jobs are started again, unless their job says otherwise."""
 
@@ -162,11 +156,9 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     archive: ArchiveConfig = ArchiveConfig()
     data: DataConfig = DataConfig()
     backup: BackupConfig = BackupConfig()
-    traces: TracesConfig = TracesConfig()
     results: ResultsConfig = ResultsConfig()
     executor_groups: dict[str, Any] = {}  #: see `parse_executor_groups`
     security: MasterSecurity = MasterSecurity()
-    audit: AuditConfig = AuditConfig()
     log: LogConfig = LogConfig()
 
     def roster_entries(self) -> tuple[str, tuple[str, ...]]:
@@ -221,13 +213,6 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         )
     _check_timings(config, where)
     parse_executor_groups(config.executor_groups, where)
-    if not 0 < config.traces.share <= 1:
-        raise InvalidArgument(f"{where('traces.share')} = {config.traces.share:g}: must be above 0 and at most 1")
-    url = config.traces.endpoint
-    if url and not re.fullmatch(r"https?://[^/\s]\S*", url):
-        raise InvalidArgument(
-            f"{where('traces.endpoint')} = {show(url)}: must be a URL, for example http://collector:4318"
-        )
     if "://" in config.backup.to:
         check_url(config.backup.to, where("backup.to"))
     return replace(config, name=name, addr=addr, advertise_addr=advertise_addr, http_addr=http_addr, raft=raft)

@@ -74,11 +74,6 @@ class ExecutorSecurity(SecurityConfig, frozen=True, kw_only=True):
         return [*super().private_files(), ("token-file", self.token_file)]
 
 
-class AuditConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    file_bytes_max: Annotated[int, Meta(ge=4_096)] = 16 << 20  #: size at which the file is rotated
-    file_backups: Annotated[int, Meta(ge=1, le=100)] = 32  #: number of rotated files that are kept
-
-
 class SecretsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     #: absolute patterns of the files that jobs may name as secrets; {project} is the project of the job
     files: tuple[Annotated[str, Meta(pattern="^/")], ...] = ()

@@ -32,14 +32,3 @@ class Histogram:
     def buckets(self) -> list[tuple[float, int]]:
         """Return each upper bound with the number of values up to it."""
         return list(zip(self._bounds, accumulate(self._counts), strict=True))
-
-    def percentile(self, percent: int) -> float | None:
-        """Return the upper bound of the bucket that contains this percentile, or None if there are too few values.
-
-        The highest value is always ignored, because a single value is not representative.
-        """
-        totals = list(accumulate(self._counts))
-        rank = totals[-1] * percent // 100
-        if rank == 0:
-            return None
-        return self._bounds[bisect_left(totals, rank)]

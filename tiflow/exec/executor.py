@@ -76,7 +76,6 @@ class Startup:
     resources: dict[str, int]
     gpus: Gpus
     sandbox: Confinement
-    cgroup_mode: str  #: see `HostInfo.cgroups`
     guardian: GuardianClient
     restart: procs.Restart
     tls: Tls | None
@@ -155,7 +154,7 @@ class Executor:
             options["grpc.so_reuseport"] = 1
         server = grpc.aio.server(options=list(options.items()))
         guarded = GuardedServer(server, self._gate.admit)
-        service = Server(self._context, self._runner, self._blobs.store, tls, self._startup.cgroup_mode)
+        service = Server(self._context, self._runner, tls)
         add_ExecutorServicer_to_server(service, guarded)
         guarded.add_generic_rpc_handlers((self._blobs.handler(),))
         if not add_port(server, config.addr, tls):

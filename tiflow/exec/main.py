@@ -35,7 +35,6 @@ from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user
 from tiflow.exec.worker.main import Settings
 from tiflow.security.principal import EXECUTOR
 from tiflow.spec.model import BLOCKED_MAX, DEVICE
-from tiflow.views.diagnosis import NO_MEMORY_CONTROLLER
 
 if TYPE_CHECKING:
     from tiflow.exec.net.joining import Enrollment
@@ -76,7 +75,7 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
         sandbox = confinement.set_up(config, config_path, data_dir, user, uids)
         settings = _task_settings(config, data_dir, user)  # must come first: tasks must not inherit gRPC's variables
         # the name includes the location, so that a copy of the data directory cannot clear the original's cgroup
-        groups, cgroup_mode = _cgroups(config, f"{uid}-{location(data_dir)}")
+        groups = _cgroups(config, f"{uid}-{location(data_dir)}")
         guardian = GuardianClient.start(lock_fd, groups, sandbox.policy, user.name if user else "", settings.env)
         try:
             eventloop.prepare_grpc()
@@ -99,7 +98,6 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
                 resources=machine.resources | config.capacity | devices.resources,
                 gpus=devices,
                 sandbox=sandbox,
-                cgroup_mode=cgroup_mode,
                 guardian=guardian,
                 restart=restart,
                 tls=tls,
@@ -173,25 +171,25 @@ def _create_identity(path: Path) -> str:
     return uid
 
 
-def _cgroups(config: ExecutorConfig, uid: str) -> tuple[cgroups.Cgroups | None, str]:
-    """Set up the cgroups of attempts, if possible. Return them and the value of `HostInfo.cgroups`.
+def _cgroups(config: ExecutorConfig, uid: str) -> cgroups.Cgroups | None:
+    """Set up the cgroups of attempts, if possible.
 
     Raises FailedPrecondition if the configured cgroup is unusable."""
     where = config.limits.cgroup
     if where == "off":
-        return None, "off"
+        return None
     try:
         found = cgroups.set_up(where, uid, threads_max=capacity.attempt_threads_max(config.limits.threads))
     except cgroups.Unusable as error:
         if where != "auto":
             raise FailedPrecondition(f'limits.cgroup = {where}: {error}; or set it to "auto" or "off"') from None
         log.info("cgroups_not_used", reason=str(error), instead="limits per process, and process groups")
-        return None, str(error)
+        return None
     if not found.memory:
-        log.info("cgroups_used", path=found.path, memory=f"limited per process: {NO_MEMORY_CONTROLLER}")
-        return found, NO_MEMORY_CONTROLLER
+        log.info("cgroups_used", path=found.path, memory="limited per process: the memory controller is missing")
+        return found
     log.info("cgroups_used", path=found.path)
-    return found, "on"
+    return found
 
 
 def _gpus(config: ExecutorConfig) -> gpus.Gpus:

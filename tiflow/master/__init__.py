@@ -7,7 +7,7 @@ The sub-packages are layers. Each may import only those below it:
     server/         the gRPC and HTTP servers; checks each request, and forwards it if this master does not lead
     api/            the handlers of requests, in one module for each noun; `api/handlers.py` lists them all
     context.py      the `Context` that all handlers share
-    monitoring/     the values behind /metrics, and the export of traces
+    monitoring/     the values behind /metrics
     leader/         the parts that exist only during a term: placement, dispatch, executor leases, schedules
     events/         streams of changes, for `tiflow events` and the dashboard
     archive/        ended jobs, checkpoints, backups, and the copy of job metadata in MySQL

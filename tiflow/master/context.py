@@ -105,13 +105,6 @@ class Context:
         sessions = self._leader.sessions if self._leader is not None else {}
         return {name: sessions[uid].clock_offset_ms for name, uid in self.state.names.items() if uid in sessions}
 
-    def unhealthy_executors(self) -> dict[str, str] | None:
-        """Return the reasons by name; None on a follower."""
-        if self._leader is None:
-            return None
-        sessions = ((name, self._leader.sessions.get(uid)) for name, uid in self.state.names.items())
-        return {name: session.unhealthy for name, session in sessions if session and session.unhealthy}
-
     def own_placement(self, id: int, caller: Caller) -> Placement | None:
         """Return a placement; None if it has ended. Raises PermissionDenied if it belongs to another executor."""
         state, principal = self.state, caller.principal

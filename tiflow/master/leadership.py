@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable
 
 import structlog
 
@@ -12,7 +11,6 @@ from tiflow.master.api.handlers import Services
 from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
-from tiflow.master.leader.traces import Trace, Traces
 from tiflow.master.replica.clocks import check_clock_for_restore
 from tiflow.sched.state.commands import MarkState
 from tiflow.spec.keys import FENCES_PER_MS
@@ -24,12 +22,9 @@ log = structlog.get_logger()
 
 
 class Leadership:
-    """`export` sends a trace to the collector, if tracing is configured."""
-
-    def __init__(self, context: Context, services: Services, export: Callable[[Trace], None] | None) -> None:
+    def __init__(self, context: Context, services: Services) -> None:
         self._context = context
         self._services = services
-        self._export = export
         self._raft = context.raft
         self._roles: asyncio.Queue[tuple[str, int]] = asyncio.Queue()  #: changes of the role, with their terms
 
@@ -88,10 +83,7 @@ class Leadership:
     async def _run_leader(self, term: int, archive: Archive) -> None:
         """Lead until the leadership is lost."""
         context = self._context
-        traces = None
-        if self._export is not None:
-            traces = Traces(context.config.traces.share, context.machine, context.proposer.wall_ms, self._export)
-        leader = Leader(term, context.replica, archive, context.identity, context.secrets, context.comparison, traces)
+        leader = Leader(term, context.replica, archive, context.identity, context.secrets, context.comparison)
         context.set_leader(leader, archive)
         try:
             async with Scope("backups") as scope:

@@ -16,7 +16,7 @@ from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data
 from tiflow.daemon import eventloop, interpreter
 from tiflow.daemon import log as logging_setup
 from tiflow.daemon.tasks import Scope, first
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import FailedPrecondition
 from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.handlers import Services
 from tiflow.master.api.storage import StorageService
@@ -24,15 +24,12 @@ from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.peers import Peers
 from tiflow.master.auth import founding
 from tiflow.master.auth.audit import AuditLog
-from tiflow.master.auth.audit_files import AuditFiles
 from tiflow.master.auth.authentication import Authenticator
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.context import Context
-from tiflow.master.events.feed import Feed, Status
-from tiflow.master.leader.traces import Trace
 from tiflow.master.leadership import Leadership
 from tiflow.master.replica.clocks import Clocks
 from tiflow.master.replica.comparison import Comparison
@@ -133,8 +130,7 @@ class _Master:
         self._upgrade_timer = UpgradeTimer(directory, machine, clocks.own, config.raft.finalize_after)
 
         # authentication and authorization
-        audit_files = AuditFiles(Path(config.data_dir, "audit"), config.name, config.audit)
-        audit = AuditLog(config.name, audit_files, lambda: (clocks.own.now_ms(), machine.state.revision))
+        audit = AuditLog(config.name, lambda: (clocks.own.now_ms(), machine.state.revision))
         authenticator = Authenticator(identity, machine, clocks.now_ms)
         secrets = SecretStore(replica, SecretKeys(Path(config.data_dir, "secret-keys"), others, channels), audit)
         callers = Connections(identity.credentials, (config.addr, config.advertise_addr))
@@ -152,14 +148,13 @@ class _Master:
         storage = StorageService(context, copy, directory, restore=restore)
         context.stale_archive = storage.stale_archive
         raft.on_applied(self._upgrade_timer.update)
-        self._feed = Feed(machine, context.archived, self._feed_status)
-        self._monitoring = Monitoring(context, self._feed, storage)
+        self._monitoring = Monitoring(context, storage)
         self._services = Services(
             context, storage, open_join, self._holder, self._monitoring.activity, self._upgrade_timer
         )
 
         # the servers
-        self._requests = RequestRouter(context, gate, self._feed, self._services.handlers())
+        self._requests = RequestRouter(context, gate, self._services.handlers())
         authenticator.key_of = self._services.tickets.key_of
         authenticator.ask_leader = lambda token: self._ask(Authenticate(token))
         self._servers = Servers(context, gate, self._requests, self._monitoring)
@@ -167,10 +162,7 @@ class _Master:
     async def start(self, stack: contextlib.AsyncExitStack) -> None:
         """Start all parts. Leaving `stack` stops them."""
         context, config = self.context, self.context.config
-        export = None
-        if config.traces.endpoint:
-            export = stack.enter_context(_exporting(config.traces.endpoint, context.replica.name))
-        leadership = Leadership(context, self._services, export)
+        leadership = Leadership(context, self._services)
 
         # check the ports first, so that errors are reported before the log is opened and an election begins
         web_listener = metrics_listener = None
@@ -227,7 +219,6 @@ class _Master:
         yield context.secrets.run()
         yield self._services.storage.run()
         yield self._holder.run()
-        yield self._feed.run()
         yield self._monitoring.run()
         yield self._services.open_join.run()
         yield credentials.watch_callers(context, self._requests)
@@ -248,10 +239,6 @@ class _Master:
         """Send a request of this master to the leader, which may be this master itself."""
         return await self._requests.ask(request, self._requests.own)
 
-    def _feed_status(self) -> Status:
-        leader = self.context.raft.status().leader or ""
-        return Status(leader, self.context.unhealthy_executors())
-
 
 def _check_settings(context: Context) -> None:
     """Warn about settings that are risky."""
@@ -267,18 +254,6 @@ def _check_settings(context: Context) -> None:
         log.warning("not_highly_available", reason=alone)
     if config.security.insecure:
         log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
-
-
-@contextlib.contextmanager
-def _exporting(endpoint: str, name: str) -> Iterator[Callable[[Trace], None]]:
-    try:
-        from tiflow.master.monitoring.otel import Exporter
-    except ImportError as error:
-        raise InvalidArgument(
-            f"traces.endpoint is set, but OpenTelemetry is missing ({error}); run `pip install 'tiflow[otel]'`"
-        ) from None
-    with contextlib.closing(Exporter(endpoint, name)) as exporter:
-        yield exporter.export
 
 
 def _members(config: MasterConfig) -> tuple[Member, ...]:

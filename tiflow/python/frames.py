@@ -1,4 +1,4 @@
-"""The modules whose frames users do not see in tracebacks and stacks."""
+"""The modules whose frames users do not see in tracebacks."""
 
 #: hidden before the first frame of user code
 LEADING_FRAMES = (

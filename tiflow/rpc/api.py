@@ -49,9 +49,9 @@ from tiflow.spec.model import (
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepFilter, StepPage
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
-from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
-from tiflow.views.diagnosis import HostInfo
+from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, TaskStack, Timeline
 from tiflow.views.events import EventBatch
+from tiflow.views.hosts import HostInfo
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ClusterOverview, Overview, Problem
 from tiflow.views.records import (
@@ -73,7 +73,6 @@ from tiflow.views.records import (
     TaskInfo,
 )
 from tiflow.views.schedule_grid import ScheduleGrid
-from tiflow.views.stacks import TaskStack
 
 SERVICE = "tiflow.internal.Tiflow"  #: name of the gRPC service
 #: the gRPC service under which executors serve the subclasses of `HolderRequest`
@@ -412,7 +411,7 @@ class GetAttempts(Request[TaskAttempts], frozen=True):
 class GetStack(Request[TaskStack], frozen=True):
     """Ask the executor of a running Python task for the task's stack."""
 
-    right = Right(VIEWER, job="id")
+    right = Right(SUBMITTER, job="id")  # a viewer must not signal a task, or write to its log
     reads = True
     is_slow = True
     id: Text
@@ -1047,22 +1046,6 @@ class CloseJoining(Request[None], frozen=True):
     """Require a token from all executors that join from now on."""
 
     right = Right(ADMIN)
-
-
-class AuditPart(Struct, frozen=True):
-    data: bytes  #: may end within a line
-    head: str | None = None  #: set in the first part: the digest of the last line
-
-
-class ReadAudit(Request[AuditPart], frozen=True):
-    """Return the audit log of one master, starting somewhat before `since_ms`."""
-
-    right = Right(ADMIN, is_audited=True)
-    reads = True
-    streams = True
-    anywhere = True
-    master: Text = ""  #: address of the master; "": the master that answers
-    since_ms: AtMs = 0
 
 
 class GetTicket(Request[bytes], frozen=True):

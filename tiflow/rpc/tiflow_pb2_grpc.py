@@ -6,7 +6,8 @@ from tiflow.rpc import tiflow_pb2 as tiflow_dot_rpc_dot_tiflow__pb2
 
 
 class SessionsStub(object):
-    """The protocol between masters and executors, and the services of executors. Those of masters for clients are in api.py.
+    """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
+    to clients are in api.py.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -25,7 +26,8 @@ class SessionsStub(object):
 
 
 class SessionsServicer(object):
-    """The protocol between masters and executors, and the services of executors. Those of masters for clients are in api.py.
+    """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
+    to clients are in api.py.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -52,7 +54,8 @@ def add_SessionsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Sessions(object):
-    """The protocol between masters and executors, and the services of executors. Those of masters for clients are in api.py.
+    """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
+    to clients are in api.py.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -163,35 +166,35 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FetchStored(self, request, context):
-        """A result in the shared store, for a client that cannot reach the store.
+        """Returns a result from the shared store, for a client that cannot reach the store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Identify(self, request, context):
-        """Shows a client whether an address leads to the executor that it expects.
+        """Lets a client check whether an address leads to the executor that it expects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OwnLog(self, request, context):
-        """The newest lines that the executor itself has logged.
+        """Returns the newest lines of the executor's own log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Inspect(self, request, context):
-        """What the executor knows about its machine: spec.diagnosis.HostInfo as msgpack.
+        """Describes the executor's machine, as msgpack of views.hosts.HostInfo.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListFiles(self, request, context):
-        """The output files of a job on this executor.
+        """Lists the output files of a job on this executor.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -204,14 +207,15 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Output(self, request, context):
-        """The output of a client's calls on this executor: the newest MiB and, with `follow`, all further output.
+        """Returns the output of a client's calls on this executor: the newest MiB and, with `follow`, all later output.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadItems(self, request, context):
-        """The items of a schedule's next run, for the leader: the names of files that match a pattern, or the lines of a file.
+        """Returns the items for a schedule's next run to the leader: the names of files that match a pattern, or the lines
+        of a file.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -225,21 +229,21 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AskMember(self, request, context):
-        """An HTTP request to the routes of a member.
+        """Passes an HTTP request to the routes of a member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Attempts(self, request, context):
-        """Ended attempts of a job on this executor: a msgpack array of spec.attempts.Attempt.
+        """Returns the ended attempts of a job on this executor, as a msgpack array of spec.attempts.Attempt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Stack(self, request, context):
-        """Where a running Python task is: views.stacks.TaskStack as msgpack.
+        """Returns the stack of a running Python task, as the text that faulthandler has written.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -13,8 +13,8 @@ A caller authenticates in one of these ways:
 An unauthenticated caller is rejected, unless the process runs with the setting `insecure`.
 
 `rights` defines who may call a method. Request classes in `tiflow.rpc.api` declare their own right, and a table
-lists the rights of HTTP routes and protobuf methods. `audit` defines the lines of the audit log, and `files` writes
-files that only their owner may read, and refuses files that another user could have planted.
+lists the rights of HTTP routes and protobuf methods. `files` writes files that only their owner may read, and
+refuses files that another user could have planted.
 
 This package only defines the rules and verifies credentials. `tiflow.master.auth` enforces the rules on a master,
 and `tiflow.exec.net.gate` enforces them on an executor. Clients import these modules, so only `certificates` imports

@@ -129,7 +129,7 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/grid": _VIEW,
     "GET /api/v1/jobs/{id}/checkpoints": _SUBMIT,
     "GET /api/v1/jobs/{id}/logs": _VIEW,
-    "GET /api/v1/jobs/{id}/stack": _VIEW,
+    "GET /api/v1/jobs/{id}/stack": _SUBMIT,
     "GET /api/v1/jobs/{id}/result": _VIEW,
     "GET /api/v1/jobs/{id}/results": _VIEW,
     "POST /api/v1/apps/{app}/functions/{function}/start": _SUBMIT,
@@ -173,14 +173,12 @@ RIGHTS: Final = {
     "POST /api/v1/overview/acknowledge-all": _SUBMIT,
     "GET /api/v1/search": _VIEW,
     "GET /api/v1/cluster/backup": _ADMINISTER,
-    "GET /api/v1/events": _VIEW,
     "GET /api/v1/tokens": _ADMINISTER,
     "POST /api/v1/tokens": _ADMINISTER,
     "POST /api/v1/tokens/{id}/revoke": _ADMINISTER,
     "GET /api/v1/secrets": _ADMINISTER,
     "PUT /api/v1/secrets/{project}/{name}": _ADMINISTER,
     "DELETE /api/v1/secrets/{project}/{name}": _ADMINISTER,
-    "GET /api/v1/audit": _ADMINISTER,
 }
 
 

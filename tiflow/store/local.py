@@ -88,8 +88,11 @@ class Store:
                 await stack.enter_async_context(lock)
             self.history, self.blobs, self._expected, self._checked = "", set(), {}, {}
             await self._discard(list(self._arrivals))
-            self.blobs = await self._run(lambda: self._files.open(lineage))
-            self.history = lineage[-1]
+            blobs = await self._run(lambda: self._files.open(lineage))
+            histories = await self._run(lambda: histories_in(self._files.root)) - {lineage[-1]}
+            self.blobs, self.history = blobs, lineage[-1]
+        if histories:
+            log.warning("blobs_set_aside", histories=",".join(sorted(histories)), remedy="see the runbooks")
 
     async def histories_set_aside(self) -> set[str]:
         """Return the ids of the other histories that have blobs here.
@@ -175,7 +178,7 @@ class Store:
             size = terminal.size(sum(key.blob.size_bytes for key in missing))
             message = f"{self.name} has no room for {size}: its disk lacks {terminal.size(lacks_bytes)}"
             if await self.histories_set_aside():
-                message += ", and has data that is set aside (see `tiflow doctor`)"
+                message += ", and has data that is set aside (see the runbooks)"
             raise NoSpace(message)
         expected = self._expected.setdefault(project, {})
         expected |= {key: None for key in missing if key not in self.blobs}

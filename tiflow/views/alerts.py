@@ -1,12 +1,15 @@
-"""Derives the alerts of a cluster: what is wrong, and which command to run next."""
+"""Derives the alerts of a cluster: what is wrong, and which command to run next.
 
-from collections.abc import Iterator
+These are the only health rules. `tiflow status`, `tiflow doctor` and the dashboard all show their results.
+"""
+
+from collections.abc import Iterator, Sequence
 from shlex import quote
 
 from tiflow.base.values import is_local_address
-from tiflow.views.health import diagnose, master_warnings
+from tiflow.views.health import alone_warning, diagnose, master_warnings
 from tiflow.views.overview import Alert, ClusterOverview, Problem
-from tiflow.views.records import HoldInfo, MetadataInfo, UpgradeInfo
+from tiflow.views.records import HoldInfo, MasterInfo, MetadataInfo, UpgradeInfo
 from tiflow.views.upgrade import obstacles, pending_upgrade
 
 CRITICAL, WARNING, INFO = "critical", "warning", "info"
@@ -26,7 +29,8 @@ _PROBLEMS = {
 def alerts_of(overview: ClusterOverview) -> tuple[Alert, ...]:
     """Return the alerts, the most severe first."""
     stale = " --stale" if overview.stale else ""
-    found = [*_masters(overview), *_storage(overview), *_executors(overview)]
+    silent = f"the leader does not answer {overview.answered_by}" if overview.stale else ""
+    found = [*master_alerts(overview.masters, silent), *storage_alerts(overview.metadata), *_executors(overview)]
     found += (_problem(one, stale) for one in overview.problems)
     for state in filter(_PROBLEMS.__contains__, overview.more):
         kind = next(one.kind for one in overview.problems if one.state == state)
@@ -54,16 +58,17 @@ def describe_backlog(database: MetadataInfo) -> str:
     return text
 
 
-def _masters(overview: ClusterOverview) -> Iterator[Alert]:
-    silent = f"the leader does not answer {overview.answered_by}" if overview.stale else ""
-    if trouble := diagnose(overview.masters) or silent:
+def master_alerts(masters: Sequence[MasterInfo], other_trouble: str = "") -> Iterator[Alert]:
+    """`other_trouble` is a reason why the cluster cannot schedule that the masters' status does not show."""
+    if trouble := diagnose(masters) or other_trouble:
         yield Alert(CRITICAL, "masters", trouble, "tiflow raft status")
-    for warning in master_warnings(overview.masters):
-        yield Alert(WARNING, "masters", warning, "tiflow raft status")
+    alone = alone_warning([one.address for one in masters])
+    for warning in master_warnings(masters):
+        topic = "alone" if warning == alone else "masters"
+        yield Alert(WARNING, topic, warning, "tiflow raft status")
 
 
-def _storage(overview: ClusterOverview) -> Iterator[Alert]:
-    database = overview.metadata
+def storage_alerts(database: MetadataInfo) -> Iterator[Alert]:
     if database.archive_error:
         text = f"the archive of the leader has an error: {database.archive_error}"
         yield Alert(WARNING, "archive", text, "tiflow status -o wide")

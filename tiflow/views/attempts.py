@@ -10,6 +10,7 @@ from tiflow.views.steps import JobSteps
 from tiflow.views.usage import Usage
 
 ATTEMPTS_MAX = 5_000  #: maximum number of attempts in one reply
+STACK_S_MAX = 5.0  #: time that the process of a task has to write its stacks
 
 
 class Attempt(Struct, frozen=True, gc=False):
@@ -112,3 +113,13 @@ class PlacedTask(Struct, frozen=True):
     image: str = ""  #: container image of the task; "" if it does not run in a container
     gang_size: int = 0  #: size of the task's gang, in which `index` is its rank; 0 if it is not in a gang
     preemptible: bool = False  #: whether a more urgent task may stop this task
+
+
+class TaskStack(Struct, frozen=True):
+    """The call stacks of a running Python task, from `Job.stack`."""
+
+    group: str  #: name of the group
+    index: int  #: index of the task in its group
+    attempt: int  #: number of the running attempt
+    executor: str  #: name of the executor that runs the task
+    text: str  #: the stack of each thread, as Python's ``faulthandler`` writes it: the most recent call comes first

@@ -1,6 +1,7 @@
 """Judges the health of a cluster by the status of its masters."""
 
 from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
@@ -131,11 +132,18 @@ def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[str]:
             yield f"master {one.name} runs, but does not store the log; {SILENT_REMEDY}"
         if one.disk != "ok" and one is not leader:
             yield f"the disk of master {one.name} is {disk_shortage(one)}; free space"
+        if one.certificate_due_ms is not None:
+            yield describe_expiry(f"master {one.name}", one.certificate_due_ms)
     offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}
     offsets |= {f"executor {name}": offset_ms for name, offset_ms in leader.executor_clocks_ms.items()}
     for name, offset_ms in offsets.items():
         if abs(offset_ms) > OFFSET_MS_MAX:
             yield f"the clock of {name} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
+
+
+def describe_expiry(owner: str, at_ms: int) -> str:
+    at = f"{datetime.fromtimestamp(at_ms / 1_000, UTC):%Y-%m-%d %H:%M} UTC"
+    return f"the certificate of {owner}, or its CA, is valid only until {at}; replace it (`tiflow cert --help`)"
 
 
 def disk_shortage(master: MasterInfo) -> str:

@@ -89,10 +89,11 @@ class Alert(Struct, frozen=True):
 
     level: str  #: one of "critical" (the cluster cannot schedule tasks), "warning" or "info"
     #: what the alert is about: a `Problem.state`, or one of "masters", "executors", "archive", "metadata", "backup",
-    #: "joining", "hold", "upgrade", "versions" or "tokens"
+    #: "alone", "joining", "hold", "upgrade", "versions" or "tokens". `tiflow doctor` adds "connection", "credentials"
+    #: and "clock", which are about the client
     topic: str
     text: str  #: what is wrong
-    command: str  #: a command that shows details or fixes the problem
+    command: str  #: a command that shows details or fixes the problem; "" if there is none
     at_ms: Millis | None = None  #: time of the problem, as in `Problem.at_ms`
 
 
@@ -113,6 +114,15 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
     #: master has not heard from a leader since it started
     age_ms: Millis | None
     alerts: tuple[Alert, ...] = ()  #: everything that needs attention, including `problems`, most severe first
+
+
+class Diagnosis(Struct, frozen=True):
+    """The result of `client.admin.diagnose`."""
+
+    healthy: bool  #: whether this client can use the cluster, and the cluster can schedule: no alert is critical
+    reached: tuple[str, ...]  #: addresses of the masters that accept this client
+    alerts: tuple[Alert, ...]  #: the problems of this client, followed by the alerts of `tiflow status`
+    missing: tuple[str, ...] = ()  #: what is missing from the support bundle, and why
 
 
 class RaftHealth(Struct, frozen=True):

@@ -633,6 +633,8 @@ class MasterInfo(Struct, frozen=True):
     #: the most recent leaders that the master has seen, as tuples of term, name and time
     leaders: tuple[tuple[int, str, Millis], ...] = ()
     leader_contact_ms: Millis | None = None  #: time since the master heard from a leader; None if unknown
+    #: when the master's certificate or its CA expires, if the renewal is overdue; otherwise None
+    certificate_due_ms: Millis | None = None
 
     @property
     def reachable(self) -> bool:

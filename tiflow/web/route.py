@@ -25,13 +25,12 @@ from tiflow.base.values import suggest
 from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.security.principal import UNVERIFIED, Caller, Principal
+from tiflow.security.principal import UNVERIFIED, Caller
 from tiflow.security.rights import RIGHTS
 from tiflow.web.errors import TooLarge, error_response, request_id
 from tiflow.web.server import ABORT_AFTER, REQUEST_S
 
 T = TypeVar("T")
-Subscribe = Callable[[frozenset[str], int | None, Principal], AsyncGenerator[bytes, None]]  #: see `Feed`
 
 PREFIX = "/api/v1/"
 CALLER = "tiflow.caller"  #: ASGI scope key for the caller, set once a request has passed the gate
@@ -46,8 +45,6 @@ log = structlog.get_logger()
 
 class MasterApi(Protocol):
     """The parts of a master that routes can use. Their requests follow the same path as gRPC requests."""
-
-    subscribe: Subscribe
 
     async def ask(self, request: api.Request[T], by: Caller) -> T: ...
 

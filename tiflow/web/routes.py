@@ -19,8 +19,8 @@ from tiflow.web.handlers import (
     bulk,
     cluster,
     downloads,
-    events,
     functions,
+    grid,
     jobs,
     logs,
     overview,
@@ -112,8 +112,8 @@ ROUTES = (
     direct("GET", "jobs/{id}/errors", "Group failed tasks by their errors", api.GetErrors),
     direct("GET", "jobs/{id}/timeline", "List attempts by time; merges them if there are many", api.GetTimeline),
     RestRoute("GET", "jobs/{id}/events", "List the history of a job", jobs.list_events, jobs.Events, Paging),
-    RestRoute("GET", "jobs/{id}/grid", "Get the states of all tasks of a group", events.get_grid,
-              (events.GRID,), events.GridQuery),
+    RestRoute("GET", "jobs/{id}/grid", "Get the states of all tasks of a group", grid.get_grid,
+              (grid.GRID,), grid.GridQuery),
     RestRoute("GET", "jobs/{id}/checkpoints", "List checkpoints", jobs.list_checkpoints, jobs.Checkpoints,
               Paging),
     RestRoute("GET", "jobs/{id}/logs", "Read the output of a task", logs.get_logs,
@@ -182,8 +182,6 @@ ROUTES = (
     RestRoute("GET", "search", "Find jobs, tasks, executors and schedules", overview.search, overview.Hits,
               overview.Search),
     RestRoute("GET", "cluster/backup", "Download a backup", downloads.backup, (downloads.ZIP,)),
-    RestRoute("GET", "events", "Stream changes, even without a leader", events.subscribe, (events.EVENTS,),
-              events.Subscription),
 
     direct("GET", "tokens", "List tokens", api.ListTokens, key="tokens"),
     RestRoute("POST", "tokens", "Create a token", access.create_token, access.NewToken, body=access.TokenSettings,
@@ -193,7 +191,5 @@ ROUTES = (
     RestRoute("PUT", "secrets/{project}/{name}", "Create or replace a secret", access.put_secret, SecretInfo,
               body=access.SecretValue, errors=(409, 429)),
     RestRoute("DELETE", "secrets/{project}/{name}", "Delete a secret", access.delete_secret, Empty, errors=(409,)),
-    RestRoute("GET", "audit", "Read the audit log of a master", access.read_audit, (results.LINES,),
-              access.AuditQuery, errors=(404,)),
 )
 # fmt: on

@@ -2,7 +2,7 @@
 
 Browsers send a cookie to all ports of a host, including servers that other users run. The cookie therefore contains
 the token only in encrypted form. The page keeps the key in its local storage, which is separate for each port, and
-adds the key to each request. The key is sent in the query, because event streams and downloads cannot set headers.
+adds the key to each request. The key is sent in the query, because downloads cannot set headers.
 """
 
 import hashlib

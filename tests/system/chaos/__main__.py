@@ -51,7 +51,6 @@ CONFIG = {
     "metadata": {"retention": "10s"},
     "archive": {"keep": "40s", "keep-failed": "40s"},
     "data": {"keep": "20s"},
-    "audit": {"file-bytes-max": 2 * MIB, "file-backups": 2},  # the default would outgrow the disks
 }
 EXECUTOR_CONFIG = {"limits": {"threads": 300}}
 DISK_BYTES = 160 * MIB

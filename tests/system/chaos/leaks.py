@@ -3,7 +3,7 @@
 The baseline is taken after a warm-up, because a process loads modules and opens files when it first needs them. Each
 process is compared with the highest baseline of its kind, because another master may be the leader by now.
 
-The audit log, the logs of the processes and the metadata database grow by design, so they are not measured.
+The logs of the processes and the metadata database grow by design, so they are not measured.
 """
 
 import os
@@ -135,13 +135,11 @@ def _jobs(client: tiflow.Client) -> Sequence[tiflow.types.JobInfo]:
 
 
 def _files(directory: Path) -> Iterator[tuple[Path, int]]:
-    """Yield the relative path and the disk use of each file and directory, except for the audit log."""
+    """Yield the relative path and the disk use of each file and directory."""
     for parent, directories, files in os.walk(directory):
         for name in directories + files:
             path = Path(parent, name)
             relative = path.relative_to(directory)
-            if relative.parts[0].startswith("audit"):
-                continue
             with suppress(FileNotFoundError):
                 yield relative, path.lstat().st_blocks * 512
 

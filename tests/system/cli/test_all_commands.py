@@ -1,7 +1,6 @@
 """Every command runs once on a new cluster: its exit code, the schema of its JSON, and the other formats."""
 
 import json
-import math
 
 import msgspec
 import pytest
@@ -18,8 +17,7 @@ def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, 
     cluster: Cluster = new_cluster(commands.new_cluster(tmp_path, tls=True))
     monkeypatch.chdir(cluster.directory)
     # `doctor` must not judge the speed of this machine
-    monkeypatch.setattr("tiflow.client.doctor.host_checks.FSYNC_FAIL_MS", math.inf)
-    for limit in ("CONTACT_S", "PORT_S"):
+    for limit in ("CONTACT_S", "ANSWER_S"):
         monkeypatch.setattr(f"tiflow.client.doctor.facts.{limit}", 60.0)
     for name, value in cluster.client_environment().items():
         monkeypatch.setenv(name, value)

@@ -50,18 +50,18 @@ def run(
 
 
 def test_output_does_not_replace_links_and_pipes(run: Run, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tiflow.client.doctor.judge", lambda _: ())  # the machine may be unhealthy
+    monkeypatch.setattr("tiflow.client.doctor.facts.CONTACT_S", 60.0)  # the machine may be slow
     Path("out").symlink_to("target")
     run("cluster backup out", 4)
     run("job files done --to .", 5)
     run("doctor --bundle out -q")
     assert Path("out").is_symlink()
-    assert b"findings.json" in gzip.decompress(Path("target").read_bytes())
+    assert b"alerts.json" in gzip.decompress(Path("target").read_bytes())
     os.mkfifo("pipe")
     with open(os.open("pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as pipe:
         run("doctor --bundle pipe -q")
-        assert b"findings.json" in gzip.decompress(pipe.read())
-    assert b"findings.json" in gzip.decompress(run("doctor --bundle -")[0])
+        assert b"alerts.json" in gzip.decompress(pipe.read())
+    assert b"alerts.json" in gzip.decompress(run("doctor --bundle -")[0])
 
 
 def test_an_empty_name_and_a_dash_are_refused(run: Run):

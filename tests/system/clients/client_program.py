@@ -58,7 +58,7 @@ with tiflow.connect() as client:
     client.schedules.create("nightly", tiflow.load_job("nightly.toml"), cron="@daily")
     client.schedules.delete("nightly")
     assert job.id in [one.id for one in client.jobs()]
-    assert client.admin.diagnose().findings
+    assert client.admin.diagnose().reached
     assert asyncio.run(with_asyncio()) == 2
 
 for name in [name for name in os.environ if name.startswith("TIFLOW_")]:

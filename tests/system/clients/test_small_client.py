@@ -44,7 +44,7 @@ OF_CLIENTS = (
     *("schedule list", "cert ca certs", "token create --offline", "status -o yaml"),
 )
 OF_SERVERS = (
-    *("dev", "master", "executor", "doctor --data-dir ."),
+    *("dev", "master", "executor"),
     *("cluster backup b", "cluster backup --verify b", "cluster backup --offline . b"),
 )
 

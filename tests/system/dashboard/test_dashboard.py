@@ -19,10 +19,6 @@ from tests.system.dashboard.browser import DESKTOP, Person
 from tests.system.dashboard.proxy import proxy
 from tiflow.client.workflows.submission import submit
 
-#: then only events can change a page
-NO_POLLING = """const later = setTimeout;
-window.setTimeout = (call, ms, ...more) => [3000, 5000].includes(ms) ? 0 : later(call, ms, ...more)"""
-
 
 def test_a_broken_panel_leaves_the_page_of_its_job_usable(visit, new_cluster, tmp_path: Path):
     panels = {
@@ -218,34 +214,34 @@ def test_executors_schedules_and_projects_are_managed(person: Person, http: Http
     person.finds_it_accessible()
 
 
-def test_tabs_share_one_stream_and_poll_without_one(person: Person, http: Http):
-    def streams() -> str:
-        person.page.title()  # lets Playwright handle its events
-        return http("GET", "/metrics").decode().partition("\ntiflow_events_subscribers ")[2].split()[0]
+def test_a_page_polls_only_while_it_is_visible(person: Person, http: Http):
+    def set_hidden(is_hidden: bool) -> None:
+        person.page.evaluate(
+            """(value) => Object.defineProperty(document, "hidden", {value, configurable: true})
+                .dispatchEvent(new Event("visibilitychange"))""",
+            is_hidden,
+        )
 
-    context = person.page.context
-    first = Person(context.new_page(), person.url)
-    first.opens("executors", "e1")
-    person.page.add_init_script(NO_POLLING)
+    person.page.clock.install()
+    person.page.reload()
     person.opens("jobs", "Any time")
-    http("POST", "jobs", WAITS | {"id": "shared"})
-    person.sees("shared true Waiting")
-    eventually(lambda: streams() == "1.0")
-    first.page.close()
-    http("POST", "jobs/shared/pause")
-    person.sees("shared true Paused")
-    person.page.evaluate(
-        """() => Object.defineProperty(document, "hidden", {value: true})
-            .dispatchEvent(new Event("visibilitychange"))"""
-    )
-    eventually(lambda: streams() == "0.0")
+    http("POST", "jobs", WAITS | {"id": "polled"})
+    person.sees("polled true Waiting")
 
-    plain = Person(context.new_page(), person.url.replace("127.0.0.1", "plain.test"))
-    plain.page.route("**/v1/events?*", lambda route: route.abort())
+    set_hidden(True)
+    person.page.evaluate(
+        "() => { const real = fetch; window.reads = 0; fetch = (...all) => (reads++, real(...all)) }"
+    )
+    http("POST", "jobs/polled/pause")
+    person.page.clock.run_for(60_000)
+    assert person.page.evaluate("reads") == 0
+    set_hidden(False)
+    person.sees("polled true Paused")
+
+    plain = Person(person.page.context.new_page(), person.url.replace("127.0.0.1", "plain.test"))
     plain.opens(f"login?token={http.token}", "Slots in use")
-    plain.opens("jobs/shared", "1 waiting Task")
-    expect(plain.page.locator("footer")).to_contain_text("Every 5 s")
-    http("POST", "jobs/shared/cancel")
+    plain.opens("jobs/polled", "1 waiting Task")
+    http("POST", "jobs/polled/cancel")
     plain.sees("1 canceled Task")
 
 
@@ -275,8 +271,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     with lines.open("a") as file:
         file.write("after\n")
     expect(person.main.get_by_role("region", name="Output")).to_have_text("before after")
-    person.sees("is not responding*Work continues")
-    expect(person.page.locator("footer")).to_contain_text("Live")
+    person.sees("is down*A majority needs")
     person.chooses("Attempt 1", "link")
     person.sees(f"{executor} was last seen")
     person.opens("", f"Gone {executor}", "Masters 2 of 3")

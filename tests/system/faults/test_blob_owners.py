@@ -1,8 +1,10 @@
 """Who may remove a blob, and when: empty and restored clusters, archived jobs, and machines that are replaced."""
 
+import re
 import shutil
 import subprocess
 from collections.abc import Callable
+from functools import partial
 
 import tiflow
 from tests.support import stores
@@ -63,15 +65,16 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
     until_sizes(cluster, [2, 3])
     submit(client)
 
+    logged = {name: len(cluster.log(name)) for name in ("m1", "e1")}
     client = reboot(cluster, lambda: (shutil.rmtree(raft), (tmp_path / "original").rename(raft)))
 
-    def remedies() -> dict[tuple[str, ...], str]:
-        found = {one.names: one.remedy for one in client.admin.diagnose().findings if one.check == "set-aside"}
-        assert found.keys() == {("m1",), ("e1",)}, "the executor has only just started"
-        return found
+    def set_aside(name: str) -> list[str]:
+        return re.findall(r"blobs_set_aside histories=(\S+)", cluster.log(name)[logged[name] :])
 
-    for (name,), remedy in eventually(remedies, LONG_S).items():
-        subprocess.run(remedy.split("`")[1], shell=True, cwd=cluster.data_dir(name), check=True)
+    # the commands of the runbook
+    for name, command in {"m1": "rm -rf blobs/*.ID", "e1": "rm -rf */*.ID public/blobs/*.ID"}.items():
+        for history in eventually(partial(set_aside, name), LONG_S)[-1].split(","):
+            subprocess.run(command.replace("ID", history), shell=True, cwd=cluster.data_dir(name), check=True)
     until_sizes(cluster, [2, 3])
     cluster.add_executor("e2", labels={"later": "1"})
     assert is_right(client.job(early))

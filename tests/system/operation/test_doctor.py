@@ -1,7 +1,6 @@
 """`tiflow doctor`, and the commands that show and drain executors."""
 
 import json
-import math
 import tarfile
 from pathlib import Path
 
@@ -11,10 +10,8 @@ from tests.support.ports import free_ports
 from tiflow.cli.main import main
 
 
-def found(diagnosis: tiflow.types.Diagnosis, check: str) -> set[tuple[str, str]]:
-    """Return the status of a check for each master and executor, or for another kind."""
-    findings = (one for one in diagnosis.findings if one.check == check)
-    return {(name, one.status) for one in findings for name in one.names or [one.kind]}
+def found(diagnosis: tiflow.types.Diagnosis) -> set[tuple[str, str]]:
+    return {(alert.level, alert.topic) for alert in diagnosis.alerts}
 
 
 def unpack(path: Path) -> dict[str, str]:
@@ -23,7 +20,6 @@ def unpack(path: Path) -> dict[str, str]:
 
 
 def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_path: Path, monkeypatch):
-    monkeypatch.setattr("tiflow.client.doctor.host_checks.FSYNC_FAIL_MS", math.inf)  # a slow disk is healthy here
     cluster: Cluster = new_cluster(
         executors=2,
         tls=True,
@@ -42,21 +38,20 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
         labels={"db_password": "planted-label"},
     )
     assert "planted-env" in eventually(lambda: (info := job.info()).ended and info.error)
-    everything = {(name, "ok") for name in ("m1", "m2", "m3", "e1", "e2")}
 
-    def diagnose(client: tiflow.Client, answered: set[tuple[str, str]]) -> tiflow.types.Diagnosis:
-        """Repeat it if a process was too slow, on a busy machine."""
+    def diagnose(client: tiflow.Client, masters: int) -> tiflow.types.Diagnosis:
+        """Repeat it if a master was too slow, on a busy machine."""
         return eventually(
-            lambda: found(one := client.admin.diagnose(bundle=str(bundle)), "open-files") == answered and one, 30
+            lambda: len((one := client.admin.diagnose(bundle=str(bundle))).reached) == masters and one, 30
         )
 
     for name, value in cluster.client_environment().items():
         monkeypatch.setenv(name, value)
     eventually(lambda: main(["doctor"]) == 0, 30)
-    diagnosis = eventually(lambda: (one := diagnose(client, everything)).healthy and not one.missing and one, 30)
+    diagnosis = eventually(lambda: (one := diagnose(client, 3)).healthy and not one.missing and one, 30)
     files = unpack(bundle)
-    assert {name for name, _ in found(diagnosis, "certificate")} == {"m1", "m2", "m3", "e1", "e2", "client"}
-    assert found(diagnosis, "quorum") == {("cluster", "ok")}
+    assert diagnosis.alerts == client.admin.overview().alerts
+    assert found(diagnosis) == {("warning", "failed")}
     assert bundle.stat().st_mode & 0o777 == 0o600
     assert (files["missing.txt"], json.loads(files["jobs.json"])[0]["id"]) == ("", "leaks")
     assert "master_started" in files["masters/m3/log.txt"]
@@ -64,36 +59,34 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
     assert [name for name, text in files.items() if "planted" in text or cluster.admin_token() in text] == []
 
     with tiflow.connect(cluster.master_addrs, token=token, ca_path=cluster.tls.ca_path) as viewer:
-        diagnosis = diagnose(viewer, everything)
+        diagnosis = diagnose(viewer, 3)
         assert "masters/m1: needs the role admin" in diagnosis.missing
         secret = token.split("_")[2]  # the token ends with the fingerprint of the CA, which is public
         assert secret not in "".join(unpack(bundle).values())
     with tiflow.connect(cluster.master_addrs, token=token[:-4] + "zzzz", ca_path=cluster.tls.ca_path) as stranger:
-        assert {status for _, status in found(stranger.admin.diagnose(), "credentials")} == {"fail"}
+        assert ("critical", "credentials") in found(stranger.admin.diagnose())
 
     for name in ("m1", "m2", "e2"):
         cluster.kill_host(name)
-    diagnosis = diagnose(client, {("e1", "ok"), ("m3", "ok")})
-    assert found(diagnosis, "quorum") == {("cluster", "fail")}
-    assert sorted(status for _, status in found(diagnosis, "peers")) == ["fail", "fail"]
+    diagnosis = diagnose(client, 1)
+    assert not diagnosis.healthy
+    assert diagnosis.alerts[0].text.startswith("no quorum")
+    assert "executor_started" in unpack(bundle)["executors/e1/log.txt"]
     assert "executor_started" in client.admin.executor_log("e1")
 
     cluster.kill_host("e1")
     cluster.kill("m3")
-    done = cluster.cli("doctor", "--data-dir", str(tmp_path / "new"))
+    done = cluster.cli("doctor")
     assert done.returncode == 1
-    assert (
-        f"ms in the directory {tmp_path}" in cluster.cli("doctor", "--data-dir", str(tmp_path), "-o", "wide").stdout
-    )
-    assert done.stdout.splitlines()[1].split()[:2] == ["FAIL", "connection"]
-    assert list(tmp_path.iterdir()) == [bundle]
+    assert done.stdout.startswith("This client cannot connect.")
+    assert done.stdout.count("cannot reach master") == 3
 
 
-def test_invalid_settings_of_the_client_are_a_finding(tmp_path: Path, capsys):
+def test_invalid_settings_of_the_client_are_explained(tmp_path: Path, capsys):
     address, bundle = f"127.0.0.1:{free_ports(1)[0]}", tmp_path / "report.tar.gz"
     assert main(["doctor", "--master-addrs", address, "--ca-path", "no.pem", "--bundle", str(bundle)]) == 1
     assert "ca-path = no.pem: cannot be read" in capsys.readouterr().out
-    assert "no.pem" in unpack(bundle)["findings.json"]
+    assert "no.pem" in unpack(bundle)["alerts.json"]
 
 
 def test_executors_are_shown_selected_and_drained(new_cluster):

@@ -248,7 +248,6 @@ def manage(ask: Ask) -> None:
         api.ListTokens,
         api.ListSecrets,
         api.RotateSecretKey,
-        api.ReadAudit,
         api.CloseJoining,
     ):
         ask(kind())

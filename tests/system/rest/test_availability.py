@@ -28,7 +28,7 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     eventually(lambda: statuses() == healthy, within_s=20)
     cluster.kill(follower)
     answered = {one[1] for one, status in statuses().items() if status not in (503, 504) and healthy[one] < 400}
-    assert answered == {"masters", "raft", "raft/snapshot", "whoami", "audit"}
+    assert answered == {"masters", "raft", "raft/snapshot", "whoami"}
     assert "no quorum" in http("GET", "raft")["trouble"]
     eventually(lambda: "consistency=stale" in http.send("GET", "jobs")[1]["message"])
     assert http.all("jobs?consistency=stale", "jobs", "id") == ["archived", "active"]

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import Cluster, eventually
-from tests.support.event_stream import parse
 from tests.support.ports import free_port
 from tests.support.principals import issue_without_role, named
 from tests.support.rest import WAITS
@@ -36,7 +35,7 @@ servers.application = application
 OPEN = r"GET /(healthz|readyz|docs|static/.*)?|POST /logout"
 #: Written independently of the table, so that a slip in it fails. Each role also has the routes of those before it.
 ALLOWED = {
-    "viewer": r"POST /login|GET /(metrics.*|openapi.json|(?!.*/(checkpoints|log|backup|tokens|secrets|audit)$).*/.*)",
+    "viewer": r"POST /login|GET /(metrics.*|openapi.json|(?!.*/(checkpoints|log|backup|tokens|secrets|stack)$).*/.*)",
     "submitter": r"\w+ /api/v1/(jobs|schedules).*|POST /api/v1/(limits|overview/.*|apps/.*/(start|rollback))",
     "operator": r"PUT /api/v1/projects/.*|\w+ /api/v1/(executors/.*(drain|acknowledge)|leader/resign)",
     "admin": r"\w+ /(?!forgotten).*",
@@ -193,28 +192,18 @@ def test_no_route_reaches_or_shows_an_object_of_another_project(web: Web):
     assert 403 not in web.walk(red, [row for row in rows if "results" not in row], "hidden").values()
 
 
-def test_a_stream_has_only_the_own_projects_and_ends_with_its_token(web: Web):
+def test_a_stream_ends_with_its_token(web: Web):
     settings = {"name": "reader", "role": "viewer", "projects": ["blue"]}
     created = json.loads(web.send(web.cluster.tls, "POST /api/v1/tokens", settings)[1])
-    token, topics = created["token"], "topic=jobs&topic=grid:red:theirs/main"
+    token = created["token"]
     assert json.loads(web.send(token, "GET /api/v1/whoami")[1]).items() >= (settings | {"kind": "user"}).items()
-    with web.open(token, f"GET /api/v1/events?{topics}") as events:
-        for id, project in (("theirs", "red"), ("own", "blue")):
-            web.admin.command(["true"], id=id, project=project, selectors=["never"], env={"A": "hunter2"})
-        assert "hunter2" not in web.send(token, "GET /api/v1/jobs/own?include_config=true")[1]
-        with web.open(token, "GET /api/v1/jobs/own/results?follow=true") as results:
-            seen = ""
-            for message in parse(events):
-                if "own" in (seen := seen + str(message["data"] if message["event"] == "changes" else "")):
-                    break
-            assert "theirs" not in seen
-            assert "hunter2" not in seen
+    web.admin.command(["true"], id="own", project="blue", selectors=["never"], env={"A": "hunter2"})
+    assert "hunter2" not in web.send(token, "GET /api/v1/jobs/own?include_config=true")[1]
+    with web.open(token, "GET /api/v1/jobs/own/results?follow=true") as results:
+        web.send(web.cluster.tls, f"POST /api/v1/tokens/{created['id']}/revoke")
 
-            web.send(web.cluster.tls, f"POST /api/v1/tokens/{created['id']}/revoke")
-
-            for stream in (events, results):
-                with pytest.raises((IncompleteRead, ConnectionError, ssl.SSLError)):
-                    stream.read()
+        with pytest.raises((IncompleteRead, ConnectionError, ssl.SSLError)):
+            results.read()
     listed = web.send(web.cluster.tls, "GET /api/v1/tokens")[1]
     assert [one["state"] for one in json.loads(listed)["tokens"] if one["name"] == "reader"] == ["revoked"]
 
@@ -247,16 +236,15 @@ def test_the_audit_log_has_refusals_logins_and_writes_but_no_secret(web: Web):
     for row in ("POST /login", "GET /api/v1/tokens", "PUT /api/v1/jobs/member/master/x"):
         web.send(token, row)
 
-    own, leaders = (web.send(ops, f"GET /api/v1/audit?master={one}")[1] for one in ("", web.callers.leader))
+    eventually(lambda: len(web.cluster.audit(principal="audited")) >= 3 and web.cluster.audit(method="PutSecret"))
 
-    lines = [line for line in map(json.loads, own.splitlines()) if line["principal"] == "audited"]
+    lines = web.cluster.audit(principal="audited")
     assert [(line["method"], line["outcome"], line["project"]) for line in lines] == [
         ("POST /login", "OK", ""),
         ("GET /api/v1/tokens", "PERMISSION_DENIED", ""),
         ("PUT /api/v1/jobs/member/master/x", "UNKNOWN", "red"),
     ]
-    assert "PutSecret" in leaders
-    assert not re.search(f"hunter2|{token[-64:]}", own + leaders)
+    assert not re.search(f"hunter2|{token[-64:]}", str(web.cluster.audit()))
 
 
 def test_a_renewed_certificate_is_used_without_a_restart(web: Web):

@@ -44,17 +44,17 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 #: Each role also has the methods of the roles before it.
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
-    "|Get(Grid|Attempts|Errors|Stack|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
+    "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|GetScheduleGrid|GetApp|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Backfill|Checkpoints?)"
-    "|Acknowledge(All)?"
+    "|Acknowledge(All)?|GetStack"
     "|RerunLost|AddGroups|AppendCalls|CloseGroups|CancelTasks|RenewClient|IsHolderDown"
     "|(Deploy|Rollback|Delete)App|WatchCalls|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|PostToMember|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
-    "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
+    "|CloseJoining|GetAuthority|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
     "|(Find|Read|Report)Blobs|RefusePlacement|JoinGang|KeepResult|IsHolderDown",
     "metrics": "GetCaller",

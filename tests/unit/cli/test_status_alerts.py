@@ -30,6 +30,7 @@ NOBODY = {"alive": 0, "draining": 0, "drained": 0}
     [
         ({"masters": (*MASTERS[:4], MasterInfo("m4", role="unreachable"))}, "needs 3 of m0, m1, m2, m3"),
         ({"masters": (*MASTERS[:4], replace(MASTERS[4], term=1))}, "critical no leader"),
+        ({"masters": (*MASTERS[:4], replace(MASTERS[4], certificate_due_ms=0))}, "is valid only until 1970-01-01"),
         ({"stale": True}, "critical the leader does not answer"),
         ({"executors": NOBODY}, "warning no executor is alive tiflow executor --join h0:1,"),
         ({"executors": NOBODY | {"drained": 1}, "tasks_waiting": 3}, "critical all executors are drained"),
@@ -54,7 +55,7 @@ def test_each_trouble_has_one_alert(changes: dict, expected: str):
 def test_many_alerts_of_one_topic_do_not_hide_another(capsys: pytest.CaptureFixture[str]):
     problems = (*(Problem("executor", f"e{at}", "gone", "") for at in range(9)), Problem("job", "j", "failed", ""))
 
-    status._show_alerts(alerts_of(replace(HEALTHY, problems=problems)))
+    status.print_alerts(alerts_of(replace(HEALTHY, problems=problems)), is_complete=False)
 
     output = capsys.readouterr().out
     assert "tiflow job get j\n  and 4 more: tiflow status -o wide" in output

@@ -47,9 +47,8 @@ async def test_a_job_master_starts_when_the_rows_of_all_its_workers_have_arrived
     assert len(await members._rows_for(master)) == 3, "a job master that starts later gets them at once"
 
 
-async def test_a_frozen_member_is_killed_without_waiting_for_its_stacks(monkeypatch: pytest.MonkeyPatch):
+async def test_a_frozen_member_is_killed(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(protocol, "HEARTBEAT_S", 0)
-    monkeypatch.setattr("tiflow.exec.run.members.read_stack", lambda *_: asyncio.Event().wait())
     members, frozen = new_members(), Mock(key=(7, "worker", 0), liveness=Liveness(), end=None)
     frozen.run = member(3, 0).run
     frozen.run.assignment.job_id, frozen.run.assignment.mask = "job", Mock()

@@ -168,7 +168,7 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     leases_at_3_s = SimpleNamespace(age_s=lambda: leases.age_s(3.0))
     leader = SimpleNamespace(sessions=sessions, blobs=BlobReplicator(replica, sessions, None), leases=leases_at_3_s)
     context = SimpleNamespace(**vars(context_of(replica)), leader=leader)
-    monitoring = Monitoring(context, SimpleNamespace(subscribers=0, resets=0), SimpleNamespace(status=dict))
+    monitoring = Monitoring(context, SimpleNamespace(status=dict))
     await raft.start()
     with cProfile.Profile() as profile:
         text = await monitoring.scrape()

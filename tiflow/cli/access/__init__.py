@@ -1,1 +1,1 @@
-"""Commands that control access: contexts, projects, tokens, secrets, certificates and the audit log."""
+"""Commands that control access: contexts, projects, tokens, secrets and certificates."""

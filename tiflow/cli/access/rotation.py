@@ -16,7 +16,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.tls import fingerprints
-from tiflow.views.diagnosis import HostInfo
+from tiflow.views.hosts import HostInfo
 
 if TYPE_CHECKING:  # tiflow-client lacks `cryptography`, but must be able to rotate the secret key
     from tiflow.security.certificates import Authority

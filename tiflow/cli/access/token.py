@@ -38,7 +38,7 @@ def token() -> None:
       viewer     see jobs, tasks, schedules, logs and results
       submitter  submit, pause, cancel and delete jobs and schedules
       operator   drain executors, transfer leadership, manage projects
-      admin      manage tokens, secrets, backups and upgrades; read the audit log
+      admin      manage tokens, secrets, backups and upgrades
       metrics    read /metrics, and nothing else
       executor   join the cluster once, as an executor
 

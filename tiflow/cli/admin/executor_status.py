@@ -95,7 +95,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     for one in troubled[:REASONS_MAX]:
         note(f"executor {one.name} is {describe(one)}")
     if len(troubled) > REASONS_MAX:
-        note(f"and {len(troubled) - REASONS_MAX} more; `tiflow doctor` groups them")
+        note(f"and {len(troubled) - REASONS_MAX} more; `tiflow executor list --json` has all reasons")
     if executors:
         return
     if state or labels:

@@ -68,7 +68,7 @@ def status() -> int:
             echo_parts(("The cluster works, but needs attention.", "warning"))
         else:
             echo_parts(("The cluster is healthy.", "ok"))
-        _show_alerts(overview.alerts)
+        print_alerts(overview.alerts, is_complete=is_wide())
         echo()
         _show_caller(overview.caller)
         _show_masters(overview)
@@ -83,14 +83,15 @@ def status() -> int:
     return 1 if "critical" in levels else 0
 
 
-def _show_alerts(alerts: Sequence["Alert"]) -> None:
+def print_alerts(alerts: Sequence["Alert"], *, is_complete: bool) -> None:
+    """Unless `is_complete` is set, print only as much as fits on a screen."""
     seen: Counter[str] = Counter()
     ranks = []
     for at, alert in enumerate(alerts):  # many alerts of one topic must not hide the others
         ranks.append((seen[alert.topic], at))
         seen[alert.topic] += 1
     ranks.sort()
-    if not is_wide():
+    if not is_complete:
         alerts_max = WATCHED_ALERTS_MAX if given().watch and is_live() else ALERTS_MAX
         ranks = ranks[:alerts_max]
     shown = sorted(at for _, at in ranks)
@@ -98,13 +99,14 @@ def _show_alerts(alerts: Sequence["Alert"]) -> None:
     if shown:
         echo()
     for alert in (alerts[at] for at in shown):
-        lines_max = None if is_wide() or alert.level == "critical" else 2
+        lines_max = None if is_complete or alert.level == "critical" else 2
         first, *rest = textwrap.wrap(alert.text, width, max_lines=lines_max, break_on_hyphens=False)
         echo_parts(mark(alert.level), first)
         for line in rest:
             echo_parts("  ", line)
         since = f"  # {when(alert.at_ms)}" if alert.at_ms else ""
-        echo_parts("    ", (alert.command, "bold"), since)
+        if alert.command:
+            echo_parts("    ", (alert.command, "bold"), since)
     hidden = len(alerts) - len(shown)
     if hidden:
         echo_parts(f"  and {hidden} more: ", ("tiflow status -o wide", "bold"))

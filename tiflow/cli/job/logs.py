@@ -9,10 +9,9 @@ import click
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
-from tiflow.cli.common.options import Duration, given
+from tiflow.cli.common.options import Duration
 from tiflow.cli.common.output import echo, end_with_reader, note, print_data
 from tiflow.cli.common.tasks import Task, TaskType
-from tiflow.cli.common.watch import watch
 from tiflow.cli.job.task_list import each_placed_task, each_task, groups_of, in_group
 from tiflow.cli.job.text import task_name
 from tiflow.client.job import Job
@@ -75,8 +74,8 @@ def logs(
     A task's stdout goes to stdout, and its stderr to stderr. Control characters are escaped on a terminal, but not in
     a pipe or a file. Timestamps are accurate to one second, or to 0.1% of the attempt's running time.
 
-    --stack covers all threads and waiting coroutines of --task, or of the first task that is running. The task keeps
-    running undisturbed. With --follow, the stack trace is refreshed every second.
+    --stack makes --task, or the first task that is running, write the stacks of its threads to its stderr, and prints
+    them. It works even if the task is stuck in C code, and requires the submitter role.
 
     \b
     Examples:
@@ -99,13 +98,10 @@ def logs(
     if task:
         task = task.of(group)
     if stack:
-        if step or failed or every or attempt or previous or tail is not None or since_s or timestamps or stream:
-            raise click.UsageError("--stack can only be combined with --task, --group and --follow")
-        if follow:
-            given().watch = True
-            watch(lambda: _print_stack(job_id, task, group))
-        else:
-            _print_stack(job_id, task, group)
+        chooses_output = attempt or previous or tail is not None or since_s or timestamps or stream or follow
+        if step or failed or every or chooses_output:
+            raise click.UsageError("--stack can only be combined with --task and --group")
+        _print_stack(job_id, task, group)
         return 0
     job = connect().job(job_id)
     info = job.info()
@@ -147,7 +143,7 @@ def _print_stack(job_id: str, task: Task | None, group: str) -> None:
     if not print_data(found, [task_name(found)]):
         echo(f"task {task_name(found)}, attempt {found.attempt}, on executor {found.executor}", bold=True)
         echo()
-        echo(str(found), indent=0)
+        echo(found.text.rstrip(), indent=0)
 
 
 def _call_step(job: Job[Any], number: int) -> StepInfo:

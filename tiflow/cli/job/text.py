@@ -4,9 +4,8 @@ from tiflow.cli.common.output import is_wide, plural, span, when
 from tiflow.cli.common.tasks import Task
 from tiflow.client.results import Result
 from tiflow.errors import escape
-from tiflow.views.attempts import Attempt, ErrorGroup
+from tiflow.views.attempts import Attempt, ErrorGroup, TaskStack
 from tiflow.views.records import Acknowledged, JobInfo, Progress, RunInfo, TaskInfo
-from tiflow.views.stacks import TaskStack
 from tiflow.views.steps import StepInfo
 
 CELL_CHARS = 80

@@ -79,7 +79,7 @@ _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary 
 @click.option(
     "--master-config",
     type=click.Path(exists=True, dir_okay=False),
-    help="Settings file for all masters, for example to set [traces]; see conf/master.toml.",
+    help="Settings file for all masters, for example to set [backup]; see conf/master.toml.",
 )
 @click.option("--parent", type=int, hidden=True, help="Also stop when this process, the parent, has ended.")
 def dev(

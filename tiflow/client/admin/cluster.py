@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms, split_commas
-from tiflow.client.admin.audit import Audit
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc import api
 from tiflow.rpc.race import race
@@ -18,11 +17,10 @@ from tiflow.spec.model import TIMEOUT_MS_MAX
 from tiflow.spec.options import Duration
 from tiflow.views.alerts import alerts_of
 from tiflow.views.attempts import PlacedTask
-from tiflow.views.diagnosis import Diagnosis
 from tiflow.views.events import ClusterEvent
 from tiflow.views.executors import STATES, matches
 from tiflow.views.health import leader_of
-from tiflow.views.overview import ClusterOverview, Dashboard, Problem
+from tiflow.views.overview import ClusterOverview, Dashboard, Diagnosis, Problem
 from tiflow.views.records import ExecutorInfo, HoldInfo, MasterInfo
 
 OVERVIEW_S_MAX = 2.5  #: a master waits up to 1 s for other masters that hang
@@ -30,11 +28,10 @@ TASKS_PER_PAGE = 1_000
 
 
 class Admin:
-    """Inspects and manages the masters, the executors and the audit log of a cluster."""
+    """Inspects and manages the masters and the executors of a cluster."""
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
-        self.audit = Audit(masters)  #: the audit log; see `Audit`
 
     def whoami(self) -> Principal:
         """Return the name, the role and the projects of this client."""
@@ -90,13 +87,12 @@ class Admin:
             )
         return host.log or ""
 
-    def diagnose(self, *, data_dir: str = "", bundle: str = "") -> Diagnosis:
-        """Check the masters, the executors and this client, as `tiflow doctor` does.
+    def diagnose(self, *, bundle: str = "") -> Diagnosis:
+        """Check this client's connection to each master, and add the cluster's alerts, as `tiflow doctor` does.
 
         An outage is reported in the result, and does not raise an exception.
 
         Args:
-            data_dir: Also check this machine, and the disk of this directory.
             bundle: Also write a .tar.gz archive for a bug report to this path. Anything that looks like a secret is
                 masked.
 
@@ -105,9 +101,8 @@ class Admin:
         """
         from tiflow.client.doctor import diagnose
 
-        check_type("data_dir", data_dir, str)
         check_type("bundle", bundle, str)
-        return diagnose(self._masters, data_dir, bundle)
+        return diagnose(self._masters, bundle)
 
     def drain(self, name: str, *, deadline: Duration | None = None) -> ExecutorInfo:
         """Stop placing tasks on an executor until `undrain` is called, even if the executor restarts.

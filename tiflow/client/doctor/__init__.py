@@ -1,27 +1,30 @@
-"""Diagnoses a cluster: `facts` gathers data, `checks` evaluates it, and `bundle` packs it for a bug report."""
+"""Explains why a client cannot connect, and writes the archive for a bug report.
 
-import sys
-from collections.abc import Iterable
+`facts` contacts each master, `connection` judges these contacts, and `bundle` writes the archive. The doctor has no
+rules about the cluster itself: it repeats the alerts of `tiflow.views.alerts`.
+"""
 
-from tiflow.base.systems import require_linux
-from tiflow.client.doctor.checks import judge
+from tiflow.client.doctor.connection import client_alerts
 from tiflow.client.doctor.facts import Facts, gather
-from tiflow.client.doctor.machine import inspect_machine
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.views.diagnosis import FAIL, Diagnosis
+from tiflow.views.alerts import CRITICAL, alerts_of
+from tiflow.views.overview import Diagnosis
 
 
-def diagnose(masters: MasterChannel | str, data_dir: str = "", bundle: str = "") -> Diagnosis:
+def diagnose(masters: MasterChannel | str, bundle: str = "") -> Diagnosis:
     """See `Admin.diagnose`. If no client could be created, `masters` is the error message instead."""
-    if data_dir:
-        require_linux("the check of a data directory", "run it on the machine of the master or executor")
-    facts = Facts(client_error=masters) if isinstance(masters, str) else gather(masters)
-    if data_dir or (sys.platform == "linux" and not any(contact.has_answered for contact in facts.contacts)):
-        facts.machine = inspect_machine(data_dir)
-    findings = judge(facts)
-    missing: Iterable[str] = ()
+    if isinstance(masters, str):
+        channel, facts = None, Facts(client_error=masters)
+    else:
+        channel, facts = masters, gather(masters)
+    alerts = client_alerts(facts)
+    missing: list[str] = []
     if bundle:
         from tiflow.client.doctor.bundle import write_bundle
 
-        missing = write_bundle(bundle, None if isinstance(masters, str) else masters, facts, findings)
-    return Diagnosis(all(one.status != FAIL for one in findings), findings, tuple(missing))
+        missing = write_bundle(bundle, channel, facts, alerts)
+    if facts.overview is not None:
+        alerts += alerts_of(facts.overview)
+    is_healthy = all(alert.level != CRITICAL for alert in alerts)
+    reached = tuple(one.address for one in facts.contacts if one.own)
+    return Diagnosis(is_healthy, reached, alerts, tuple(missing))

@@ -16,21 +16,25 @@ from tiflow.base.masking import masked, masked_text
 from tiflow.client.doctor.facts import Facts, ask, at_once
 from tiflow.errors import MASK, FailedPrecondition, PermissionDenied, TiflowError
 from tiflow.rpc import api
+from tiflow.rpc.host import host_info
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.files import write_output
-from tiflow.views.diagnosis import Finding, HostInfo
-from tiflow.views.overview import Overview
+from tiflow.views.alerts import alerts_of
+from tiflow.views.hosts import HostInfo
+from tiflow.views.overview import Alert, Overview, Problem
 from tiflow.views.records import JobPage
 
-EXECUTORS_MAX = 10  #: how many executors' settings and logs are included, starting with the worst findings
+EXECUTORS_MAX = 10  #: how many executors' settings and logs are included, starting with the unhealthy ones
 
 
-def write_bundle(path: str, masters: MasterChannel | None, facts: Facts, findings: tuple[Finding, ...]) -> list[str]:
-    """Write the archive, and return a list of the parts that are missing from it. Raises FailedPrecondition."""
+def write_bundle(path: str, masters: MasterChannel | None, facts: Facts, alerts: tuple[Alert, ...]) -> list[str]:
+    """Write the archive, and return a list of the parts that are missing from it. Raises FailedPrecondition.
+
+    `alerts` are the problems of this client."""
     missing: list[str] = []
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=1) as archive:
-        for name, value in _parts(masters, facts, findings):
+        for name, value in _parts(masters, facts, alerts):
             if isinstance(value, TiflowError):
                 reason = "needs the role admin" if isinstance(value, PermissionDenied) else masked_text(str(value))
                 missing.append(f"{name}: {reason}")
@@ -57,33 +61,36 @@ def _add(archive: tarfile.TarFile, name: str, value: Any) -> None:
     archive.addfile(member, io.BytesIO(data))
 
 
-def _parts(masters: MasterChannel | None, facts: Facts, findings: tuple[Finding, ...]) -> Iterator[tuple[str, Any]]:
+def _parts(masters: MasterChannel | None, facts: Facts, alerts: tuple[Alert, ...]) -> Iterator[tuple[str, Any]]:
     """Yield the name of each part, with its content or the error that prevented reading it."""
-    yield "findings.json", findings
-    yield (
-        "client.json",
-        {"host": facts.client, "masters": facts.given, "caller": facts.caller, "machine": facts.machine},
-    )
-    if masters is None or not facts.via:
-        yield "all about the cluster", TiflowError("no master has accepted a request")
+    overview = _without_task_output(facts.overview)
+    if overview is not None:
+        alerts += alerts_of(overview)  # from the masked overview, because alerts quote the errors of jobs
+    yield "alerts.json", alerts
+    yield "client.json", {"host": host_info(None), "contacts": facts.contacts}
+    if masters is None or overview is None:
+        yield "all about the cluster", TiflowError("no master has reported the status")
         return
-    no_leader = TiflowError(facts.leader_error)
-    yield "raft-status.json", facts.masters
-    yield "overview.json", _without_task_output(facts.cluster or no_leader)
-    yield "executors.json", no_leader if facts.executors is None else facts.executors
-    yield "machines.json", {"masters": facts.master_hosts, "executors": facts.executor_hosts}
+    yield "overview.json", overview
 
-    via: Callable[..., Any] = partial(ask, masters, facts.via)
-    calls: dict[str, Callable[[], Any]] = {
-        "jobs.json": (lambda: no_leader) if facts.leader_error else partial(via, api.ListJobs())
-    }
     direct = {one.own.address: one.address for one in facts.contacts if one.own}
-    for master in facts.masters:
-        to = direct.get(master.address, facts.via)
+    any_master = next(iter(direct.values()))
+    via: Callable[..., Any] = partial(ask, masters, any_master)
+    calls: dict[str, Callable[[], Any]] = {}
+    if overview.stale:
+        yield "jobs.json and executors.json", TiflowError("the leader does not answer")
+    else:
+        calls["jobs.json"] = partial(via, api.ListJobs())
+        calls["executors.json"] = partial(via, api.ListExecutors())
+    for master in overview.masters:
+        to = direct.get(master.address, any_master)
         calls[f"masters/{_file(master.name)}"] = partial(ask, masters, to, api.ReportMaster(master.address))
-    up = dict.fromkeys(host.name for host in facts.executor_hosts)
-    worst = dict.fromkeys(name for one in findings if one.kind == "executor" for name in one.names if name in up)
-    names = list(worst | up)
+    names = [one.name for one in overview.problems if one.state == "unhealthy"]
+    hosts = via(api.InspectExecutors())  # unlike the list of executors, this needs no leader
+    if isinstance(hosts, TiflowError):
+        yield "executors/", hosts
+    else:
+        names += [host.name for host in hosts if host.name not in names]
     calls |= {f"executors/{_file(name)}": partial(via, api.ReportExecutor(name)) for name in names[:EXECUTORS_MAX]}
     for name, reply in at_once(calls).items():
         if not isinstance(reply, HostInfo):
@@ -91,12 +98,11 @@ def _parts(masters: MasterChannel | None, facts: Facts, findings: tuple[Finding,
         elif reply.error:
             yield name, TiflowError(reply.error)
         else:
+            yield f"{name}/host.json", replace(reply, settings=None, log=None)
             yield f"{name}/settings.json", reply.settings
             yield f"{name}/log.txt", reply.log or ""
-    if facts.executor_hosts_error:
-        yield "executors/", TiflowError(facts.executor_hosts_error)
     if len(names) > EXECUTORS_MAX:
-        yield "executors/", TiflowError(f"has the settings and logs of only {EXECUTORS_MAX} of {len(names)}")
+        yield "executors/", TiflowError(f"has the settings and logs of only {EXECUTORS_MAX} executors")
 
 
 def _without_task_output(reply: Any) -> Any:
@@ -106,9 +112,14 @@ def _without_task_output(reply: Any) -> Any:
         jobs = (replace(job, command="", arguments="") for job in reply.jobs)
         return [replace(job, error=job.error and MASK, waiting=(), members=(), spec=None) for job in jobs]
     if isinstance(reply, Overview):
-        problems = (replace(one, reason=MASK) if one.kind == "job" else one for one in reply.problems)
-        return replace(reply, problems=tuple(problems))
+        return replace(
+            reply, problems=_without_errors(reply.problems), acknowledged=_without_errors(reply.acknowledged)
+        )
     return reply
+
+
+def _without_errors(problems: tuple[Problem, ...]) -> tuple[Problem, ...]:
+    return tuple(replace(one, reason=MASK) if one.kind == "job" else one for one in problems)
 
 
 def _file(name: str) -> str:

@@ -14,7 +14,14 @@ if "structlog" not in sys.modules and "rich" not in sys.modules:
     finally:
         del sys.modules["rich"]
 
-from tiflow.daemon.log.background import capture_grpc, dropped_lines, finish, in_background, recent_lines
+from tiflow.daemon.log.background import (
+    capture_grpc,
+    dropped_lines,
+    finish,
+    in_background,
+    offer_record,
+    recent_lines,
+)
 from tiflow.daemon.log.lines import configure
 
-__all__ = ["capture_grpc", "configure", "dropped_lines", "finish", "in_background", "recent_lines"]
+__all__ = ["capture_grpc", "configure", "dropped_lines", "finish", "in_background", "offer_record", "recent_lines"]

@@ -68,6 +68,11 @@ def finish() -> None:
     _cleanup.close()
 
 
+def offer_record(name: str, fields: dict[str, object]) -> bool:
+    """Log a record as JSON, whatever the level of the log. Return False if the log is busy: offer it again later."""
+    return _stream is None or _stream.offer(lines.record_line(name, fields))
+
+
 def dropped_lines() -> int:
     """Return the number of lines that could not be written."""
     return 0 if _stream is None else _stream.dropped

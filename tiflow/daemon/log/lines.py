@@ -4,6 +4,7 @@ import logging
 from typing import TextIO
 
 import structlog
+from msgspec import json
 from structlog.typing import Processor
 
 from tiflow.daemon.log.limits import Throttle, truncate
@@ -41,6 +42,12 @@ def dropped_notice(lines: int) -> str:
     """Return the line that reports dropped lines."""
     event = {"level": "warning", "event": "log_lines_dropped", "lines": lines}
     return _Lines(colors=False)(None, "", _add_time(None, "", event))
+
+
+def record_line(name: str, fields: dict[str, object]) -> str:
+    """Return a line that ends with one JSON object. No value can end the line, or imitate another field."""
+    start = _Lines(colors=False)(None, "", _add_time(None, "", {"level": "info", "event": name}))
+    return f"{start} {escape(json.encode(fields).decode())}\n"
 
 
 class _Lines:

@@ -36,6 +36,17 @@ class QueuedStream(io.TextIOBase):
             self._changed.notify_all()
         return len(text)
 
+    def offer(self, text: str) -> bool:
+        """Queue the text, unless the queue is half full. Return whether the text was queued.
+
+        Such text may come in masses, so it leaves room for other lines, and is not a part of `recent`."""
+        with self._changed:
+            if len(self._queue) > QUEUE_BYTES_MAX // 2:
+                return False
+            self._queue += text.encode(errors="backslashreplace")
+            self._changed.notify_all()
+        return True
+
     def recent(self) -> bytes:
         """Return the newest lines, even if they were dropped."""
         data = bytes(self._recent)

@@ -39,7 +39,6 @@ class Assignment(Struct, frozen=True):
     items: tuple[Raw, ...] = ()  #: items of [start, stop); empty: tasks get their index
     left: bytes = b""  #: little-endian bit mask of the tasks that have not ended; empty: all
     tentative: bool = False  #: whether to release it if it is waiting while all slots run long tasks
-    traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
     secrets: dict[str, str] = {}  #: values of `spec.secrets`, by variable
     project: str = ""
     is_ready: bool = True  #: whether the tasks can start; see `tiflow.exec.prepare`

@@ -117,9 +117,6 @@ class Box:
                 os.rmdir(self.work_dir)
             with suppress(FileNotFoundError):
                 os.unlink(layout.progress_path(self.path))
-            with suppress(FileNotFoundError):
-                for path in layout.stack_paths(self.path):
-                    os.unlink(path)
             return self._state() == self._when_new
         except OSError:
             return False

@@ -12,7 +12,6 @@
     work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
     work/<box>/progress                                  see `tiflow.python.progress`
     work/<box>/stop                                      why its command is being stopped
-    work/<box>/stack.…                                   see `tiflow.exec.worker.stacks`
     work/<box>/<process>.unpacked, .tick                 see `unpacking`
     work/<box>/result.…, files.…                         its result and output files, until they are moved; see
     `persist`
@@ -92,10 +91,6 @@ def progress_path(box: str) -> str:
 
 def stop_path(box: str) -> str:
     return f"{box}/stop"
-
-
-def stack_paths(box: str) -> tuple[str, str]:
-    return f"{box}/stack.ask", f"{box}/stack.reply"
 
 
 def batch_path(box: str) -> str:

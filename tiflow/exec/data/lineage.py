@@ -96,7 +96,7 @@ class LineageStore:
                 history=owner,
                 jobs=sum(one == owner for one in owners.values()),
                 reason="it belongs to another cluster, or to jobs that the restored backup does not have",
-                remedy="`tiflow doctor` shows how to remove it if that cluster is gone for good",
+                remedy="the runbooks show how to remove it if that cluster is gone for good",
             )
         return sorted(owners)
 
@@ -109,12 +109,6 @@ class LineageStore:
 
     def _directories(self) -> Iterator[str]:
         return filter(os.path.isdir, (f"{self._data_dir}/{kind}" for kind in layout.KINDS))
-
-
-def histories_set_aside(data_dir: str) -> set[str]:
-    """Return the ids of the histories whose jobs have directories that are set aside. Blocks."""
-    names = (path.name.split(".") for kind in layout.KINDS for path in Path(data_dir, kind).glob("[0-9]*.*"))
-    return {parts[1] for parts in names}
 
 
 def _owner(lineage: Lineage, uid: int) -> str:

@@ -6,7 +6,6 @@ import os
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from itertools import islice
 from typing import Any, TypeAlias
 
@@ -17,22 +16,18 @@ from tiflow.base import shared_store
 from tiflow.base.masking import masked_settings
 from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, redact
-from tiflow.exec.agent.actions import call_id
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
-from tiflow.exec.data.lineage import histories_set_aside
 from tiflow.exec.guardian import protocol
-from tiflow.exec.reports.stacks import read_stack
 from tiflow.exec.run.driver import RunningTasks
 from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
 from tiflow.security.tls import Tls
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.rules import check_id
-from tiflow.store.local import Store
-from tiflow.views.diagnosis import HISTORIES_MAX
 
 CHUNK_BYTES = 256 << 10
 LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk
@@ -46,15 +41,10 @@ _Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
 class Server(ExecutorServicer):  # type: ignore[misc]
     """The gRPC service. `GuardedServer` sends the TiflowErrors of its methods to the caller.
 
-    `tls` and `cgroup_mode` are shown to operators who inspect this host."""
+    `tls` is reported to the rotation of certificates."""
 
-    def __init__(
-        self, context: ExecutorContext, runner: Runner, blobs: Store, tls: Tls | None, cgroup_mode: str
-    ) -> None:
-        reserve_bytes = context.config.retention.disk_reserve.bytes
-        self._inspect = partial(
-            host_info, tls, context.data_dir, disk_reserve_bytes=reserve_bytes, cgroups=cgroup_mode
-        )
+    def __init__(self, context: ExecutorContext, runner: Runner, tls: Tls | None) -> None:
+        self._tls = tls
         self._boxes = context.boxes
         self._uid = context.uid
         self._config = context.config
@@ -65,7 +55,6 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._guardian = context.guardian
         self._runner = runner
         self._members = runner.members
-        self._blobs = blobs
         self._item_readers = asyncio.Semaphore(ITEM_READERS_MAX)
         self._lister = ThreadPoolExecutor(4, thread_name_prefix="tiflow-files")
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
@@ -82,12 +71,13 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     async def Stack(self, request: pb.StackRequest, context: _Context) -> pb.Chunk:
         run, _, process = self._running(request)
-        call = call_id(run.number, request.index) if run.assignment.worker else 0
+        if not isinstance(process, WorkerProcess):
+            raise FailedPrecondition("it is not a Python function")
         try:
-            stack = await read_stack(process.box, run.assignment.mask(), call)
+            stack = await process.dump_stack()
         finally:
             self._running(request)  # if the task has ended meanwhile, the stack may belong to another task
-        return pb.Chunk(data=msgpack.encode(stack))
+        return pb.Chunk(data=redact(run.assignment.mask().text(stack)).encode())
 
     def _running(self, request: pb.StackRequest) -> RunningTasks:
         for batch in self._runner.running_tasks():
@@ -148,10 +138,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         yield pb.Chunk(data=recent_lines())
 
     async def Inspect(self, request: pb.InspectRequest, context: _Context) -> pb.Chunk:
-        set_aside = await self._blobs.histories_set_aside()
-        if self._blobs.is_open:  # one command removes both kinds of data
-            set_aside |= await asyncio.to_thread(histories_set_aside, self._data_dir)
-        host = self._inspect(set_aside=tuple(sorted(set_aside)[:HISTORIES_MAX]))
+        host = host_info(self._tls)
         if not self._boxes.has_current_ca():  # a rotation must wait for the clients in tasks
             host = replace(host, authority="")
         if request.in_full:

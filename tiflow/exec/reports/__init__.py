@@ -12,6 +12,5 @@ for the lease. If that fails, too, the next agent on the same data directory sen
     salvage        in the reporter: recovers outcomes from the guardian and from the memory of worker processes
     convert        converts assignments and reports from and to protobuf
     progress       collects the progress and resource usage of running tasks; unlike outcomes, both may be lost
-    stacks         asks a Python process for its stack traces
     secret_files   reads the secrets of an assignment that are files on this machine
 """

@@ -50,7 +50,6 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
         items=items,
         left=message.left,
         tentative=message.tentative,
-        traceparents=dict(message.traceparents),
         secrets=secrets,
         project=message.project,
         is_ready=not _needs_preparation(spec),

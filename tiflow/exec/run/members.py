@@ -16,11 +16,10 @@ import grpc
 import structlog
 from msgspec import Struct
 
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
+from tiflow.errors import InvalidArgument, NotFound, Unauthenticated, Unavailable
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux import procs
-from tiflow.exec.reports.stacks import read_stack
 from tiflow.exec.run.liveness import Liveness
 from tiflow.exec.run.programs import ProgramProcess
 from tiflow.exec.worker import member_protocol
@@ -153,17 +152,7 @@ class Members:
                     "member_stuck", job=member.run.assignment.job_id, member=member.key[1], reason=liveness.stuck
                 )
                 member.note(f"tiflow: {liveness.stuck}")
-                # A frozen process never answers, and waiting for it would stop the ticks.
-                self._context.tasks.spawn_contained(self._note_stacks(member))
         self._kill(member, liveness.stuck)
-
-    async def _note_stacks(self, member: MemberProcess) -> None:
-        try:
-            text = str(await read_stack(member.box, member.run.assignment.mask()))
-        except FailedPrecondition as error:
-            text = f"tiflow: the stacks of this member cannot be read: {error}"
-        if self._here.get(member.key) is member:
-            member.note(text)
 
     def stop(self, member: MemberProcess, reason: str) -> None:
         member.stopping = reason

@@ -167,8 +167,6 @@ class ProgramDriver(Driver[P]):
         env = run.assignment.base_env(self._context.settings.env)
         env = env | self._variables(run) | process.box.variables | own
         env |= self._gpu_variables(run) | identity_variables(run)
-        if run.start in run.assignment.traceparents:
-            env.setdefault("TRACEPARENT", run.assignment.traceparents[run.start])
         return env
 
     def _launch(

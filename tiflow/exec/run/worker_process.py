@@ -5,6 +5,7 @@ import contextlib
 import fcntl
 import mmap
 import os
+import re
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
 from tiflow.daemon.tasks import Scope
+from tiflow.errors import FailedPrecondition
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.devices import Share
 from tiflow.exec.agent.mask import Mask
@@ -30,9 +32,14 @@ from tiflow.exec.worker import main as worker
 from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
 from tiflow.spec.model import Python
 from tiflow.spec.steps import REQUEST_BYTES_MAX
+from tiflow.views.attempts import STACK_S_MAX
 
 FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
 RECEIVE_BYTES = 1 << 16
+STACK_BYTES_MAX = 256 << 10
+STACK_QUIET_S = 0.2  #: `faulthandler` does not mark the end of its output, so a pause of this length does
+_STACK_TITLE = b" (most recent call first):\n"
+_STACK_LINE = re.compile(rb'^(?:Thread 0x|Current thread 0x|  File "|  \.\.\.).*\n', re.MULTILINE)
 
 PERSIST_THREADS = ThreadPoolExecutor(8, thread_name_prefix="tiflow-persist")
 _encode = msgpack.Encoder().encode
@@ -50,7 +57,6 @@ def batch_of(run: Run, variables: dict[str, str]) -> functions.Batch:
         run.items,
         assignment.packs,
         variables | assignment.secrets,
-        assignment.traceparents,
         assignment.blob_dir,
         assignment.reserve_bytes,
         assignment.failures,
@@ -103,6 +109,7 @@ class WorkerProcess:
         self._logs: dict[tuple[int, str], logs.BoundedLog] = {}  #: of the batch, by task and stream
         self._logged_index = -1  #: task whose logs are open; -1: none
         self._last_line = LastLine()  #: last stderr line of that task
+        self._stack_readers: dict[object, bytearray] = {}  #: stderr since each call of `dump_stack` began
         self._sending = Scope("worker process")  #: sends the messages that did not fit into the socket
         self.sock, process_end = procs.socket_to_task()
         self.sock.setblocking(False)
@@ -183,6 +190,26 @@ class WorkerProcess:
     def stop(self, reason: str) -> None:
         """Tell the running task why it must stop. The caller must send SIGTERM afterwards."""
         self._words[worker.STOP] = 1 + STOP_REASONS.index(stop_reason_for_task(reason))
+
+    async def dump_stack(self) -> str:
+        """Make the process write its stacks to stderr, and return a copy of them. Raises FailedPrecondition."""
+        key, stack = object(), b""
+        output = self._stack_readers[key] = bytearray()
+        self._context.guardian.signal(self.token, worker.STACK_SIGNAL)
+        try:
+            for _ in range(round(STACK_S_MAX / STACK_QUIET_S)):
+                await asyncio.sleep(STACK_QUIET_S)
+                before, stack = stack, b"".join(_STACK_LINE.findall(output))
+                if _STACK_TITLE in stack and stack == before:
+                    break
+        finally:
+            del self._stack_readers[key]
+        if _STACK_TITLE not in stack:
+            raise FailedPrecondition(
+                f"its process did not answer within {STACK_S_MAX:g} s; it may be starting or stopped, or the task "
+                "may have redirected stderr or replaced the handler of SIGURG"
+            )
+        return stack.decode(errors="replace")
 
     def note_exit(self) -> None:
         """Record that the process and its descendants are gone, so that `ends` returns a last End."""
@@ -330,6 +357,9 @@ class WorkerProcess:
         self._words[streams.READING] = 1  # prevents the start of the next task until the data is in the right log
         data = self._pipes.read(number)
         if data:
+            if self._stack_readers and streams.NAMES[number] == "stderr":
+                for output in self._stack_readers.values():
+                    output.extend(data[: STACK_BYTES_MAX - len(output)])
             self._write(streams.NAMES[number], data)
             self._taken[number] += len(data)
             self._words[streams.TAKEN + number] = self._taken[number]

@@ -12,7 +12,6 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     sent_directory             restores the copy of the job's files between tasks
     unfinished                 waits for the threads of a task, and flushes its files
     env_entry, env_imports     switch to the environment of a job; `stub/` makes tiflow importable there
-    stacks                     a thread that sends stack traces to the agent; members use it, too
     webhook                    the built-in task that delivers a notification
 
 A member process is a new interpreter that runs one job master or worker of a job type. It talks only to its agent

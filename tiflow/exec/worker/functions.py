@@ -44,7 +44,6 @@ class Batch(Struct, array_like=True, frozen=True):
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
     packs: tuple[Pack, ...] = ()  #: as in Assignment
     variables: dict[str, str] = {}  #: environment variables
-    traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
     blob_dir: str = ""  #: see `Assignment`
     reserve_bytes: int = 0  #: see `Assignment`
     failures: int = 0  #: see `Assignment`

@@ -26,7 +26,7 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import env_entry, functions, stacks, task_paths, unfinished
+from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
 from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
@@ -61,6 +61,9 @@ LOGGED_EXCEPTIONS_BYTES = 8 << 20
 UNWIND_S_MAX = 2.0  #: time for the `finally` blocks of a workflow that must wait
 FOREIGN_SIGTERM_S = 1.0  #: time for the guardian to kill this process, if it has received the same SIGTERM
 LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another step before its process exits
+#: Makes `faulthandler` write the stacks of all threads to stderr. A process without a handler ignores this signal, so
+#: it cannot kill a worker that is still starting, or the programs that a task runs.
+STACK_SIGNAL = signal.SIGURG
 
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
@@ -173,9 +176,9 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
     memory = mmap.mmap(memory_fd, SHARED_BYTES)
     os.close(memory_fd)
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
+    faulthandler.register(STACK_SIGNAL, file=2)
     worker = Worker(fd, memory, settings)
     worker.words[SERVING] = 1
-    stacks.start(settings.box)
     _log_at_info()
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)
@@ -278,6 +281,7 @@ class Worker:
         if signal.getsignal(signal.SIGTERM) == self._on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._restore_sigterm()
+        faulthandler.unregister(STACK_SIGNAL)  # its stacks would be mixed with the stacks of the task
         fd, self.fd = self.fd, -1
         if fd >= 0:
             os.close(fd)
@@ -405,7 +409,6 @@ class Worker:
         self.functions.check_code(batch)
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         notify_ns = boot_ns() + NOTIFY_NS
-        run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
         at = ENDS_AT
         for count, index in enumerate(range(batch.start, last + 1), 1):
             if not self._is_reusable():
@@ -421,7 +424,7 @@ class Worker:
             _set_variable(b"TIFLOW_INDEX", b"%d" % index)
             if has_item_keys:
                 _set_variable(b"TIFLOW_ITEM_KEY", item_key(batch.items[index - batch.start]).encode())
-            result = run_task(batch, index)
+            result = self._run_stoppable_task(batch, index)
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
             has_files = not is_intact or work_dir.go_back() or has_outputs
@@ -566,14 +569,6 @@ class Worker:
             raise TaskStopped(self.stop_reason)
         elif not self.stopped:  # a supervisor may have ended the task's children, so the task must not go on
             time.sleep(FOREIGN_SIGTERM_S)
-
-    def _run_traced_task(self, batch: Batch, index: int) -> End:
-        if index not in batch.traceparents or "TRACEPARENT" in os.environ:
-            return self._run_stoppable_task(batch, index)
-        os.environ["TRACEPARENT"] = batch.traceparents[index]
-        end = self._run_stoppable_task(batch, index)
-        os.environ.pop("TRACEPARENT", None)
-        return end
 
     def _run_stoppable_task(self, batch: Batch, index: int) -> End:
         run_us, trace = 0, ""

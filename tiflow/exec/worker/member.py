@@ -10,7 +10,7 @@ import sys
 from tiflow.daemon.tasks import Scope
 from tiflow.exec import MEMBER_FD_VARIABLE
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, is_out_of_room
-from tiflow.exec.worker import member_log, member_protocol, stacks
+from tiflow.exec.worker import member_log, member_protocol
 from tiflow.exec.worker.member_log import MemberLog
 from tiflow.exec.worker.member_protocol import Link
 from tiflow.framework.port import Envelope, Handler, Report, Request, Response, WorkerRow
@@ -71,7 +71,6 @@ class _Process:
         running = self._tasks.spawn(self._agent.run())
         running.add_done_callback(self._on_disconnect)
         begin = await self._begun
-        stacks.start(begin.result_writer.box)
         sys.path[:0] = map(os.path.abspath, begin.about.path)
         outcome = await self._run_member(begin)
         self._agent.tell(await self._end_message(begin, outcome))

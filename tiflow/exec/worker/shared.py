@@ -31,7 +31,7 @@ from tiflow.exec.agent.actions import call_id
 from tiflow.exec.data.results import End
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import functions, main, stacks, streams, unfinished
+from tiflow.exec.worker import functions, main, streams, unfinished
 from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.python import event_loop, loop_state, progress, running
 from tiflow.python.exiting import exit_code, exit_process
@@ -78,7 +78,6 @@ class SharedWorker:
         """Run calls until the agent closes the socket, and exit."""
         running.is_shared = True
         running.stop_reason_of = self.stop_reasons.get
-        stacks.coroutine_of = self._coroutine_of
         script.separate_calls()
         for number, name in enumerate(streams.NAMES):
             file = io.TextIOWrapper(_Stream(number + 1), "utf-8", "backslashreplace", write_through=True)
@@ -99,10 +98,6 @@ class SharedWorker:
         with suppress(SystemExit, KeyboardInterrupt):
             self.loop.run_forever()
         self.loop.remove_reader(self.worker.fd)
-
-    def _coroutine_of(self, id: int) -> Coroutine[Any, Any, Any] | None:
-        call = self.calls.get(id)
-        return call.coroutine if call else None
 
     def _receive(self) -> None:
         try:
@@ -243,7 +238,6 @@ class _Call:
         batch = begin.batch
         self.id = call_id(batch.number, index)
         self.task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
-        self.coroutine: Coroutine[Any, Any, Any] | None = None  #: the user's coroutine, while it is awaited
         #: replies from the leader; None means that the call is being stopped
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
         self.threads: set[Future[Any]] = set()  #: unfinished work that it has given to threads
@@ -407,11 +401,11 @@ class _Call:
         if self.stopped:
             function.close()
             raise TaskStopped
-        self._cancelable, self.coroutine = asyncio.current_task(), function
+        self._cancelable = asyncio.current_task()
         try:
             return await self._marked(function)
         finally:
-            self._cancelable = self.coroutine = None
+            self._cancelable = None
 
     @coroutine
     def _marked(self, function: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:

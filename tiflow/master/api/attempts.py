@@ -33,13 +33,21 @@ from tiflow.security.principal import Caller
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Command
 from tiflow.spec.names import shown
-from tiflow.views.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
+from tiflow.views.attempts import (
+    ATTEMPTS_MAX,
+    STACK_S_MAX,
+    Attempt,
+    JobErrors,
+    PlacedTask,
+    TaskAttempts,
+    TaskStack,
+    Timeline,
+)
 from tiflow.views.records import MemberReply, TaskInfo
-from tiflow.views.stacks import STACK_S_MAX, TaskStack
 from tiflow.web.members import ask_member, route_to_member
 
 ASK_S = 3.0  #: for all executors together
-STACK_BYTES_MAX = 1 << 20  #: maximum size of an encoded `TaskStack`; a well-behaved executor sends far less
+STACK_BYTES_MAX = 1 << 20  #: maximum size of a stack; a well-behaved executor sends far less
 CALLS_MAX = 32  #: concurrent calls of one request
 
 _decode = msgpack.Decoder(list[Attempt]).decode
@@ -102,15 +110,13 @@ class AttemptService:
                 timeout=STACK_S_MAX + ASK_S,
                 metadata=((EXPECTED_UID, executor.uid.encode()),),
             )
-            stack = msgpack.decode(reply.data[:STACK_BYTES_MAX], type=TaskStack)
         except grpc.RpcError as error:
             reason = f"executor {executor.name} is not responding at {executor.address} ({error.code().name})"
             if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
                 reason = cut(error.details())
             raise FailedPrecondition(f"cannot read the stack of {task}: {reason}") from None
-        except ValueError as error:
-            raise FailedPrecondition(f"executor {executor.name} sent an invalid response: {error}") from None
-        return replace(stack, group=placement.group, index=index, attempt=placement.attempt, executor=executor.name)
+        text = reply.data[:STACK_BYTES_MAX].decode(errors="replace")
+        return TaskStack(placement.group, index, placement.attempt, executor.name, text)
 
     async def get_timeline(self, request: api.GetTimeline, caller: Caller) -> Timeline:
         state, job = await self._find(request.id, request.uid)

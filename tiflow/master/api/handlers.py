@@ -26,7 +26,6 @@ from tiflow.master.api.repairs import RepairService
 from tiflow.master.api.schedules import ScheduleService
 from tiflow.master.api.status import StatusService
 from tiflow.master.api.storage import StorageService
-from tiflow.master.auth.audit import AuditService
 from tiflow.master.context import Context
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring.activity import Activity
@@ -65,7 +64,7 @@ class Services:
         self.limits = LimitService(context)
         self.executors = ExecutorService(context, activity)
         self.masters = MasterService(context, storage, holder, upgrade_timer)
-        self.hosts = HostService(context, holder.store)
+        self.hosts = HostService(context)
         self.overview = OverviewService(context, self.jobs, activity, storage, open_join)
         self.status = StatusService(context, self.overview, self.masters)
         self.events = EventLog(context.machine, context.raft)
@@ -76,8 +75,6 @@ class Services:
         self.tokens = TokenService(context, self.masters)
         self.secrets = SecretService(context)
         self.joining = JoinService(context)
-        own_address, *other_addresses = context.replica.addresses
-        self.audit = AuditService(context.audit, own_address, other_addresses, context.channels)
 
     def handlers(self) -> dict[type[api.Request[Any]], Handler]:
         """Return the handler of each request."""
@@ -203,5 +200,4 @@ class Services:
             api.IssueCertificate: self.joining.issue_certificate,
             api.CloseJoining: self.open_join.close_joining,
             api.AdmitMaster: self.open_join.admit_master,
-            api.ReadAudit: self.audit.read_audit,
         }

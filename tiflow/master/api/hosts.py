@@ -1,4 +1,4 @@
-"""Collects host information from masters and executors. Any master can do this, even without a leader."""
+"""Asks masters and executors about their keys, settings and logs. Any master can do this, even without a leader."""
 
 import asyncio
 import heapq
@@ -25,8 +25,7 @@ from tiflow.sched.apply.executors import find_executor
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
-from tiflow.store.local import Store
-from tiflow.views.diagnosis import HISTORIES_MAX, HostInfo
+from tiflow.views.hosts import HostInfo
 
 ANSWER_S = 2.0
 CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: maximum number of connections to executors, for all callers together
@@ -37,10 +36,8 @@ _OPTIONS = channel_options([("grpc.max_receive_message_length", REPLY_BYTES_MAX)
 
 
 class HostService:
-    def __init__(self, context: Context, blobs: Store) -> None:
-        self._blobs = blobs
+    def __init__(self, context: Context) -> None:
         self._config = config = context.config
-        self._raft = context.raft
         self._machine = context.machine
         self._channels = context.channels
         self._credentials = context.identity.credentials
@@ -51,11 +48,11 @@ class HostService:
         self._reused_until_s = 0.0
 
     async def inspect_master(self, request: api.InspectMaster, caller: Caller) -> HostInfo:
-        return await self._ask_master(request) or await self._own()
+        return await self._ask_master(request) or self._own()
 
     async def report_master(self, request: api.ReportMaster, caller: Caller) -> HostInfo:
         return await self._ask_master(request) or replace(
-            await self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
+            self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
         )
 
     async def inspect_executors(self, request: api.InspectExecutors, caller: Caller) -> list[HostInfo]:
@@ -80,16 +77,12 @@ class HostService:
             )
         return await self._ask_executor(executor, in_full=True)
 
-    async def _own(self) -> HostInfo:
-        fsync_s = self._raft.fsync_seconds.percentile(99)
-        set_aside = await self._blobs.histories_set_aside()
+    def _own(self) -> HostInfo:
         return host_info(
             self._credentials if isinstance(self._credentials, Tls) else None,
             name=self._config.name,
             address=self._config.advertise_addr,
-            fsync_ms=fsync_s and fsync_s * 1_000,
             secret_keys=tuple(self._secret_keys),
-            set_aside=tuple(sorted(set_aside)[:HISTORIES_MAX]),
         )
 
     async def _ask_master(self, request: api.InspectMaster | api.ReportMaster) -> HostInfo | None:

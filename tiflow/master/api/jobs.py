@@ -82,7 +82,6 @@ class JobService:
 
     async def submit_job(self, request: api.SubmitJob, caller: Caller) -> JobInfo:
         leader = self._context.leader
-        received_at_ms = self._proposer.wall_ms() if leader.traces else 0
         spec = with_retry_policy(request.spec, self._context.retry)
         if request.waiter is not None:
             spec = leader.waits.inherit_priority(self._context.state, request.waiter, spec)
@@ -93,10 +92,7 @@ class JobService:
             return earlier
         # finish even if the caller disconnects: the lease of the job's client must begin
         submission = self._submit(self._context.leader, command)
-        job = await asyncio.shield(self._submissions.spawn_contained(submission, expected=(TiflowError,)))
-        if leader.traces:
-            leader.traces.submitted(job.uid, received_at_ms)
-        return job
+        return await asyncio.shield(self._submissions.spawn_contained(submission, expected=(TiflowError,)))
 
     async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
         _, job = await self._context.find(await self._context.read(), request.id)

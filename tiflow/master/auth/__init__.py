@@ -14,7 +14,7 @@ A call then goes through these steps:
 4. A follower passes the call to the leader, with the principal in its metadata (`forwarding`).
 5. After the request is decoded, `tiflow.master.api.authorization` checks that the job belongs to one of the
    caller's projects. `redaction` removes the parts of a job that the caller may not see.
-6. `audit` queues a line for each write and each refusal, and `audit_files` writes the lines to disk.
+6. `audit` adds a record to the master's log for each write and each refusal.
 
 `secret_store` encrypts the secrets of jobs, with keys that `secret_keys` keeps outside the Raft log. It also
 encrypts all secrets again when the key is rotated.

@@ -1,53 +1,60 @@
-"""The audit log of a master. Calls never wait for it: lines are queued, and written by a thread."""
+"""The audit log: a record in the master's own log for each write, each refusal, and each read of sensitive data.
+
+Calls never wait for it. Records are queued, and wait in the queue while the master's log is busy.
+"""
 
 import asyncio
-import time
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from functools import partial
+from collections import Counter, deque
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
 
-import grpc
-import structlog
+from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.errors import NotFound, Unavailable
-from tiflow.master.auth.audit_files import AuditFiles, QueuedLine
-from tiflow.rpc import api
-from tiflow.rpc.status import from_rpc_error
-from tiflow.rpc.to_peers import Channels
-from tiflow.security.audit import LOST, STARTED, STOPPED, UNKNOWN
-from tiflow.security.principal import MASTER, STRANGER, Caller, Principal
+from tiflow.daemon.log import offer_record
+from tiflow.errors import escape
+from tiflow.security.principal import MASTER, STRANGER, Principal
 
-GATHER_S = 0.05  #: lines that arrive within this time share a write
-SYNC_S = 5.0  #: minimum interval between disk flushes, because they delay the flushes of the Raft log
-WINDOW_S = 60.0  #: identical lines within this time are counted instead of repeated
-KINDS_MAX = 10_000  #: different lines that are counted in a window
+UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for example because the caller disconnected
+LOST = "AuditLost"  #: method of the record whose `count` is the number of calls that did not fit into the queue
+GATHER_S = 0.05  #: records that arrive within this time wake the thread of the log only once
+BATCH_MAX = 500  #: records that are written without yielding to the event loop
+STOP_S_MAX = 5.0
+WINDOW_S = 60.0  #: identical records within this time are counted instead of repeated
+KINDS_MAX = 10_000  #: different records that are counted in a window
 #: Distinct failures per window, for all strangers together and for one caller. Further failures lose their details.
 FAILURES_MAX, FAILURES_PER_CALLER_MAX = 2_000, 200
 QUEUE_MAX = 20_000
-RETRY_S = 1.0
-PART_BYTES = 256 << 10
-READ_S_MAX = 600.0
+TEXT_CHARS_MAX = 256
 
-log = structlog.get_logger()
+
+class QueuedLine(Struct, frozen=True, gc=False):
+    """What is known about a record before it is written."""
+
+    principal: Principal
+    peer: str
+    method: str
+    outcome: str
+    subject: str = ""
+    project: str = ""
+    at_ms: int = 0
+    revision: int = 0
+    count: int = 1
 
 
 class AuditLog:
     """`position` returns the wall clock in milliseconds and the revision of the state."""
 
-    def __init__(self, name: str, files: AuditFiles, position: Callable[[], tuple[int, int]]) -> None:
+    def __init__(self, name: str, position: Callable[[], tuple[int, int]]) -> None:
         self._own = Principal(MASTER, name)
-        self._files = files
         self._position = position
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="audit")
-        self._queue: list[QueuedLine] = []
+        self._queue: deque[QueuedLine] = deque()
+        self._written = 0
         self._lost = 0
         self._repeats: dict[QueuedLine, int] = {}
         self._failures: Counter[tuple[str, str]] = Counter()
         self._queued = asyncio.Event()
-        self._writing = asyncio.Lock()
 
     def record(
         self,
@@ -75,47 +82,25 @@ class AuditLog:
 
     async def run(self) -> None:
         """Write until canceled."""
-        self._add(QueuedLine(self._own, "", STARTED, "OK"))
-        window_s = synced_s = time.monotonic()
-        is_synced = True
         try:
-            while True:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(SYNC_S):
-                        await self._queued.wait()
-                await asyncio.sleep(GATHER_S)
-                now_s = time.monotonic()
-                if now_s - window_s >= WINDOW_S:
-                    window_s = now_s
-                    self._end_window()
-                if self._queue or not is_synced:
-                    is_synced = now_s - synced_s >= SYNC_S
-                    synced_s = now_s if is_synced else synced_s
-                    await self._write(syncs=is_synced)
+            await asyncio.gather(self._end_windows(), self._keep_writing())
         finally:
             self._end_window()
-            self._add(QueuedLine(self._own, "", STOPPED, "OK"))
             with suppress(TimeoutError):
-                async with asyncio.timeout(SYNC_S):
-                    await self._write(syncs=True)
+                async with asyncio.timeout(STOP_S_MAX):
+                    await self._write_queue()
 
-    async def read(self, since_ms: int) -> AsyncIterator[api.AuditPart]:
-        """Yield all lines up to now, starting at or before `since_ms`. Raises Unavailable."""
-        self._end_window()
-        await self._write(syncs=False)
-        run = partial(asyncio.get_running_loop().run_in_executor, self._thread)
-        try:
-            head, files = await run(lambda: (self._files.head, self._files.open_all(since_ms)))
-            with ExitStack() as stack:
-                for file, _ in files:
-                    stack.enter_context(file)
-                yield api.AuditPart(b"", head)
-                for file, left in files:
-                    while data := await run(file.read, min(left, PART_BYTES)):
-                        left -= len(data)
-                        yield api.AuditPart(data)
-        except OSError as error:
-            raise Unavailable(f"cannot read the audit log of {self._own.name}: {error}") from None
+    async def _end_windows(self) -> None:
+        while True:
+            await asyncio.sleep(WINDOW_S)
+            self._end_window()
+
+    async def _keep_writing(self) -> None:
+        while True:
+            await self._queued.wait()
+            await asyncio.sleep(GATHER_S)
+            await self._write_queue()
+            self._queued.clear()
 
     def _bounded(self, entry: QueuedLine) -> QueuedLine:
         """Return the failure, or a summary if there are too many, so that a flood cannot rotate the log away."""
@@ -144,45 +129,45 @@ class AuditLog:
             if count:
                 self._add(replace(entry, count=count))
 
-    async def _write(self, *, syncs: bool) -> None:
-        await asyncio.shield(self._write_queue(syncs))  # a canceled caller must not leave written lines in the queue
+    async def _write_queue(self) -> None:
+        self._write_batch()
+        while self._queue:
+            await asyncio.sleep(GATHER_S)
+            self._write_batch()
 
-    async def _write_queue(self, syncs: bool) -> None:
-        async with self._writing:
-            self._queued.clear()
-            entries = self._queue.copy()
-            try:
-                append = partial(self._files.append, entries, syncs=syncs)
-                await asyncio.get_running_loop().run_in_executor(self._thread, append)
-            except OSError as error:
-                log.error("audit_log_not_written", throttle="audit", reason=str(error), waiting=len(entries))
-                await asyncio.sleep(RETRY_S)
+    def _write_batch(self) -> None:
+        for _ in range(BATCH_MAX):
+            if not self._queue or not offer_record("audit", self._fields(self._queue[0])):
                 return
-            del self._queue[: len(entries)]
-            if lost := self._lost:
-                self._lost = 0
+            self._queue.popleft()
+            self._written += 1
+            if self._lost:
+                lost, self._lost = self._lost, 0
                 self._add(QueuedLine(self._own, "", LOST, "OK", count=lost))
 
+    def _fields(self, entry: QueuedLine) -> dict[str, object]:
+        """Return the fields of the next record. docs/operate/security.md describes them."""
+        who = entry.principal
+        return {
+            "number": self._written + 1,
+            "time": datetime.fromtimestamp(entry.at_ms / 1_000, UTC),
+            "master": self._own.name,
+            "kind": _text(who.kind),
+            "principal": _text(who.name),
+            "proof": _text(f"{who.proof} {who.proof_id}".strip()),
+            "peer": _text(entry.peer),
+            "method": _text(entry.method),
+            "object": _text(entry.subject),
+            "project": _text(entry.project),
+            "outcome": entry.outcome,
+            "revision": entry.revision,
+            "count": entry.count,
+        }
 
-class AuditService:
-    """`address` is this master's address, and `masters` lists the addresses of all masters."""
 
-    def __init__(self, audit: AuditLog, address: str, masters: Collection[str], channels: Channels) -> None:
-        self._audit = audit
-        self._address = address
-        self._masters = masters
-        self._channels = channels
-
-    async def read_audit(self, request: api.ReadAudit, caller: Caller) -> AsyncIterator[api.AuditPart]:
-        address = request.master or self._address
-        if address == self._address:
-            parts = self._audit.read(request.since_ms)
-        elif address in self._masters:
-            parts = self._channels.stream(address, replace(request, master=""), timeout_s=READ_S_MAX)
-        else:
-            raise NotFound(f"master {address[:128]} not found; use an address from `tiflow raft status`")
-        try:
-            async for part in parts:
-                yield part
-        except grpc.RpcError as failure:
-            raise Unavailable(f"master {address}: {from_rpc_error(failure, write=False)}") from None
+def _text(text: str) -> str:
+    """Return a text from a caller in a form that is short, and safe to print even after `jq -r` has decoded it."""
+    text = text[:TEXT_CHARS_MAX]
+    if not text.isprintable():
+        text = escape(text).encode(errors="replace").decode()
+    return text[:TEXT_CHARS_MAX]

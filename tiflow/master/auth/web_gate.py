@@ -8,11 +8,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from tiflow.errors import PermissionDenied, Throttled, TiflowError, Unauthenticated
 from tiflow.framework.port import BODY_BYTES_MAX
+from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.auth.authentication import EndedToken
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import RateLimits
 from tiflow.security import rights
-from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller
 from tiflow.spec import names
 from tiflow.web.errors import error_response

@@ -1,4 +1,4 @@
-"""The cluster's recent events, for `tiflow events`. Unlike `feed`, this log keeps every change, but no counters."""
+"""The cluster's recent events, for `tiflow events`."""
 
 import asyncio
 from collections import deque

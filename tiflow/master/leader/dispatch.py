@@ -16,7 +16,6 @@ from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.job_faults import JobFaults
 from tiflow.master.leader.task_times import is_small
 from tiflow.master.leader.term import Term
-from tiflow.master.leader.traces import Traces
 from tiflow.master.sessions.leases import SMALL_CLUSTER
 from tiflow.master.sessions.session import Session, revoked_tasks
 from tiflow.rpc import tiflow_pb2 as pb
@@ -48,13 +47,10 @@ log = structlog.get_logger()
 class Dispatcher:
     """Sends messages about tasks to the executors during one term."""
 
-    def __init__(
-        self, term: Term, faults: JobFaults, identity: MasterIdentity, secrets: SecretStore, traces: Traces | None
-    ) -> None:
+    def __init__(self, term: Term, faults: JobFaults, identity: MasterIdentity, secrets: SecretStore) -> None:
         self.keys = secrets.key_ids  #: see `missing_secret`
         self._identity = identity
         self._secrets = secrets
-        self._traces = traces
         self._term = term
         self._machine = machine = term.machine
         self._sessions = term.sessions
@@ -96,10 +92,7 @@ class Dispatcher:
                     self._executors_of_version.setdefault((app_key(job.spec), version), set()).add(
                         session.executor_uid
                     )
-                message = assignment(state, placement, self._secrets.reveal, session.caller)
-                if self._traces:
-                    message.traceparents.update(self._traces.assign(placement))
-                assignments.append(message)
+                assignments.append(assignment(state, placement, self._secrets.reveal, session.caller))
             except Exception as error:  # noqa: BLE001  the error affects only this job
                 self._term.spawn(self._faults.fail_tasks(placement, error))
         for part in in_parts(assignments, pb.Assignment.ByteSize, ASSIGNMENTS_BYTES):

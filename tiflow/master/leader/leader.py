@@ -35,7 +35,6 @@ from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S, SchedulingLoop, restore_delay_ms
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
-from tiflow.master.leader.traces import Traces
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.comparison import Comparison
 from tiflow.master.replica.replica import Replica
@@ -59,11 +58,9 @@ class Leader:
         identity: MasterIdentity,
         secrets: SecretStore,
         comparison: Comparison,
-        traces: Traces | None,
     ) -> None:
         self.term = term = Term(number, replica)
         self.sessions = term.sessions
-        self.traces = traces
         self._machine = replica.machine
         self._proposer = replica.proposer
         self._comparison = comparison
@@ -81,7 +78,7 @@ class Leader:
         self.items = ItemReader(replica.machine, term.sessions, replica.channels)
 
         # from the state to the executors
-        self.dispatcher = Dispatcher(term, faults, identity, secrets, traces)
+        self.dispatcher = Dispatcher(term, faults, identity, secrets)
         self.placer = Placer(term, self.dispatcher, faults, self.blobs.catalog.holders, self._is_placement_paused)
         self.rebalancing = Rebalancing(replica.machine, replica.proposer, self.placer, self.dispatcher)
         self._releaser = Releaser(term)
@@ -97,7 +94,7 @@ class Leader:
 
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
-        reports = TaskReports(term, self.placer, self.members, self.watchers, faults, traces)
+        reports = TaskReports(term, self.placer, self.members, self.watchers, faults)
         steps = StepRequests(term, self.watchers, archive, self.waits, self.placer)
         self.session_reader = SessionReader(term, self.leases, reports, steps, self.members, self.progress, archive)
 
@@ -129,8 +126,6 @@ class Leader:
         yield self.members.run()
         yield self.rebalancing.run()
         yield self.blobs.run()
-        if self.traces:
-            yield self.traces.run()
 
     def _is_placement_paused(self) -> bool:
         if self._comparison.undecided:

@@ -1,4 +1,4 @@
-"""The readiness, the metrics and the traces of a master. docs/operate/monitoring.md lists the metrics.
+"""The readiness and the metrics of a master. docs/operate/monitoring.md lists the metrics.
 
 Nothing here is part of the replicated state. Each master keeps its own numbers in memory, and starts from zero after
 a restart. The numbers come from three sources:
@@ -12,6 +12,4 @@ a restart. The numbers come from three sources:
 
 Counting happens in the event loop that Raft shares, so it only adds to plain numbers. A scrape of /metrics copies
 these numbers into a `tiflow.daemon.metrics.MetricsPage`, and prometheus-client formats that page in a thread.
-
-`otel` sends traces with OpenTelemetry. A master imports it only if `traces.endpoint` is set.
 """

@@ -20,7 +20,6 @@ from tiflow.errors import NotLeader
 from tiflow.master.api.masters import CLOCKS_SHOWN_MAX
 from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
-from tiflow.master.events.feed import Feed
 from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.placement import PLAN_SECONDS
 from tiflow.master.monitoring import gauges, refusals
@@ -40,13 +39,12 @@ log = structlog.get_logger()
 
 
 class Monitoring:
-    def __init__(self, context: Context, feed: Feed, storage: StorageService) -> None:
+    def __init__(self, context: Context, storage: StorageService) -> None:
         self._context = context
         self._tls = context.identity.tls
         self._raft = raft = context.raft
         self._machine = machine = context.machine
         self._clocks = context.clocks
-        self._feed = feed
         self._storage = storage
         self._executor_groups = parse_executor_groups(context.config.executor_groups)
         self.http = HttpMetrics()
@@ -150,8 +148,6 @@ class Monitoring:
                 self._work.projects.write_quotas(page, state, leader.blobs.catalog.needed_bytes)
         self._write_clocks(page, leader)
         page.counter("tiflow_sessions_opened_total", "Sessions that executors have opened", self.grpc.sessions)
-        page.gauge("tiflow_events_subscribers", "Open event streams", self._feed.subscribers)
-        page.counter("tiflow_events_resets_total", "Resets sent to event streams", self._feed.resets)
         page.counter("tiflow_rpc_requests_total", "gRPC requests", self.grpc.requests, "method", "code")
         self.http.write(page)
         self._process.write(page)

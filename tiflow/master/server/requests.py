@@ -30,11 +30,11 @@ from tiflow.master.api.authorization import (
     with_allowed_waiter,
 )
 from tiflow.master.api.handlers import Handler
+from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import Allowance, RateLimits
 from tiflow.master.context import Context, reads_stale
-from tiflow.master.events.feed import Feed
 from tiflow.master.views.naming import with_keys, with_names
 from tiflow.rpc.api import (
     STALE_READS,
@@ -51,10 +51,8 @@ from tiflow.rpc.api import (
 )
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security import rights
-from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
 from tiflow.spec import names
-from tiflow.web.route import Subscribe
 
 FORWARD_TIMEOUT_S = 15.0
 STREAM_REQUEST_BYTES_MAX = 32 << 10
@@ -67,12 +65,9 @@ log = structlog.get_logger()
 class RequestRouter:
     """Checks the rights for each request, and passes it to its handler in `master.api.handlers`."""
 
-    def __init__(
-        self, context: Context, gate: GrpcGate, feed: Feed, handlers: Mapping[type[Request[Any]], Handler]
-    ) -> None:
+    def __init__(self, context: Context, gate: GrpcGate, handlers: Mapping[type[Request[Any]], Handler]) -> None:
         self.own = Caller(Principal(MASTER, context.config.name))  #: this master as a caller
         self.limits = RateLimits()
-        self.subscribe: Subscribe = feed.subscribe
         self._context = context
         self._gate = gate
         self._audit = context.audit

@@ -1,7 +1,5 @@
-"""Handlers for tokens, secrets and the audit log."""
+"""Handlers for tokens and secrets."""
 
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -10,8 +8,7 @@ from msgspec.structs import asdict
 from tiflow.rpc import api
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo, new_token, parse
 from tiflow.views.records import SecretInfo
-from tiflow.web.handlers.results import LINES
-from tiflow.web.route import Call, Empty, Parameters, Stream
+from tiflow.web.route import Call, Empty, Parameters
 
 
 class TokenSettings(Parameters, frozen=True):
@@ -33,11 +30,6 @@ class SecretValue(Parameters, frozen=True):
     value: Annotated[str, Meta(description="at most 32 KiB; no route returns it")]
 
 
-class AuditQuery(Parameters, frozen=True):
-    master: Annotated[api.Text, Meta(description="an `address` from `GET masters`; default: this master")] = ""
-    since_ms: Annotated[api.Count, Meta(description="start time; some earlier lines may be included")] = 0
-
-
 async def create_token(call: Call) -> NewToken:
     token = new_token(await call.ask(api.GetAuthority()))
     info = await call.ask(api.CreateToken(*parse(token), **asdict(call.body)))
@@ -51,15 +43,6 @@ async def put_secret(call: Call) -> SecretInfo:
 async def delete_secret(call: Call) -> Empty:
     await call.ask(api.DeleteSecret(_secret_name(call)))
     return Empty()
-
-
-async def read_audit(call: Call) -> Stream:
-    async def lines() -> AsyncGenerator[bytes, None]:
-        async with aclosing(call.master.stream(api.ReadAudit(**asdict(call.query)), call.by)) as parts:
-            async for part in parts:
-                yield part.data
-
-    return Stream(lines(), LINES, {"cache-control": "no-store"})
 
 
 def _secret_name(call: Call) -> str:

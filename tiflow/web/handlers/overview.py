@@ -9,8 +9,9 @@ from msgspec.structs import asdict
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
+from tiflow.views.alerts import master_alerts, storage_alerts
 from tiflow.views.job_filter import JobFilter
-from tiflow.views.overview import Overview
+from tiflow.views.overview import Alert, Overview
 from tiflow.web.engine import Job, job_view
 from tiflow.web.handlers.cluster import Caller, Raft, get_caller, get_raft
 from tiflow.web.handlers.jobs import find_jobs
@@ -26,6 +27,7 @@ class Summary(Overview, frozen=True, kw_only=True):
     raft: Raft
     caller: Caller
     newest_jobs: list[Job]
+    alerts: list[Alert]  #: the alerts of `tiflow status` about the masters and their storage
 
 
 class Search(Parameters, frozen=True):
@@ -49,7 +51,8 @@ async def get_overview(call: Call) -> Summary:
     raft = await get_raft(call)  # first, because it waits for masters that hang
     overview, page = await call.ask(api.GetOverview()), await call.ask(api.ListJobs(JOBS_MAX))
     jobs = [job_view(job) for job in page.jobs]
-    return Summary(**asdict(overview), raft=raft, caller=await get_caller(call), newest_jobs=jobs)
+    alerts = [*master_alerts(raft.masters), *storage_alerts(overview.metadata)]
+    return Summary(**asdict(overview), raft=raft, caller=await get_caller(call), newest_jobs=jobs, alerts=alerts)
 
 
 async def search(call: Call) -> Hits:

@@ -1,14 +1,14 @@
-// Requests, and answers that stay current.
+// Requests, and answers that polling keeps current.
 import { computed, signal, useLayoutEffect, useMemo, useRef } from "./vendor/preact.js";
-import { cursor, isLive, isVisible, listen, parse, refusal } from "./live.js";
+import { isVisible, parse, refusal } from "./browser.js";
 import { setClock } from "./format.js";
 import { SESSION, withQuery, withSession } from "./route.js";
 
 const TIMEOUT_MS = 10000;
-const POLL_MS = 5000;
-const BURST = 4; // reloads that may follow each other without a pause
+const RETRY_MS = 1000;
 const ROLES = ["viewer", "submitter", "operator", "admin"];
-const PAUSE_FACTOR = 20; // after these, a view uses at most 5 % of the time of a master
+const PAUSE_FACTOR = 20; // slow reads are repeated less often, to use about 5 % of the time of a master
+const PAUSE_MS_MAX = 3000;
 
 /** Masters decode a slash before they choose the route, so it is replaced by a sign that no name has. */
 export const pathOf = (kind, name, rest = "") =>
@@ -57,53 +57,43 @@ export async function send(method, path, body = {}, key = "") {
   const options = { method, headers, body: text, signal: AbortSignal.timeout(5 * TIMEOUT_MS) };
   const answer = await (await request(`api/v1/${path}`, options)).json();
   if (method !== "DELETE") {
-    for (const source of sources) if (source.topics.length) source.loadIn(0);
+    for (const source of sources) if (source.options.everyMs) source.load();
   }
   return answer;
 }
 
-function topicsOf({ job, deleted_job, grid, revision }) {
-  if (job || deleted_job) return ["jobs", `job:${deleted_job ?? job.id}`];
-  if (grid) return [`grid:${grid.job}/${grid.group}`];
-  return [revision ? "revision" : "executors"];
-}
-
 /**
  * @typedef {object} Options
- * @property {string[]} [topics] Changes after which the answer is read again.
- * @property {(data: any, changes: any[]) => any} [patch] Applies changes at once.
- * @property {boolean} [onlyPatch] Whether that is enough.
- * @property {number} [everyMs] Interval for what no event reports.
- * @property {number} [pauseMs] Shortest average time between reads.
+ * @property {number} [everyMs] Pause between reads. Without it, the path is read only when the page is shown.
+ * @property {any} [version] The path is read again when this value changes.
  * @property {(response: Response) => Promise<any>} [read] Default: as JSON.
  * @property {boolean} [keeps] Whether the answer of the previous path is shown until the new one arrives.
  */
+
+/** The options for data about a job. It stays the same from the end of the job until the job is retried. */
+export const untilEnd = (job, everyMs = 1000) => ({
+  everyMs: job.ended_at_ms ? Infinity : everyMs,
+  version: job.ended_at_ms,
+});
 
 class Source {
   /** @param {string} path @param {Options} options */
   constructor(path, options, data = undefined) {
     this.path = path;
     this.options = options;
-    this.topics = options.topics ?? [];
     this.state = signal({ data }); // after the first read also error, readAtMs, leader, contactMs
-    this.revision = 0; // of the answer
-    this.needed = 0; // events before this revision are not applied, so the answer must contain them
-    this.missed = null; // during a read: the messages that have arrived
-    this.dueMs = Infinity;
-    this.allowedMs = -Infinity;
+    this.isReading = false;
+    this.mustReadAgain = false; // the answer that is on its way may be older than a change
   }
 
+  /** Polling pauses while the tab is hidden, and continues at once when it is shown. */
   start() {
     sources.add(this);
-    const stops = [
-      listen(this),
-      isVisible.subscribe((visible) => visible && this.load()),
-      isLive.subscribe((live) => live === false && this.topics.length && this.loadIn(POLL_MS)),
-    ];
+    const unsubscribe = isVisible.subscribe(() => this.load());
     return () => {
       sources.delete(this);
       clearTimeout(this.timer);
-      for (const stop of stops) stop();
+      unsubscribe();
     };
   }
 
@@ -111,29 +101,25 @@ class Source {
     this.state.value = { ...this.state.peek(), ...values };
   }
 
-  loadIn(delayMs = this.allowedMs - performance.now()) {
-    const dueMs = performance.now() + Math.max(0, delayMs);
-    if (dueMs >= this.dueMs || !sources.has(this)) return;
-    clearTimeout(this.timer);
-    this.dueMs = dueMs;
-    this.timer = setTimeout(() => this.load(), Math.max(0, delayMs));
-  }
-
   async load() {
     clearTimeout(this.timer);
-    this.dueMs = Infinity;
-    this.again = Boolean(this.missed);
-    if (this.again || !isVisible.peek()) return;
-    const { read, patch, everyMs = Infinity, pauseMs = 1000 } = this.options;
+    this.mustReadAgain = this.isReading;
+    if (this.isReading || !isVisible.peek() || !sources.has(this)) return;
+    this.isReading = true;
+    const pauseMs = await this.readOnce();
+    this.isReading = false;
+    if (this.mustReadAgain) this.load();
+    else if (pauseMs < Infinity) this.timer = setTimeout(() => this.load(), pauseMs);
+  }
+
+  /** Return the time until the next read. */
+  async readOnce() {
+    const { read, everyMs = Infinity } = this.options;
     const beganMs = performance.now();
-    this.missed = [];
-    this.needed = this.topics.length ? cursor : 0;
     try {
       const response = await request(urlOf(this.path));
       const header = (name) => decodeURIComponent(response.headers.get(`tiflow-${name}`));
-      let data = await (read ? read(response) : response.json());
-      this.revision = Number(header("revision"));
-      for (const one of this.missed) if (one.revision > this.revision) data = patch(data, one.changes);
+      const data = await (read ? read(response) : response.json());
       this.set({
         data,
         error: null,
@@ -141,55 +127,32 @@ class Source {
         leader: header("leader"),
         contactMs: header("contact-ms"),
       });
-      this.again ||= this.revision < this.needed;
     } catch (error) {
       this.set(isFinal(error) ? { error, data: undefined } : { error });
-      if (!isFinal(error)) this.loadIn(1000);
+      if (!isFinal(error)) return RETRY_MS;
     }
-    this.missed = null;
-    const waitMs = Math.max(pauseMs, Math.min(POLL_MS, PAUSE_FACTOR * (performance.now() - beganMs)));
-    this.allowedMs = Math.min(beganMs, Math.max(this.allowedMs, beganMs - BURST * waitMs)) + waitMs;
-    if (this.again) this.loadIn();
-    const mustPoll = this.topics.length > 0 && isLive.peek() === false;
-    this.loadIn(mustPoll ? Math.min(everyMs, POLL_MS) : everyMs);
-  }
-
-  receive({ type, body, revision }) {
-    const { patch, onlyPatch } = this.options;
-    const { data, leader } = this.state.peek();
-    if (type === "status" && leader !== undefined && leader !== body.leader) this.loadIn();
-    if (type === "status" || !this.topics.length) return;
-    if (type !== "changes") {
-      this.needed = revision;
-      if (type === "reset" || (!this.missed && this.revision < revision)) this.loadIn();
-      return;
-    }
-    const changes = body.filter((change) => topicsOf(change).some((topic) => this.topics.includes(topic)));
-    if (!changes.length || revision <= this.revision) return;
-    if (patch) this.missed?.push({ revision, changes });
-    const patched = patch && data ? patch(data, changes) : data;
-    if (patched !== data) this.set({ data: patched });
-    if (!onlyPatch || !(data || this.missed)) this.loadIn();
+    return Math.max(everyMs, Math.min(PAUSE_MS_MAX, PAUSE_FACTOR * (performance.now() - beganMs)));
   }
 }
 
 /**
  * Read a path of the API, and keep the answer current. If a read fails, both the last answer and the error are there.
  * @param {string} path Nothing is read if it is empty.
- * @param {Options} options Must not change unless `path` does.
+ * @param {Options} options Changes take effect with the next read.
  * @returns {{data?: any, error?: any, readAtMs?: number}}
  */
 export function useData(path, options = {}) {
   const last = useRef();
   const source = useMemo(() => new Source(path, options, options.keeps && last.current?.state.peek().data), [path]);
   last.current = source;
-  useLayoutEffect(() => (path ? source.start() : undefined), [source]);
+  source.options = options;
+  useLayoutEffect(() => (path ? source.start() : undefined), [source, options.version]);
   return source.state.value;
 }
 
 /** The overview, from which each page shows the health of the cluster. */
 export const overview = new Source("overview", {
-  everyMs: 3000,
+  everyMs: 2000,
   async read(response) {
     const data = await response.json();
     setClock(data.now_ms);

@@ -1,8 +1,8 @@
 // The frame of all pages: navigation, health, settings and keys.
 import { computed, effect, html, render, signal, useErrorBoundary } from "./vendor/preact.js";
 import { caller, logOut, overview } from "./api.js";
-import { bytes, capital, duration, now, theme, timeOfDay, timeParts, zone } from "./format.js";
-import { isLive, showsLogin } from "./live.js";
+import { capital, duration, now, theme, timeOfDay, timeParts, zone } from "./format.js";
+import { showsLogin } from "./browser.js";
 import { href, route, sessionKey } from "./route.js";
 import { Empty, Icon, Loading, State, dialog, toast, toneOf } from "./ui.js";
 
@@ -70,50 +70,19 @@ function connectionTrouble(error, masters, age) {
   return { state: "unknown", title: capital(error?.message ?? "the master is not responding"), text: age + advice };
 }
 
-function describeSilence(master, masters) {
-  const peers = masters.flatMap((one) => one.peers);
-  const silentMs = peers.find((peer) => [master.name, master.address].includes(peer.name))?.last_contact_ms;
-  if (silentMs) return `Last contact was ${duration(silentMs, true)} ago. `;
-  const election = masters.find((one) => one.is_leader)?.leaders.at(-1);
-  if (!election) return "";
-  const [, , electedAtMs] = election;
-  return `It has not responded since ${timeOfDay(electedAtMs)} or earlier. `;
+/** The masters judge the cluster, by the rules of `tiflow status`. An alert begins with its main point. */
+function alertTrouble({ level, text, command }, outage) {
+  const [, title, details] = text.match(/^(.*?)(?:[:;] (.*))?$/s);
+  const advice = details ? `${capital(details)}. ` : "";
+  if (level === "critical") return { state: "down", title: capital(title), text: advice + outage };
+  return degraded(capital(title), `${advice}Next step: ${command}`);
 }
 
-function* masterTroubles(masters) {
-  for (const master of masters) {
-    if (master.error) {
-      const text = `${describeSilence(master, masters)}Work continues. Restart this master before another one fails.`;
-      yield degraded(`Master ${master.name} is not responding`, text);
-    } else if (master.silent) {
-      const text = `${describeSilence(master, masters)}Work continues. Check its disk, its log and the Raft port.`;
-      yield degraded(`Master ${master.name} does not answer the leader`, text);
-    } else if (master.disk !== "ok") {
-      const advice = `At least ${bytes(master.disk_reserve_bytes)} must be free.`;
-      const text = `${bytes(master.disk_free_bytes)} are free. ${advice}`;
-      yield degraded(`The disk of ${master.name} is nearly full`, text);
-    }
-  }
-}
-
-function* raftTroubles({ trouble, masters }, leader, age) {
-  const [title, ...details] = trouble.split(": ");
-  if (title) {
-    const consequence = leader ? "" : `${OUTAGE_EFFECT} ${age}`;
-    yield { state: "down", title: capital(title), text: `${capital(details.join(": "))}. ${consequence}` };
-    return;
-  }
-  if (!leader) yield degraded("This master cannot reach the leader", age);
-  yield* masterTroubles(masters);
-}
-
-function* databaseTroubles({ state, error, archive_error, backup_error }) {
-  if (state === "unavailable") {
-    const text = `Work continues, but no jobs expire and expired jobs cannot be read. Check the database: ${error}`;
-    yield degraded("The database is not responding", text);
-  }
-  if (archive_error) yield degraded("The archive reported an error", archive_error);
-  if (backup_error) yield degraded("The last backup failed", backup_error);
+function* clusterTroubles({ alerts, raft }, leader, age) {
+  if (!leader && raft.healthy) yield degraded("This master cannot reach the leader", age);
+  const outage = leader ? "" : `${OUTAGE_EFFECT} ${age}`;
+  // a single master is a choice, which should not put a permanent banner on each page
+  for (const alert of alerts) if (alert.topic !== "alone") yield alertTrouble(alert, outage);
 }
 
 /** Each {@link Trouble} of the cluster or of this view of it, the worst first. Checked with each tick of `now`. */
@@ -121,7 +90,7 @@ const troubles = computed(() => {
   const { data, error, readAtMs, leader, contactMs } = overview.state.value;
   const age = describeAge(readAtMs, contactMs, now.value);
   if (error || Date.now() - readAtMs > OLD_MS) return [connectionTrouble(error, data?.raft.masters ?? [], age)];
-  return data ? [...raftTroubles(data.raft, leader, age), ...databaseTroubles(data.metadata)] : [];
+  return data ? [...clusterTroubles(data, leader, age)] : [];
 });
 const health = computed(() => troubles.value[0]?.state ?? (overview.state.value.data ? "healthy" : "connecting"));
 
@@ -180,11 +149,6 @@ const Choice = ({ label, setting, options }) =>
     </select>
   </label>`;
 
-function describeUpdates() {
-  if (health.value === "unknown") return "None";
-  return isLive.value === false ? "Every 5 s" : "Live";
-}
-
 const Fact = ({ name, value }) => html`<p>${name} <b title=${value}>${value}</b></p>`;
 const Caller = ({ name, role, projects }) =>
   html`<${Fact} name="You" value="${name}, ${role}" />
@@ -196,7 +160,6 @@ function Settings() {
   return html`<footer>
     <${Choice} label="Time" setting=${zone} options=${zones} />
     <${Choice} label="Theme" setting=${theme} options=${{ system: "System", light: "Light", dark: "Dark" }} />
-    <p>Updates <b>${describeUpdates()}</b></p>
     ${caller.value && html`<${Caller} ...${caller.value} />`}
     <button onClick=${() => openDialog("Keys")}>Shortcuts <kbd>?</kbd></button>
     ${sessionKey && html`<button onClick=${logOut}>Log out</button>`}

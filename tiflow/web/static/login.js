@@ -2,7 +2,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { logIn } from "./api.js";
 import { capital } from "./format.js";
-import { refusal } from "./live.js";
+import { refusal } from "./browser.js";
 import { href, route, sessionKey } from "./route.js";
 import { Command, Note } from "./ui.js";
 

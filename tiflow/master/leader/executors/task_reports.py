@@ -15,7 +15,6 @@ from tiflow.master.leader.job_faults import JobFaults
 from tiflow.master.leader.members import MemberTracker
 from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.term import Term
-from tiflow.master.leader.traces import Traces
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import task_event
@@ -38,7 +37,6 @@ class TaskReports:
         members: MemberTracker,
         watchers: Watchers,
         faults: JobFaults,
-        traces: Traces | None,
     ) -> None:
         self._term = term
         self._machine = term.machine
@@ -46,7 +44,6 @@ class TaskReports:
         self._members = members
         self._watchers = watchers
         self._faults = faults
-        self._traces = traces
 
     async def commit(self, session: Session, events: pb.Events) -> None:
         """Propose a batch of events and acknowledge it once it is committed. Batches are proposed and acknowledged in
@@ -57,7 +54,6 @@ class TaskReports:
         own = [one for one in events.events if (row := placed(one.placement)) is None or row.executor == uid]
         command = TaskEvents(uid, session.incarnation, tuple(map(task_event, own)))
         self._members.record_ends(command.events)
-        traced = self._traces.reported(uid, own) if self._traces else ()
         self._placer.times.record(state, own)
         await session.can_propose.wait()
         try:
@@ -69,9 +65,6 @@ class TaskReports:
         except Rejected as error:
             # acknowledge the batch, or the executor would resend it forever
             log.error("events_rejected", throttle="events", executor_uid=session.executor_uid, reason=str(error))
-        finally:
-            if self._traces:
-                self._traces.end(traced)
         has_tasks = session.executor_uid in self._machine.state.on_executor  # if so, the executor will report again
         session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=events.seq)), urgent=has_tasks)
         self._term.wake()

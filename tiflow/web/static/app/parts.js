@@ -4,7 +4,7 @@ import { duration, number } from "../format.js";
 import { href } from "../route.js";
 
 /** The numbers also change while nothing happens, because their window moves on. */
-export const LIVE = { topics: ["revision"], pauseMs: 3000, everyMs: 5000 };
+export const LIVE = { everyMs: 3000 };
 
 /** A slow function must not look idle, so small rates keep two digits. */
 export const rate = (perS) => (perS > 0 && perS < 1 ? `${Number(perS.toPrecision(2))}` : number(perS));

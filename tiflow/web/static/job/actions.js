@@ -170,13 +170,3 @@ export function JobActions({ job }) {
     ${!isOfClient && html`<${Action} needs="submitter" text="Clone" onClick=${() => clone(job)} />`}
     <${Orders} jobs=${[job]} />`;
 }
-
-/** Apply an event to a job. Events lack what only the leader knows, so that is kept until the job is read again. */
-export function merged(old, job) {
-  if (job.revision <= old.revision) return old;
-  const isSame = old.state === job.state && old.uid === job.uid;
-  const { waiting, explanations, error, follow_up, result, traceback, usage } = old;
-  const details = isSame ? { waiting, explanations, error, follow_up, result, traceback, usage } : { waiting: [] };
-  const { members, parent, arguments: given } = old;
-  return { ...job, members, parent, arguments: given, progress: isSame ? old.progress : null, ...details };
-}

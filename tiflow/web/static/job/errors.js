@@ -1,6 +1,6 @@
 // The failed tasks of a job, grouped by their error.
 import { html } from "../vendor/preact.js";
-import { pathOf, useData } from "../api.js";
+import { pathOf, untilEnd, useData } from "../api.js";
 import { capital, number, plural } from "../format.js";
 import { href, taskHref } from "../route.js";
 import { Empty, Icon, Note, loaded } from "../ui.js";
@@ -48,7 +48,7 @@ function ErrorRow({ job, error, isDetailed }) {
 }
 
 export function Errors({ job, most = Infinity }) {
-  const answer = useData(pathOf("jobs", job.id, "errors"), { topics: [`job:${job.id}`] });
+  const answer = useData(pathOf("jobs", job.id, "errors"), untilEnd(job, 2000));
   const row = (error) =>
     html`<${ErrorRow} key=${error.message} job=${job} error=${error} isDetailed=${most === Infinity} />`;
   const allHref = href("jobs", job.id, { tab: "errors" });

@@ -1,6 +1,6 @@
 // The states of all tasks of a group, on a canvas. A cell with several tasks shows the worst of them.
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
-import { pathOf, useData } from "../api.js";
+import { pathOf, untilEnd, useData } from "../api.js";
 import { duration, number, plural } from "../format.js";
 import { countIn, taskHref, withQuery } from "../route.js";
 import { loaded, useWidth } from "../ui.js";
@@ -170,16 +170,8 @@ function Cells({ job, group, query, data }) {
 
 export function Grid({ job, group, query }) {
   const answer = useData(withQuery(pathOf("jobs", job.id, "grid"), { group: group.name }), {
-    topics: [`grid:${job.id}/${group.name}`],
-    onlyPatch: true,
+    ...untilEnd(job),
     read: async (response) => ({ cells: new Uint8Array(await response.arrayBuffer()) }),
-    patch({ cells }, changes) {
-      for (const { grid } of changes) {
-        const offset = grid.start / 2;
-        if (offset + grid.cells.length <= cells.length) cells.set(grid.cells, offset);
-      }
-      return { cells };
-    },
   });
   return loaded(answer, (data) => html`<${Cells} job=${job} group=${group} query=${query} data=${data} />`);
 }

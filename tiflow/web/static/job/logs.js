@@ -1,9 +1,9 @@
 // One task: its attempts side by side, and the output of one of them.
 import { html, useEffect, useRef, useState } from "../vendor/preact.js";
-import { isFinal, pathOf, request, urlOf, useData } from "../api.js";
+import { isFinal, pathOf, request, urlOf, untilEnd, useData } from "../api.js";
 import { Chips, Field, Toggle } from "../controls.js";
 import { bytes, capital, duration, plural, sum } from "../format.js";
-import { isVisible } from "../live.js";
+import { isVisible } from "../browser.js";
 import { countIn, here, withQuery, withSession } from "../route.js";
 import { Output, Terminal, linesOf } from "../terminal.js";
 import { Command, Empty, Loading, Note, State, Table, Time, isWorkflow, loaded } from "../ui.js";
@@ -186,9 +186,7 @@ function Attempts({ attempts, chosen }) {
 }
 
 function Task({ job, group, index, query }) {
-  const answer = useData(pathOf("jobs", job.id, `tasks/${group.name}/${index}`), {
-    topics: [`grid:${job.id}/${group.name}`],
-  });
+  const answer = useData(pathOf("jobs", job.id, `tasks/${group.name}/${index}`), untilEnd(job));
   return loaded(answer, ({ task, attempts, missing }) => {
     const attempt = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1) ?? task;
     if (!attempts.length && !["succeeded", "failed"].includes(task.state)) {

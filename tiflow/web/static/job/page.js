@@ -1,6 +1,6 @@
 // One job: where is it, why is it slow, and why did it fail?
 import { html, useEffect, useState } from "../vendor/preact.js";
-import { pathOf, useData } from "../api.js";
+import { pathOf, untilEnd, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, capital, number } from "../format.js";
 import { href, withQuery } from "../route.js";
@@ -18,7 +18,7 @@ import {
   loaded,
   useStyle,
 } from "../ui.js";
-import { JobActions, merged } from "./actions.js";
+import { JobActions } from "./actions.js";
 import { Errors } from "./errors.js";
 import { Logs } from "./logs.js";
 import { Summary } from "./summary.js";
@@ -29,9 +29,10 @@ const ID = /^([A-Za-z0-9][\w.-]{0,127}:)?[A-Za-z0-9][\w.-]{0,127}$/;
 const LIMIT_KEY = /_ms$|_bytes$|^max_|^open_files$|^nice$/;
 
 function Events({ job, query }) {
-  const answer = useData(withQuery(pathOf("jobs", job.id, "events"), { page_token: query.page }), {
-    topics: [`job:${job.id}`],
-  });
+  const answer = useData(
+    withQuery(pathOf("jobs", job.id, "events"), { page_token: query.page }),
+    untilEnd(job, 2000),
+  );
   const columns = [
     ["Time", "w6 muted wrap", (event) => absolute(event.at_ms)],
     ["Event", "w3", (event) => html`<b>${capital(event.kind)}</b>`],
@@ -154,14 +155,9 @@ function Body({ job, query }) {
 }
 
 export default function Job({ name, query }) {
-  // an invalid topic would end the stream of all tabs
-  const answer = useData(ID.test(name) && pathOf("jobs", name), {
-    topics: [`job:${name}`],
-    everyMs: 3000,
-    patch: (old, changes) => changes.reduce((job, change) => (change.job ? merged(job, change.job) : job), old),
-  });
+  const answer = useData(ID.test(name) && pathOf("jobs", name), { everyMs: 1000 });
   const job = answer.data;
-  // changes arrive under the id as the masters write it, for example without the current project
+  // links and the title use the id as the masters write it, for example without the current project
   useEffect(() => {
     if (job && job.id !== name && name.endsWith(`:${job.id}`)) location.replace(href("jobs", job.id, query));
   }, [job?.id, name]);

@@ -1,6 +1,6 @@
 // The steps of a workflow: one step with its log, and all of them as a Gantt chart.
 import { html, useEffect, useRef } from "../vendor/preact.js";
-import { pathOf, urlOf, useData } from "../api.js";
+import { pathOf, urlOf, untilEnd, useData } from "../api.js";
 import { Chips, Field, Pager } from "../controls.js";
 import { absolute, capital, duration, now, number, sum } from "../format.js";
 import { here, href, withQuery, withSession } from "../route.js";
@@ -21,8 +21,7 @@ const VERBS = { signal: "wait for", start: "start", continue: "continue as new" 
 
 export const useSteps = (job, query) =>
   useData(query && withQuery(pathOf("jobs", job.id, "steps"), query), {
-    topics: [`job:${job.id}`],
-    everyMs: job.ended_at_ms ? Infinity : 3000,
+    ...untilEnd(job),
     keeps: true,
   });
 
@@ -84,9 +83,7 @@ function Output({ job, step, query }) {
   const { group, index } = step;
   const own = job.groups[0].name;
   const isListed = group !== own && job.groups.some((one) => one.name === group);
-  const answer = useData(isListed && pathOf("jobs", job.id, `tasks/${group}/${index}`), {
-    topics: [`grid:${job.id}/${group}`],
-  });
+  const answer = useData(isListed && pathOf("jobs", job.id, `tasks/${group}/${index}`), untilEnd(job));
   const attempts = answer.data?.attempts.filter((one) => (one.ended_at_ms ?? Infinity) >= step.began_at_ms) ?? [];
   if (!attempts.length) attempts.push({ group, index, attempt: step.attempt, outcome: step.state });
   if (hasMoved(job, step) && answer.data) attempts.unshift({ group: own, attempt: attempts[0].attempt - 1 });
@@ -173,8 +170,7 @@ function useAttempts(job, steps) {
   const retried = steps.filter((step) => !step.fold && step.attempt > 1 && step.group !== job.groups[0].name);
   const from_ms = Math.min(...retried.map((step) => step.began_at_ms));
   const answer = useData(retried.length > 0 && withQuery(pathOf("jobs", job.id, "timeline"), { from_ms }), {
-    topics: [`job:${job.id}`],
-    pauseMs: 3000,
+    ...untilEnd(job, 3000),
     keeps: true,
   });
   return new Map(retried.map((step) => [step.number, answer.data?.bars.filter(isOf(step)) ?? []]));

@@ -1,6 +1,6 @@
 // The tasks of a group, as a grid and as a table.
 import { html, useRef } from "../vendor/preact.js";
-import { pathOf, useData } from "../api.js";
+import { pathOf, untilEnd, useData } from "../api.js";
 import { Chips, Pager, Select } from "../controls.js";
 import { capital, duration } from "../format.js";
 import { countIn, href, taskHref, withQuery } from "../route.js";
@@ -65,7 +65,7 @@ export function Tasks({ job, query }) {
     page_token: query.page,
   };
   const answer = useData(group && withQuery(pathOf("jobs", job.id, "tasks"), filter), {
-    topics: [`grid:${job.id}/${group?.name}`],
+    ...untilEnd(job, 2000),
     keeps: true,
   });
   if (!group) return html`<${NoTasks} job=${job} />`;

@@ -1,6 +1,6 @@
 // The attempts of a job over time: a row for each executor. Times in the URL are ms after the submission.
 import { html, useMemo, useState } from "../vendor/preact.js";
-import { pathOf, useData } from "../api.js";
+import { pathOf, untilEnd, useData } from "../api.js";
 import { paged } from "../controls.js";
 import { absolute, capital, duration, now, plural, timeOfDay } from "../format.js";
 import { countIn, href, taskHref, withQuery } from "../route.js";
@@ -26,8 +26,7 @@ const hasFailed = (bar) => toneOf(bar.outcome) === "bad";
 /** Read the attempts, and give them `start` and `stop`, in ms after the submission. */
 function useBars(job, query) {
   const answer = useData(withQuery(pathOf("jobs", job.id, "timeline"), query), {
-    topics: [`job:${job.id}`],
-    pauseMs: 5000,
+    ...untilEnd(job, 5000),
     keeps: true,
   });
   const length = lengthOf(job);

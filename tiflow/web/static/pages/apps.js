@@ -21,7 +21,7 @@ const NoApps = () =>
   <//>`;
 
 export default function Apps() {
-  const answer = useData("apps", { topics: ["revision"], pauseMs: 3000 });
+  const answer = useData("apps", { everyMs: 3000 });
   const table = (apps) => html`<${Table} label="Apps" columns=${COLUMNS} rows=${apps} id=${(app) => app.name} />`;
   return html`<${Heading} title="Apps" command="tiflow app list" />
     ${loaded(answer, ({ apps }) => (apps.length ? paged(apps, table) : html`<${NoApps} />`))}`;

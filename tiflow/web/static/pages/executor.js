@@ -77,7 +77,7 @@ function TaskTable({ tasks }) {
 
 function Tasks({ name, query }) {
   const path = withQuery(pathOf("executors", name, "tasks"), { page_size: 50, page_token: query.page });
-  const answer = useData(path, { topics: ["revision"], everyMs: 3000 });
+  const answer = useData(path, { everyMs: 3000 });
   return loaded(
     answer,
     (page) => html`<${TaskTable} tasks=${page.tasks} /><${Pager} next=${page.next_page_token} />`,
@@ -187,7 +187,7 @@ function Details({ one, query }) {
 }
 
 export default function Executor({ name, query }) {
-  const answer = useData(pathOf("executors", name), { topics: ["revision"], everyMs: 3000 });
+  const answer = useData(pathOf("executors", name), { everyMs: 3000 });
   const one = answer.data;
   const isStyled = useStyle("executors");
   const toggleDrain = () => (one.drain ? undrain(one) : drain(one));

@@ -32,20 +32,6 @@ async function read(response) {
   return new Map(pages.flatMap((page) => page.executors).map((one) => [one.id, one]));
 }
 
-const withoutNulls = (record) => Object.fromEntries(Object.entries(record).filter(([, value]) => value !== null));
-
-function patch(known, changes) {
-  const next = new Map(known);
-  for (const { executor, load, deleted_executor } of changes) {
-    const old = next.get((executor ?? load)?.id);
-    // events have null for what only the leader knows
-    if (old) next.set(old.id, { ...old, ...withoutNulls(executor ?? load) });
-    else if (executor) next.set(executor.id, executor);
-    else next.delete(deleted_executor);
-  }
-  return next;
-}
-
 const TOLERANCE = 1.1; // measurements vary, so only more than this share of a request counts as too much
 const cores = new Intl.NumberFormat("en-US", { maximumFractionDigits: 2 });
 
@@ -218,7 +204,7 @@ function List({ all, query, masters }) {
 }
 
 export default function Executors({ query }) {
-  const answer = useData(PATH, { topics: ["executors"], everyMs: 5000, read, patch, onlyPatch: true });
+  const answer = useData(PATH, { everyMs: 3000, read });
   const masters = overview.state.value.data?.raft.masters ?? [];
   const isStyled = useStyle("executors");
   return html`<${Heading} title="Executors" command="tiflow executor list" />

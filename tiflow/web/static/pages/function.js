@@ -73,7 +73,7 @@ function Groups({ errors, warning, setRefusals }) {
 /** Failures take longer to read than the numbers of a function, so they are read apart, and less often. */
 function Failures({ path }) {
   const [refusals, setRefusals] = useState([]);
-  const answer = useData(path, { topics: ["jobs"], pauseMs: 10000 });
+  const answer = useData(path, { everyMs: 10000 });
   return html`<${Section} title="Failures" aside="Calls in failed jobs, by error">
     ${refusals.length > 0 && html`<${Refusals} refusals=${refusals} />`}
     ${loaded(answer, (details) => html`<${Groups} ...${details} setRefusals=${setRefusals} />`)}
@@ -139,7 +139,7 @@ function Calls({ details }) {
 function RecentJobs({ app, name, project }) {
   const filter = { function: `${app.split(":").at(-1)}/${name}`, project };
   const path = withQuery("jobs", { ...filter, page_size: JOBS_SHOWN });
-  const answer = useData(path, { topics: ["jobs"], pauseMs: 2000 });
+  const answer = useData(path, { everyMs: 2000 });
   const show = ({ jobs }) => {
     if (jobs.length)
       return html`<${Table} label="Recent jobs" columns=${JOB_COLUMNS} rows=${jobs} id=${(job) => job.uid} />`;

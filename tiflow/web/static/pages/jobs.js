@@ -3,13 +3,12 @@ import { html } from "../vendor/preact.js";
 import { caller, get, hasRole, useData } from "../api.js";
 import { Chips, Field, Pager, Select, unseen } from "../controls.js";
 import { absolute, capital, now, plural, sum } from "../format.js";
-import { Orders, merged, noSelection } from "../job/actions.js";
+import { Orders, noSelection } from "../job/actions.js";
 import { countIn, here, setQuery, withQuery } from "../route.js";
 import { Empty, Heading, Note, Table, loaded } from "../ui.js";
 import { JOB_COLUMNS, NoJobs } from "./overview.js";
 
 const ROWS = 50;
-const ADDED_MAX = 5; // new rows between two reads; more would move too fast to be read
 const REQUESTS_MAX = 10; // per page; each looks at 1,000 jobs
 const STATES = new Map(
   Object.entries({
@@ -27,10 +26,8 @@ function useJobs({ state, page, q, project, type, label, schedule, since, until,
   const times = { submitted_after_ms: since, submitted_before_ms: until };
   const filters = { q, project, type, label, schedule, function: more.function, ...times };
   const path = withQuery("jobs", { ...filters, state: STATES.get(state), page_size: ROWS });
-  const showsNewest = !page && !Object.values(filters).some(Boolean);
   return useData(withQuery(path, { page_token: page }), {
-    topics: ["jobs"],
-    everyMs: 5000,
+    everyMs: 2000,
     keeps: true,
     async read(response) {
       let list = await response.json();
@@ -39,22 +36,6 @@ function useJobs({ state, page, q, project, type, label, schedule, since, until,
         list = { ...more, jobs: [...list.jobs, ...more.jobs] };
       }
       return list;
-    },
-    patch(list, changes) {
-      const rows = new Map(list.jobs.map((job) => [job.uid, job]));
-      for (const { job } of changes.filter((one) => one.job)) {
-        const isOlder = job.uid < list.jobs[0]?.uid;
-        if (rows.has(job.uid)) rows.set(job.uid, merged(rows.get(job.uid), job));
-        else if (job.type === "notification")
-          continue; // it is listed with its job
-        else if (showsNewest && rows.size < ROWS + ADDED_MAX && !isOlder) rows.set(job.uid, job);
-      }
-      const deleted = new Set(changes.map((one) => one.deleted_job));
-      const jobs = [...rows.values()].filter(
-        (job) => !deleted.has(job.id) && (STATES.get(state)?.includes(job.state) ?? true),
-      );
-      if (jobs.length === list.jobs.length && jobs.every((job, at) => job === list.jobs[at])) return list;
-      return { ...list, jobs: jobs.sort((a, b) => b.uid - a.uid) };
     },
   });
 }

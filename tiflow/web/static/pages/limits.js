@@ -207,7 +207,7 @@ const NoLimits = () =>
 export default function Limits({ query }) {
   const isStyled = useStyle("limits");
   // a rate frees its places without a change of the state
-  const answer = useData(withQuery("limits", { name: query.name }), { topics: ["revision"], everyMs: 3000 });
+  const answer = useData(withQuery("limits", { name: query.name }), { everyMs: 3000 });
   const limits = answer.data?.limits.filter((one) => !query.project || one.project === query.project);
   if (!isStyled) return loaded({}, () => null);
   if (query.name && limits?.length === 1) return loaded(answer, () => html`<${Limit} limit=${limits[0]} />`);

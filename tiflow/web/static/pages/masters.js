@@ -103,7 +103,7 @@ function Cards({ masters }) {
 }
 
 export default function Masters() {
-  const answer = useData("masters", { topics: ["revision"], everyMs: 2000 });
+  const answer = useData("masters", { everyMs: 2000 });
   return html`<${Heading} title="Masters" command="tiflow raft status">
       <${Action} needs="admin" text="Snapshot" onClick=${snapshot} />
     <//>

@@ -1,5 +1,5 @@
 // Is the cluster healthy, is work going through, and what needs attention?
-import { html, useEffect } from "../vendor/preact.js";
+import { html } from "../vendor/preact.js";
 import { hasRole, overview, pathOf, useData } from "../api.js";
 import { capital, duration, number, percent, plural, sum, timeOfDay } from "../format.js";
 import { href } from "../route.js";
@@ -237,11 +237,6 @@ function Sections({ data }) {
 }
 
 export default function Overview() {
-  useEffect(() => {
-    overview.topics = ["revision"];
-    if (overview.state.peek().data) overview.loadIn();
-    return () => (overview.topics = []);
-  }, []);
   return html`<${Heading} title="Overview" command="tiflow status" />
     ${loaded(overview.state.value, (data) => html`<${Sections} data=${data} />`)}`;
 }

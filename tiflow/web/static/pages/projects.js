@@ -75,7 +75,7 @@ function List({ projects }) {
 }
 
 export default function Projects() {
-  const answer = useData("projects", { topics: ["revision"] });
+  const answer = useData("projects", { everyMs: 3000 });
   return html`<${Heading} title="Projects" command="tiflow project list" />
     ${loaded(answer, ({ projects }) => html`<${List} projects=${projects} />`)}`;
 }

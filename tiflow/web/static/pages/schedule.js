@@ -150,7 +150,7 @@ function Runs({ schedule, grid, query }) {
 
 function Body({ schedule, query }) {
   const path = withQuery(pathOf("schedules", schedule.name, "grid"), { before_ms: query.before });
-  const answer = useData(path, { topics: ["revision"], everyMs: 3000, keeps: true });
+  const answer = useData(path, { everyMs: 3000, keeps: true });
   const hasNote = schedule.note && schedule.outcome !== "started";
   const notification = schedule.follow_up && html` <a href=${href("jobs", schedule.follow_up)}>On-failure job</a>`;
   return html`<${Byline} ...${schedule} />
@@ -162,7 +162,7 @@ function Body({ schedule, query }) {
 
 export default function Schedule({ name, query }) {
   const isStyled = useStyle("schedule");
-  const answer = useData(`${pathOf("schedules", name)}?times=3`, { topics: ["revision"], everyMs: 60000 });
+  const answer = useData(`${pathOf("schedules", name)}?times=3`, { everyMs: 3000 });
   const schedule = answer.data;
   const state = schedule && (schedule.paused ? "paused" : "active");
   return html`<${Heading} title=${name} parent="schedules" state=${state}

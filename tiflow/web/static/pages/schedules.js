@@ -94,7 +94,7 @@ function List({ schedules, query }) {
 }
 
 export default function Schedules({ query }) {
-  const answer = useData("schedules", { topics: ["revision"], everyMs: 60000 });
+  const answer = useData("schedules", { everyMs: 3000 });
   return html`<${Heading} title="Schedules" command="tiflow schedule list" />
     ${loaded(answer, ({ schedules }) => html`<${List} schedules=${schedules} query=${query} />`)}`;
 }

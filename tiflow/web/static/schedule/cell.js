@@ -1,6 +1,6 @@
 // The chosen cell of the grid: its steps or tasks, and how to run them again.
 import { html } from "../vendor/preact.js";
-import { get, pathOf, send, useData } from "../api.js";
+import { get, pathOf, send, untilEnd, useData } from "../api.js";
 import { Action, confirm } from "../confirm.js";
 import { capital, duration, plural, sum } from "../format.js";
 import { href, taskHref, withQuery } from "../route.js";
@@ -120,7 +120,7 @@ function Members({ run, row, cell }) {
     html`<${Line} state=${state} link=${taskHref(run.id, row, index)} name="Task ${index}"
       input=${item} error=${state === "failed" && reason} />`;
   const all = href("jobs", run.id, isWorkflow ? { series: cell.step } : { tab: "tasks", group: row });
-  return loaded(useData(path, { topics: [`job:${run.id}`], everyMs: run.ended_at_ms ? undefined : 3000 }), (page) => {
+  return loaded(useData(path, untilEnd(run, 3000)), (page) => {
     const lines = page.steps?.map(step) ?? page.tasks.map(task);
     return html`${lines.length > 0 && html`<ul class="card cell">${lines}</ul>`}
       ${total > lines.length && html`<a href=${all}>${plural(total - lines.length, "other")} in the run</a>`}`;

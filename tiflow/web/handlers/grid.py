@@ -1,0 +1,31 @@
+"""The route for the grid of tasks."""
+
+import gzip
+from collections.abc import AsyncGenerator
+from io import BufferedIOBase, BytesIO
+from typing import Annotated
+
+from msgspec import Meta
+
+from tiflow.rpc import api
+from tiflow.web.route import Call, Parameters, Stream, accepts_gzip
+
+GRID = "application/octet-stream"
+PART_BYTES = 64 << 10
+
+
+class GridQuery(Parameters, frozen=True):
+    group: Annotated[str, Meta(description="needed if the job has several groups")] = ""
+
+
+async def get_grid(call: Call) -> Stream:
+    total, packed = await call.ask(api.GetGrid(call.path["id"], call.query.group))
+    headers = {"tiflow-tasks": str(total), "vary": "accept-encoding"}
+    if accepts_gzip(call.headers):
+        return Stream(_parts(BytesIO(packed)), GRID, headers | {"content-encoding": "gzip"})
+    return Stream(_parts(gzip.GzipFile(fileobj=BytesIO(packed))), GRID, headers)
+
+
+async def _parts(file: BufferedIOBase) -> AsyncGenerator[bytes, None]:
+    while part := file.read(PART_BYTES):
+        yield part
