@@ -142,6 +142,7 @@ def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, ht
     http("POST", "jobs/twice/cancel")
     person.presses("Enter")
     person.sees("This no longer applies: twice is now canceled")
+    expect(person.main.locator(".heading")).to_contain_text("Canceled")  # this removes the button of the dialog
     http("DELETE", "jobs/twice")
     http("POST", "jobs", WAITS | {"id": "twice"})
     person.presses("Enter")
@@ -222,8 +223,8 @@ def test_a_page_polls_only_while_it_is_visible(person: Person, http: Http):
             is_hidden,
         )
 
-    person.page.clock.install()
-    person.page.reload()
+    plain = Person(person.page.context.new_page(), person.url.replace("127.0.0.1", "plain.test"))
+    plain.opens(f"login?token={http.token}", "Slots in use")
     person.opens("jobs", "Any time")
     http("POST", "jobs", WAITS | {"id": "polled"})
     person.sees("polled true Waiting")
@@ -232,17 +233,13 @@ def test_a_page_polls_only_while_it_is_visible(person: Person, http: Http):
     person.page.evaluate(
         "() => { const real = fetch; window.reads = 0; fetch = (...all) => (reads++, real(...all)) }"
     )
-    http("POST", "jobs/polled/pause")
-    person.page.clock.run_for(60_000)
-    assert person.page.evaluate("reads") == 0
+    plain.opens("jobs/polled", "polled Waiting")
+    for order, state in [("pause", "Paused"), ("resume", "Waiting"), ("cancel", "Canceled")]:
+        http("POST", f"jobs/polled/{order}")
+        plain.sees(f"polled {state}")
+    assert person.page.evaluate("reads") == 0, "the hidden tab has read while the other tab polled"
     set_hidden(False)
-    person.sees("polled true Paused")
-
-    plain = Person(person.page.context.new_page(), person.url.replace("127.0.0.1", "plain.test"))
-    plain.opens(f"login?token={http.token}", "Slots in use")
-    plain.opens("jobs/polled", "1 waiting Task")
-    http("POST", "jobs/polled/cancel")
-    plain.sees("1 canceled Task")
+    person.sees("polled true Canceled")
 
 
 def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(visit, new_cluster, tmp_path: Path):
