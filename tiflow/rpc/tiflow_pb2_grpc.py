@@ -177,7 +177,7 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Inspect(self, request, context):
-        """Describes the executor's machine, as msgpack of spec.diagnosis.HostInfo.
+        """Describes the executor's machine, as msgpack of views.hosts.HostInfo.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -219,7 +219,7 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Stack(self, request, context):
-        """Returns the stack of a running Python task, as msgpack of views.stacks.TaskStack.
+        """Returns the stack of a running Python task, as the text that faulthandler has written.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -229,7 +229,6 @@ def manage(ask: Ask) -> None:
         api.ListTokens,
         api.ListSecrets,
         api.RotateSecretKey,
-        api.ReadAudit,
         api.CloseJoining,
     ):
         ask(kind())

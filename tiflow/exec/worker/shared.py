@@ -27,7 +27,7 @@ from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
 from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import functions, main, stacks, streams
+from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.python import progress, running
 from tiflow.python.exiting import exit_code, exit_process
@@ -72,7 +72,6 @@ class SharedWorker:
         """Run calls until the agent closes the socket, and exit."""
         running.is_shared = True
         running.stop_reason_of = self.stop_reasons.get
-        stacks.coroutine_of = self._coroutine_of
         script.separate_calls()
         for number, name in enumerate(streams.NAMES):
             file = io.TextIOWrapper(_Stream(number + 1), "utf-8", "backslashreplace", write_through=True)
@@ -90,10 +89,6 @@ class SharedWorker:
         with suppress(SystemExit, KeyboardInterrupt):
             self.loop.run_forever()
         self.loop.remove_reader(self.worker.fd)
-
-    def _coroutine_of(self, id: int) -> Coroutine[Any, Any, Any] | None:
-        call = self.calls.get(id)
-        return call.coroutine if call else None
 
     def _receive(self) -> None:
         try:
@@ -157,7 +152,6 @@ class _Call:
         batch = begin.batch
         self.id = call_id(batch.number, index)
         self.task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
-        self.coroutine: Coroutine[Any, Any, Any] | None = None  #: the user's coroutine, while it is awaited
         #: replies from the leader; None means that the call is being stopped
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
         self.group = batch.spec
@@ -274,11 +268,11 @@ class _Call:
         if self.stopped:
             function.close()
             raise TaskStopped
-        self._cancelable, self.coroutine = asyncio.current_task(), function
+        self._cancelable = asyncio.current_task()
         try:
             return await function
         finally:
-            self._cancelable = self.coroutine = None
+            self._cancelable = None
 
     def _run_us(self) -> int:
         return (boot_ns() - self._sent_ns) // 1_000

@@ -33,7 +33,6 @@ from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S, SchedulingLoop, restore_delay_ms
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
-from tiflow.master.leader.traces import Traces
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.comparison import Comparison
 from tiflow.master.replica.replica import Replica
@@ -57,11 +56,9 @@ class Leader:
         identity: MasterIdentity,
         secrets: SecretStore,
         comparison: Comparison,
-        traces: Traces | None,
     ) -> None:
         self.term = term = Term(number, replica)
         self.sessions = term.sessions
-        self.traces = traces
         self._machine = replica.machine
         self._proposer = replica.proposer
         self._comparison = comparison
@@ -78,7 +75,7 @@ class Leader:
         self.items = ItemReader(replica.machine, term.sessions, replica.channels)
 
         # from the state to the executors
-        self.dispatcher = Dispatcher(term, faults, identity, secrets, traces)
+        self.dispatcher = Dispatcher(term, faults, identity, secrets)
         self.placer = Placer(term, self.dispatcher, faults, self.blobs.catalog.holders, self._is_placement_paused)
         self._releaser = Releaser(term)
         self._loop = SchedulingLoop(
@@ -93,7 +90,7 @@ class Leader:
 
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
-        reports = TaskReports(term, self.placer, self.watchers, faults, traces)
+        reports = TaskReports(term, self.placer, self.watchers, faults)
         steps = StepRequests(term, self.watchers, archive, self.waits, self.placer)
         self.session_reader = SessionReader(term, self.leases, reports, steps, self.progress, archive)
 
@@ -123,8 +120,6 @@ class Leader:
         yield self.leases.grant()
         yield self._block_tasks()
         yield self.blobs.run()
-        if self.traces:
-            yield self.traces.run()
 
     def _is_placement_paused(self) -> bool:
         if self._comparison.undecided:
