@@ -70,9 +70,7 @@ async def test_a_job_expires_only_when_the_database_has_it(master: Master, url: 
         before_archiving = backup(url)
     async with master.leading(url, writes=False) as archive:
         assert await archive.prune_once() == 1
-        assert await archive.expire_once() == 0, (
-            "the database has the job, but not as an archived job"
-        )
+        assert await archive.expire_once() == 0, "the database has the job, but not as an archived job"
         assert archive.mirror.status()["behind"]
     async with master.leading(url) as archive:
         await mirrored(archive)
