@@ -15,6 +15,7 @@ from tiflow.sdk.workflow import signal, workflow
 TICK_S = 0.05  #: the period of the engine's event loop
 WORK_S = 0.2  #: duration of a call, which gives faults the time to hit it
 RETRIES = 20  #: a fault that kills only the process of a call counts as a failure of that call
+KEEP_WARM = "5s"  #: a test must not leave idle worker processes behind
 PROCEED = "proceed"  #: the signal for which `stamp_rounds` waits after each round
 STAMPS_PER_ROUND = 3
 
@@ -43,7 +44,7 @@ def count_ticks(settings: dict[str, int]) -> int:
     return target
 
 
-@task(retries=RETRIES, backoff="100ms", backoff_max="1s")
+@task(retries=RETRIES, backoff="100ms", backoff_max="1s", keep_warm=KEEP_WARM)
 def square(number: int) -> int:
     """Return the square of a number. For multiples of five, the first attempt fails."""
     time.sleep(WORK_S)
@@ -59,7 +60,7 @@ def stamp() -> int:
     return secrets.randbits(48)
 
 
-@workflow
+@workflow(keep_warm=KEEP_WARM)
 def stamp_rounds(rounds: int) -> list[int]:
     """Return the results of all `stamp` steps in order. After each round of steps, wait for the signal PROCEED."""
     stamps = []
