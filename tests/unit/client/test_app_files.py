@@ -50,7 +50,7 @@ def advised(warnings: str) -> list[str]:
         ("*.csv", [f"{number}.csv" for number in range(5)], ["*.csv"]),
         ("/static/", [f"static/{number}.css" for number in range(50)], ["static/"]),
         (".*/\n.netrc", [".streamlit/secrets.toml", ".envs/live/.django", ".config/app.toml", ".netrc"], None),
-        ("cache/\n*.db", ["shop/cache/__init__.py", "data/zipcodes.db"], None),
+        ("cache/\n*.db\ndist/", ["shop/cache/__init__.py", "data/zipcodes.db", "static/dist/manifest.json"], None),
         ("", ["db.sqlite3", "shop/.env"], None),
     ],
 )

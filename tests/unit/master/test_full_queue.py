@@ -68,7 +68,7 @@ class Stage:
         self.replica = lone_replica(self.machine, self.raft, self.proposer, config)
         self.archive = Mock(blobs=AsyncMock(return_value=[]), has_lost_jobs=False)
         self.leader = Leader(
-            1, self.replica, self.archive, Mock(signing_digest=b""), Mock(key_ids=None), Mock(undecided=False), None
+            1, self.replica, self.archive, Mock(signing_digest=b""), Mock(key_ids=None), Mock(undecided=False)
         )
         self.sent: asyncio.Queue[pb.ExecutorMessage] = asyncio.Queue()
         self.received: list[pb.LeaderMessage] = []

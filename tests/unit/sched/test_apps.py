@@ -208,6 +208,15 @@ def test_options_that_are_no_json_object_are_refused(options):
         Cluster().apply(with_function(options=options))
 
 
+def test_many_functions_cannot_multiply_the_cost_of_large_settings():
+    cluster = Cluster()
+    command = deployment(cluster, "a", *(f"task{number}" for number in range(500)))
+    code = replace(command.version.code, env={f"VARIABLE{number}": "" for number in range(5_000)})
+
+    with pytest.raises(InvalidArgument, match="500 functions may share at most 33554 bytes of settings"):
+        cluster.apply(replace(command, version=replace(command.version, code=code)))
+
+
 def test_a_deploy_names_the_options_that_have_changed():
     old, new = (with_function(options=b'{"cpu":1,"retries":%d}' % retries).version for retries in (1, 2))
 

@@ -34,7 +34,7 @@ _is_runtime_data = re.compile(r"\.((sqlite3?|db|duckdb)([-.](wal|shm|journal))?|
 #: matches a path in a directory of a tool. The path of the directory itself must end with a slash
 _is_in_tool_directory = re.compile(
     r"(^|/)(\.(venv|tox|nox|idea|vscode|hypothesis|eggs|direnv|terraform|next|tools|ipynb_checkpoints|[^/]*cache)"
-    r"|__pycache__|node_modules|venv|_?build|dist|target|htmlcov|tmp|logs|[^/]+\.egg-info)/|^cache/"
+    r"|__pycache__|node_modules|venv|_build|htmlcov|[^/]+\.egg-info)/|^(build|dist|target|tmp|logs|cache)/"
 ).search
 #: matches the name of a file that an editor or a tool has written. Hidden files count, unless they hold settings
 _is_tool_file = re.compile(

@@ -327,6 +327,14 @@ def _deploy_app(state: Tables, command: DeployApp) -> DeployApp:
         if defined.setdefault(limit.name, limit) != limit:
             raise InvalidField("limit", "is defined twice with different values; define it once", limit.name)
     sample = _check_shared_attachments(version)
+    settings_bytes = len(msgpack.encode(sample.code))
+    groups = sum(len(list(all_groups(function.job))) for function in version.functions.values())
+    if groups * settings_bytes > apps.COMBINED_BYTES_MAX:
+        reason = (
+            f"its {len(version.functions)} functions may share at most {apps.COMBINED_BYTES_MAX // groups} bytes of "
+            f"settings, got {settings_bytes}; move large values of env into a file, or split the app"
+        )
+        raise InvalidField("app", reason, names.bare(command.name))
     schedules = {}
     for name, function in version.functions.items():
         spec = _check_app_function(state, command, name, sample)

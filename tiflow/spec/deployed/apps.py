@@ -29,6 +29,8 @@ FUNCTIONS_MAX = 1_000  #: per version
 PARAMETERS_MAX = 255
 SUMMARY_CHARS_MAX = 300
 VERSION_BYTES_MAX = 2 << 20  #: size of a version in the log; its files are blobs
+#: the size of the shared settings times the number of functions, because the leader checks each combination
+COMBINED_BYTES_MAX = 16 << 20
 VERSION_ID_CHARS = 12
 
 _decode_options = json.Decoder(dict[str, Raw]).decode
