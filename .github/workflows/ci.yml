@@ -22,7 +22,6 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0  # the tests of upgrades extract the previous release
 
       # Ubuntu restricts user namespaces by default, and the sandbox of an executor without root needs them.
       - name: Allow unprivileged user namespaces

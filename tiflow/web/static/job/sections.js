@@ -53,7 +53,8 @@ const LimitReason = ({ reason, name, project }) =>
   html`${capital(reason)}. <a href=${href("limits", "", { name, project })}>Open limit ${name}</a>`;
 
 export function Explanation({ job, group }) {
-  const groups = job.explanations.filter((each) => each.waiting); // the steps that a workflow awaits are shown elsewhere
+  // the steps that a workflow awaits are shown elsewhere
+  const groups = job.explanations.filter((each) => each.waiting);
   const one = groups.find((each) => each.group === group?.name) ?? groups[0];
   if (!one) return null;
   // the steps of a workflow are in many groups, which may wait for different limits
