@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 import msgspec
 
-from tiflow import (
+from tiflow.daemon import (
     eventloop,
     log,  # noqa: F401  imported first, as in masters
 )

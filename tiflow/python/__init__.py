@@ -6,6 +6,6 @@ calls, encoding, pickling/          how functions, arguments and results become 
 json_copy, raised, frames, hints    results for other languages, exceptions, and remedies for common errors
 texts                               short texts for arguments and results, which masters can also derive
 discovery, signatures               the functions of an app, and their parameters
-running, event_loop, progress, django_connections, exiting
+running, event_loop, loop_state, progress, django_connections, exiting
                                     what surrounds a call in a worker process
 """

@@ -17,7 +17,7 @@ from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, GroupSpec, Packages, Python
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
+    pass
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
@@ -153,8 +153,6 @@ _importer: SharedCall | None = None  #: the call for which modules are being imp
 callee: ContextVar[object] = ContextVar("callee", default=None)
 #: set by a worker process: returns why the task with this fence and index is being stopped, or None
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
-#: the event loop of a worker process; see `event_loop`, which most worker processes never import
-loop: "AbstractEventLoop | None" = None
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: the group of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start

@@ -31,7 +31,7 @@ from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
-from tiflow.python import handlers, running, texts
+from tiflow.python import handlers, loop_state, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
 from tiflow.spec.failures import STOP_REASONS, CannotRun, cut, is_retried
@@ -495,7 +495,7 @@ class Worker:
         self.words[THREADS] = bool(self._left_threads)
 
     def _is_reusable(self) -> bool:
-        if running.loop is not None and running.loop.is_closed():  # with the connections and tasks of `setup`
+        if loop_state.loop is not None and loop_state.loop.is_closed():  # with the connections and tasks of `setup`
             return False
         return self.functions.is_reusable and (self._sent is None or self._sent.is_reusable())
 

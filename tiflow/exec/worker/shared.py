@@ -29,7 +29,7 @@ from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.python import progress, running
+from tiflow.python import loop_state, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
 from tiflow.python.runner import check_async, name_of
@@ -55,7 +55,7 @@ class SharedWorker:
 
     def __init__(self, worker: main.Worker) -> None:
         self.worker = worker
-        self.loop = running.loop = _Loop()
+        self.loop = loop_state.loop = _Loop()
         asyncio.set_event_loop(self.loop)
         pool = ThreadPoolExecutor(2 * CALLS_PER_WORKER_MAX, thread_name_prefix="asyncio")
         self.loop.set_default_executor(pool)
