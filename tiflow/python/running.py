@@ -9,15 +9,12 @@ from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
-from typing import TYPE_CHECKING, Any, NamedTuple, Never, Protocol
+from typing import Any, NamedTuple, Never, Protocol
 
 from tiflow.python import django_connections, progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, GroupSpec, Packages, Python
-
-if TYPE_CHECKING:
-    pass
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
