@@ -9,6 +9,7 @@ import pickle
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Protocol
 
@@ -41,8 +42,8 @@ _constant_pickles: dict[tuple[int, bool], tuple[Snapshot, tuple[bytes, pickler.P
 
 
 def dumps(value: object) -> bytes:
-    """Pickle a value. Simple values take the faster standard pickler."""
-    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if type(value) in _SIMPLE else pickler.dumps(value)
+    """Pickle a result. Simple values take the faster standard pickler."""
+    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if type(value) in _SIMPLE else pickler.dump_result(value)
 
 
 class Packer(Protocol):
@@ -223,24 +224,32 @@ def _fitting_text(value: object, pickled: Pickled) -> str:
 
 def decode(data: bytes) -> Any:
     """Return the value of an encoded outcome, or raise its exception. Also raises the errors of unpickling."""
-    value = _decode_outcome(data)
+    return _value_of(_decode_outcome(data))
+
+
+def _value_of(value: Any) -> Any:
     if type(value) is Raised:
         raise value.load()
     return value
 
 
-def _load_extension(code: int, data: memoryview) -> Any:
+def _load_extension(code: int, data: memoryview, loads: Callable[..., Any] = pickle.loads) -> Any:
     if code == RAISED:
         return msgpack.decode(data, type=Raised)
-    return pickle.loads(_decode_pickled(data)[1])
+    return loads(_decode_pickled(data)[1])
 
 
 _decode_outcome = msgpack.Decoder(ext_hook=_load_extension).decode
 
 
-def call_each(function: Callable[..., Any], chunk: Sequence[tuple[Any, ...]]) -> list[Any]:
-    """Call a function for each tuple of arguments in a chunk of `map`."""
-    return [call_part(position, function, *args) for position, args in enumerate(chunk)]
+class CallEach(partial[Any]):
+    """Calls a function for each tuple of arguments in a chunk of `map`.
+
+    As a partial of the function, it lets a worker keep the function warm, and load bound arguments for each chunk.
+    """
+
+    def __call__(self, chunk: Sequence[tuple[Any, ...]], /) -> list[Any]:
+        return [call_part(at, self.func, *self.args, *args, **self.keywords) for at, args in enumerate(chunk)]
 
 
 def call_part(position: int, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -252,8 +261,10 @@ def call_part(position: int, function: Callable[..., Any], /, *args: Any, **kwar
         os.environ.pop("TIFLOW_ITEM_KEY", None)
 
 
-def unpack(package: Package, fetch: Fetch) -> Any:
+def unpack(package: Package, fetch: Fetch, loads: Callable[..., Any] = pickle.loads) -> Any:
     """Return the value of a handle or a future. Raises the errors of unpickling, and the exception of an outcome."""
     package = expand(package, fetch)
     data = content(package, fetch)
-    return decode(data) if package.kind == "outcome" else pickle.loads(data, buffers=map(fetch, package.buffers))
+    if package.kind == "outcome":
+        return _value_of(msgpack.decode(data, ext_hook=partial(_load_extension, loads=loads)))
+    return loads(data, buffers=map(fetch, package.buffers))

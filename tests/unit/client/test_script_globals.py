@@ -145,7 +145,7 @@ def make_closure():
     return closure
 
 Size = int
-counter, closure, with_list = Counter(), make_closure(), functools.partial(lambda own: own.append(1) or len(own), [])
+counter, closure, bound = Counter(), make_closure(), functools.partial(lambda own: own.append(1) or len(own), [])
 """
 
 
@@ -163,7 +163,6 @@ counter, closure, with_list = Counter(), make_closure(), functools.partial(lambd
         "functools.partial(counter, 1)",
         "Counter().count_in_class",
         "closure",
-        "with_list",
     ],
 )
 def test_the_changes_of_a_call_stay_in_its_process(monkeypatch, call):
@@ -176,7 +175,9 @@ def test_the_changes_of_a_call_stay_in_its_process(monkeypatch, call):
     assert counts == [1, 2, 3]
 
 
-@pytest.mark.parametrize("call", ["Counter()", "Counter().count", "make_closure()", "Counter.count, counter"])
+@pytest.mark.parametrize(
+    "call", ["Counter()", "Counter().count", "make_closure()", "Counter.count, counter", "bound"]
+)
 def test_equal_callables_and_arguments_share_no_state(monkeypatch, call):
     processes = Processes(monkeypatch, STATEFUL)
 

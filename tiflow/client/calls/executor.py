@@ -120,7 +120,7 @@ class Executor(standard.Executor):
         items = zip(*iterables, strict=False)
         function, rows = callable_of(fn), items
         if chunksize > 1:
-            function = partial(calls.call_each, function)
+            function = calls.CallEach(function)
             rows = zip(iter(lambda: list(islice(items, chunksize)), []), strict=False)
         arguments: Iterable[Arguments] = ((row, {}) for row in rows)
         if all(type(one) in (list, tuple, range) for one in iterables):

@@ -3,7 +3,6 @@
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 from tiflow.client import by_name, starting
@@ -88,7 +87,7 @@ class ClusterRunner:
             if packer is None:
                 packer = self._inputs.packers[project] = Packer(Upload(self.client._blobs, project, is_deferred=True))
         # the items of a chunk have no names by which a secret could be recognized
-        is_chunked = isinstance(function, partial) and function.func is calls.call_each
+        is_chunked = isinstance(function, calls.CallEach)
         has_texts = template.group.show_values and not is_chunked
         parameters = texts.parameter_names(function) if has_texts else ()
         futures, ready, pickled = [], [], None

@@ -1,14 +1,15 @@
 """Loads what a client has pickled, in the worker process: functions, arguments and items."""
 
 import sys
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Callable, Iterable, Sequence, Set
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import msgpack
 
 from tiflow.python import calls, hints
 from tiflow.python.encoding import CALL, call_parts
-from tiflow.python.pickling import initializer, packing, pickler, script
+from tiflow.python.pickling import initializer, manifest, packing, pickler, script, states
 from tiflow.python.raised import InitializerFailed
 from tiflow.python.running import importing
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
@@ -17,6 +18,7 @@ from tiflow.spec.model import Python
 #: How many functions a worker process keeps loaded, and the total size of their pickles. The newest one always stays.
 FUNCTIONS_MAX, FUNCTIONS_BYTES_MAX = 16, 256 << 20
 
+T = TypeVar("T")
 Function: TypeAlias = Callable[..., Any]
 Arguments: TypeAlias = tuple[Sequence[Any], dict[str, Any]]
 
@@ -26,7 +28,12 @@ class _Pickle(NamedTuple):
 
     what: str
     content: bytes
+    groups: list[dict[str, bytes]]  #: see `Manifest`
     package: packing.Package | None = None
+
+
+class _Outdated(Exception):
+    """A part of a call contradicts what the process has loaded of the script."""
 
 
 class Calls:
@@ -37,6 +44,7 @@ class Calls:
         self._checked_versions: tuple[str, str] | None = None
         self._prepared: Python | None = None
         self._initialized = False
+        self._is_renewed = False  #: whether the call that is being loaded has a new copy of the script
 
     def begin(self, *, renews: bool = False) -> None:
         """Prepare for the next task. With `renews`, the task does not see what earlier tasks have changed."""
@@ -53,42 +61,81 @@ class Calls:
         if work.initializer and not self._initialized:
             self._initialize(work.initializer)
         if type(item) is not msgpack.Ext or item.code != CALL:
-            return self._function(work.functions[0]), None
+            return self._up_to_date(self._function, work.functions[0]).function, None
         position, _, data = call_parts(item.data)
         arguments = self._read("the arguments", data)
         if arguments.content[:1] == script.CONTINUED:
             return self._load_together(work.functions[position], arguments)
-        if not script.fits(arguments.content):
-            script.renew()
-        function = None
-        if work.functions:
-            function = self._function(work.functions[position])
-        return function, self._load(arguments, script.Loader())
+        return self._up_to_date(self._load_call, work.functions[position] if work.functions else None, arguments)
 
-    def _load_together(self, function: bytes, arguments: _Pickle) -> tuple[Function, Any]:
-        """Load arguments that share objects with their function. No other call may see changes to the arguments."""
+    def _up_to_date(self, load: Callable[..., T], *arguments: Any) -> T:
+        """Call `load`. If the script has changed, call it again with a new copy of the script."""
+        self._is_renewed = False
+        try:
+            return load(*arguments)
+        except _Outdated:
+            pass  # continue outside the handler, so that later errors are not chained to this one
+        self._renew()
+        return load(*arguments)
+
+    def _renew(self) -> None:
         script.renew()
+        self._is_renewed = True
+
+    def _check(self, groups: list[dict[str, bytes]]) -> None:
+        if not (self._is_renewed or script.fits(groups)):
+            raise _Outdated
+
+    def _load_call(self, data: bytes | None, arguments: _Pickle) -> tuple[Function | None, Any]:
+        self._check(arguments.groups)
+        function, keys = None, manifest.keys_in(arguments.groups)
+        if data is not None:
+            function, of_function, _ = self._function(data, keys)
+            keys |= of_function
+        values = self._load(arguments, script.Loader(), keys)
+        _spend_if_shared(arguments.groups)
+        return function, values
+
+    def _load_together(self, data: bytes, arguments: _Pickle) -> tuple[Function, Any]:
+        """Load arguments that share objects with their function. No other call may see changes to the arguments."""
+        self._renew()
         script.current().is_spent = True
-        loader = script.Loader()
-        return self._load(self._read("the function", function), loader), self._load(arguments, loader)
+        loader, function = script.Loader(), self._read("the function", data)
+        keys = manifest.keys_in(function.groups)
+        return self._load(function, loader, keys), self._load(arguments, loader, keys)
 
     def _read(self, what: str, data: bytes) -> _Pickle:
-        if data[:1] != packing.PACKED:
-            return _Pickle(what, data)
-        package = _load(what, packing.decode, data, self._fetch)
-        return _Pickle(what, _load(what, packing.content, package, self._fetch), package)
+        package = None
+        if data[:1] == packing.PACKED:
+            package = _load(what, packing.decode, data, self._fetch)
+            data = _load(what, packing.content, package, self._fetch)
+        return _Pickle(what, data, manifest.groups_in(data), package)
 
-    def _load(self, pickled: _Pickle, loader: script.Loader) -> Any:
-        what, content, package = pickled
+    def _load(self, pickled: _Pickle, loader: script.Loader, keys: set[str]) -> Any:
+        """`keys` names the variables that the call brings. The variables of its handles and futures are added."""
+        what, content, groups, package = pickled
         if package is None:
-            return _load(what, loader.load, content)
-        # load the values of handles and futures first, so that the call's definitions override theirs
-        packing.set_inputs([_load(what, calls.unpack, one, self._fetch) for one in package.inputs])
-        try:
-            buffers = [_load(what, self._fetch, blob) for blob in package.buffers]
-            return _load(what, loader.load, content, buffers, package.skipped)
-        finally:
-            packing.set_inputs(())
+            value = _load(what, loader.load, content)
+        else:
+            load_input = partial(self._load_input, keys)
+            packing.set_inputs([_load(what, calls.unpack, one, self._fetch, load_input) for one in package.inputs])
+            try:
+                buffers = [_load(what, self._fetch, blob) for blob in package.buffers]
+                value = _load(what, loader.load, content, buffers, package.skipped)
+            finally:
+                packing.set_inputs(())
+        _note_loaded(groups)
+        return value
+
+    def _load_input(self, keys: set[str], pickled: bytes, buffers: Iterable[Any] = ()) -> Any:
+        """A handle or a future is older than its call, so it only provides the variables that the call lacks."""
+        groups = manifest.groups_in(pickled, without=keys)
+        self._check(groups)
+        value = script.load_input(pickled, buffers)
+        _note_loaded(groups)
+        _spend_if_shared(groups)
+        keys |= manifest.keys_in(groups)
+        return value
 
     def _prepare(self, work: Python) -> None:
         if work is self._prepared:
@@ -106,7 +153,7 @@ class Calls:
 
     def _initialize(self, pickled: bytes) -> None:
         try:
-            function, args = self._load_alone(self._read("the initializer", pickled))
+            function, args = self._up_to_date(self._load_alone, self._read("the initializer", pickled), set())
             initializer.initialize(function, args)
         except Exception as error:  # noqa: BLE001  whatever the user raises
             sys.stderr.write(traceback_of(error))
@@ -114,26 +161,59 @@ class Calls:
             raise InitializerFailed(f"the initializer failed: {reason}") from None
         self._initialized = True
 
-    def _load_alone(self, pickled: _Pickle) -> Any:
-        if not script.fits(pickled.content):
-            script.renew()
-        return self._load(pickled, script.Loader())
+    def _load_alone(self, pickled: _Pickle, keys: set[str]) -> Any:
+        self._check(pickled.groups)
+        keys |= manifest.keys_in(pickled.groups)
+        return self._load(pickled, script.Loader(), keys)
 
-    def _function(self, data: bytes) -> Function:
-        loaded = script.current().functions
-        if data in loaded:
-            loaded.move_to_end(data)
-            return loaded[data][0]
-        pickled = self._read("the function", data)
-        function: Function = self._load_alone(pickled)
+    def _function(self, data: bytes, of_arguments: Set[str] = frozenset()) -> script.Loaded:
+        functions = script.current().functions
+        known = functions.get(data)
+        if known is not None:
+            functions.move_to_end(data)
+            if not _binds_data(known.function):
+                return known
+        pickled, keys = self._read("the function", data), set(of_arguments)
+        function: Function = self._load_alone(pickled, keys)
+        if _binds_data(function):
+            _spend_if_shared(pickled.groups)
+        if known is not None:
+            return known._replace(function=_rebound(known.function, function))
         size_bytes = len(data)
         if pickled.package is not None:
             size_bytes += sum(blob.size_bytes for blob in pickled.package.blobs())
-        loaded = script.current().functions
-        loaded[data] = function, size_bytes
-        while len(loaded) > 1 and _is_too_much([size for _, size in loaded.values()]):
-            loaded.popitem(last=False)
-        return function
+        keys = (keys - of_arguments) | manifest.keys_in(pickled.groups)
+        loaded = functions[data] = script.Loaded(function, frozenset(keys), size_bytes)
+        while len(functions) > 1 and _is_too_much([one.size_bytes for one in functions.values()]):
+            functions.popitem(last=False)
+        return loaded
+
+
+def _note_loaded(groups: list[dict[str, bytes]]) -> None:
+    if groups:
+        states.watch(groups)
+        script.note_loaded(groups)
+
+
+def _spend_if_shared(groups: list[dict[str, bytes]]) -> None:
+    """If a variable reaches an argument, no later call may see what this call does to the argument."""
+    if any(manifest.VALUE in group for group in groups):
+        script.current().is_spent = True
+
+
+def _binds_data(function: Function) -> bool:
+    """Whether a function is a partial whose arguments a call could change."""
+    if not isinstance(function, partial):
+        return False
+    return _binds_data(function.func) or not manifest.are_immutable((*function.args, *function.keywords.values()))
+
+
+def _rebound(warm: Any, new: Any) -> Any:
+    """Combine two copies of a partial: the function that earlier calls have used, and the new arguments."""
+    if not isinstance(warm, partial):
+        return warm
+    new.__setstate__((_rebound(warm.func, new.func), new.args, new.keywords, vars(new)))
+    return new
 
 
 def _is_too_much(sizes: list[int]) -> bool:
@@ -145,6 +225,8 @@ def _load(what: str, load: Callable[..., Any], *arguments: Any) -> Any:
     try:
         with importing():
             return load(*arguments)
+    except _Outdated:
+        raise
     except BaseException as error:  # noqa: BLE001  a module that it imports may raise anything
         reason = describe_with(error, hints.for_load(error))
         raise CannotRun(f"{what} cannot be loaded here: {reason}") from None

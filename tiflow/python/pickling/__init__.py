@@ -6,4 +6,5 @@ futures. Each pickle of a call ends with a `manifest` of the script's globals an
 
 In a worker process, `script` and `classes` rebuild the client's `__main__`. They start again only if a manifest shows
 that the script has changed. `initializer` protects what the initializer of an executor has changed there.
+Results and nested calls contain the variables as they arrived; `states` undoes the changes that calls made in place.
 """

@@ -33,8 +33,7 @@ _own_ids: WeakKeyDictionary[type, str] = WeakKeyDictionary()  #: the ids of thos
 
 def prepare(cls: type, args: tuple[Any, ...], state: State) -> tuple[Any, ...]:
     """Add what cloudpickle leaves out of the pickle of a class, and return the new `args`."""
-    if cls in _own_ids:
-        args = _with_id(args, _own_ids[cls])
+    args = _with_id(args, id_of(cls, args))
     _known()[args[_ID]] = cls
     attributes, more = state
     attributes["__qualname__"] = cls.__qualname__
@@ -53,8 +52,8 @@ def prepare(cls: type, args: tuple[Any, ...], state: State) -> tuple[Any, ...]:
     return args
 
 
-def id_in(args: tuple[Any, ...]) -> str:
-    id: str = args[_ID]
+def id_of(cls: type, args: tuple[Any, ...]) -> str:
+    id: str = _own_ids.get(cls, args[_ID])
     return id
 
 

@@ -1,21 +1,16 @@
 """Calls a pool's initializer, and protects its changes from being overwritten when the script is loaded again."""
 
-import io
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from types import FunctionType, ModuleType
+from types import FunctionType
 from typing import Any, TypeAlias
 
-from tiflow.python.pickling import reducers, script
-from tiflow.python.pickling.pickler import BoundedPickler
+from tiflow.python.pickling import reducers, script, states
 
 COMPARED_BYTES_MAX = 16 << 20  #: more than a call can send, so anything larger was created by the initializer
 
 #: for each variable, its value and a pickle of its state (None if there is no pickle)
 Snapshot: TypeAlias = dict[str, tuple[Any, bytes | None]]
-
-_COMPARED_BY_IDENTITY = (*script.DEFINED, ModuleType, *reducers.LOCAL)
 
 
 def initialize(function: Callable[..., object], args: tuple[Any, ...]) -> None:
@@ -58,15 +53,4 @@ def _changed(variables: Mapping[str, Any], before: Snapshot) -> dict[str, Any]:
 def _state(value: Any) -> bytes | None:
     if isinstance(value, FunctionType) and _is_of_script(value):
         value = vars(value), value.__defaults__, value.__kwdefaults__, value.__closure__
-    with suppress(Exception), io.BytesIO() as file:  # whatever a __reduce__ raises
-        _StatePickler(file, COMPARED_BYTES_MAX).dump(value)
-        return file.getvalue()
-    return None
-
-
-class _StatePickler(BoundedPickler):
-    """Stops at functions and classes, because through them each object would reach most other globals."""
-
-    def persistent_id(self, obj: Any) -> int | None:
-        kind = type(obj)
-        return id(obj) if kind is object or issubclass(kind, _COMPARED_BY_IDENTITY) else None
+    return states.dump(value, COMPARED_BYTES_MAX, {})

@@ -1,4 +1,4 @@
-"""The end of a call's pickle, from which a worker process learns whether the script has changed.
+"""The end of the pickle of a call, a handle or a result, which tells a worker process whether the script has changed.
 
 A *variable* is a global of the script, or a class that is pickled by value. The manifest has a digest of each
 variable in the pickle. A worker process that has loaded a variable with the same digest keeps its own object,
@@ -7,7 +7,7 @@ including the changes that calls have made to the object. `pickle.loads` ignores
 
 import weakref
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType
 from uuid import uuid4
@@ -17,7 +17,7 @@ from msgspec import Struct, msgpack
 VALUE = ""  #: the key of the pickled value itself, which is not a variable
 ARGV = "sys.argv"  #: the key of the script's arguments
 UNDEFINED = b"-"  #: the digest of a global that code names, but that the script does not have
-UNKNOWN = b""  #: the digest of a variable that contains a future or a handle; it matches no other digest
+UNKNOWN = b""  #: the digest of a variable that contains a future; it matches no other digest
 PINNED_MAX = 16  #: how many objects without weak references keep their identity
 
 _END = b"\2"  #: no pickle ends with it
@@ -51,10 +51,19 @@ def start_of(pickled: bytes) -> int:
     return end - int.from_bytes(pickled[end : end + _SIZE_BYTES])
 
 
-def groups_in(pickled: bytes) -> list[dict[str, bytes]]:
+def groups_in(pickled: bytes, without: Set[str] = frozenset()) -> list[dict[str, bytes]]:
+    """Return the groups in the manifest of a pickle, leaving out the variables with the keys in `without`."""
     if pickled[-1:] != _END:
         return []
-    return _decode(pickled[start_of(pickled) : -len(_END) - _SIZE_BYTES]).groups
+    groups = _decode(pickled[start_of(pickled) : -len(_END) - _SIZE_BYTES]).groups
+    if not without:
+        return groups
+    groups = [{key: one[key] for key in one.keys() - without} for one in groups]
+    return [one for one in groups if one.keys() - {VALUE}]
+
+
+def keys_in(groups: Iterable[Mapping[str, bytes]]) -> set[str]:
+    return {key for one in groups for key in one if key != VALUE}
 
 
 def group(digests: Mapping[str, bytes], data_ids: Mapping[str, Iterable[int]]) -> list[dict[str, bytes]]:
@@ -73,16 +82,15 @@ def group(digests: Mapping[str, bytes], data_ids: Mapping[str, Iterable[int]]) -
 def identity_of(function: object) -> bytes:
     """Return bytes that distinguish a callable from equal ones, because each of them keeps its own state in a worker.
 
-    A script may make a new bound method or partial for each call, so these take the identity of their parts.
+    A script may make a new bound method or partial for each call, so these take the identity of their object
+    or function.
     """
     if isinstance(function, type):
         return b""
     if type(function) is MethodType or type(function) is BuiltinFunctionType:
         return _token(function.__self__)
-    if type(function) is partial:
-        values = [one for one in (*function.args, *function.keywords.values()) if type(one) not in _IMMUTABLE]
-        if all(type(one).__weakrefoffset__ for one in values):
-            return b"".join(map(identity_of, (function.func, *values)))
+    if isinstance(function, partial):
+        return identity_of(function.func)
     if type(function) is FunctionType and not _has_state(function):
         return b""
     return _token(function)
@@ -90,7 +98,11 @@ def identity_of(function: object) -> bytes:
 
 def _has_state(function: FunctionType) -> bool:
     defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    return bool(function.__closure__ or vars(function)) or any(type(one) not in _IMMUTABLE for one in defaults)
+    return bool(function.__closure__ or vars(function)) or not are_immutable(defaults)
+
+
+def are_immutable(values: Iterable[object]) -> bool:
+    return all(are_immutable(one) if type(one) is tuple else type(one) in _IMMUTABLE for one in values)
 
 
 def _token(obj: object) -> bytes:

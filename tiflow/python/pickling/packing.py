@@ -57,6 +57,8 @@ _decode = msgpack.Decoder(_Stored).decode
 class Reference:
     """The base class of handles. A call receives the value in place of the handle."""
 
+    _package: Package
+
 
 class Writer:
     """The file that a pickler writes to. Small sections stay inline in the package."""

@@ -23,7 +23,7 @@ import cloudpickle
 from msgspec import msgpack
 
 from tiflow.python.future import HasFuture
-from tiflow.python.pickling import manifest, packing, reducers, script, singletons
+from tiflow.python.pickling import classes, manifest, packing, reducers, script, singletons
 from tiflow.python.pickling.constant_functions import global_names
 from tiflow.python.pickling.reducers import MAIN_NAMES
 from tiflow.python.runner import Function
@@ -35,12 +35,13 @@ LARGE_GLOBAL_BYTES = 128 << 10  #: an error names the globals that are larger
 MANIFESTS_MAX = 128  #: how many functions' digests are cached
 DIGEST_BYTES = 12
 
-#: types whose objects need not keep their identity, or that keep it in other ways; see `_is_data`
+#: types whose objects need not keep their identity, or that keep it in other ways; see `is_data`
 _CONSTANT = (object, ModuleType, MappingProxyType, CellType, *reducers.TABLE)
-_CONSTANT_MODULES = frozenset({"typing", "dataclasses", "logging", "zoneinfo"})
+_CONSTANT_MODULES = frozenset({"typing", "dataclasses", "logging", "zoneinfo", "pydantic_core._pydantic_core"})
 #: module names, because importing asyncio would slow down workers
 _ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})
 _INPUTS = (packing.Reference, HasFuture, Future)
+_RESULT = object()  #: stands for a result in `write_manifest`, because a second pass over the result would be slow
 _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
 
@@ -81,7 +82,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._variables: dict[str, object] = {}  #: by key; see `manifest`
         self._keys: dict[int, str] = {}  #: the keys of the definitions among the variables, by id
         self._undefined: set[str] = set()  #: the globals that functions name, but that the script does not have
-        self._signatures: list[object] = []  #: dicts that a method shares with its class, but that are not its data
+        #: parts of definitions that other definitions share, but that are not data: annotations and schemas
+        self._signatures: list[object] = []
+        self._schemas: list[object] = []
         self._objects: dict[int, tuple[int, object]] | None = None
         self.digesters: dict[str, _Digester] = {}  #: by key; see `Role`
         #: for sentinels that are not variables; for results, the search is not worth the time
@@ -97,7 +100,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Return the position and the object of everything that was pickled, by id. Call this after the last dump."""
         if self._objects is None:
             objects = self.memo.copy()
-            for one in self._signatures:
+            for one in (*self._signatures, *_parts_of_schemas(self._schemas)):
                 objects.pop(id(one), None)
             self._objects = objects
         return self._objects
@@ -105,7 +108,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def shares_data_with(self, other: "Pickler") -> bool:
         """Whether both have pickled an object that a program can mutate, or distinguish from equal objects."""
         objects = self.objects()
-        return any(_is_data(objects[one][1]) for one in objects.keys() & other.objects().keys())
+        return any(is_data(objects[one][1]) for one in objects.keys() & other.objects().keys())
 
     def dump_for_call(self, value: object, parts: Iterable[object] = ()) -> None:
         """Pickle a value for `script.Loader`, followed by the subclasses and the arguments of the script if its code
@@ -134,7 +137,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Whether `dump_for_call` has pickled more than the objects to which the value refers."""
         return not self._names.isdisjoint((_SUBCLASSES, "argv"))
 
-    def write_manifest(self, value: object, pickled: bytes | None) -> None:
+    def write_manifest(self, value: object, pickled: bytes | None = None) -> None:
         """End the pickle of `value`. If the value is the function of a call, `pickled` identifies its pickle."""
         if pickled is None:
             if self._variables or self._undefined:
@@ -142,7 +145,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return
         key = hashlib.sha256(pickled).digest()
         groups = _groups.get(key)
-        if groups is None:
+        if groups is None or (self._writer is not None and self._writer.package.inputs):  # the key omits the inputs
             if len(_groups) >= MANIFESTS_MAX:
                 _groups.clear()
             groups = _groups[key] = self._digest(value)
@@ -153,17 +156,26 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._file.write(manifest.encode(manifest.Manifest(groups, identity)))
 
     def _digest(self, value: object) -> list[dict[str, bytes]]:
+        # A worker process passes on the digests of the script, because its own pickles differ in small details.
+        loaded = script.loaded_variables()
+        received = {key: loaded[key] for key in self._variables if key in loaded}
         # the digesters keep their temporary objects alive, so that all ids are distinct
         digesters = {}
         for key, variable in self._variables.items():
+            if value is _RESULT and key in received:
+                continue
             if key not in self.digesters:
                 self.digesters[key] = _Digester(self, key, variable)
             digesters[key] = self.digesters[key]
-        if digesters:
+        if digesters and value is not _RESULT:
             digesters[manifest.VALUE] = _Digester(self, manifest.VALUE, value)
         digests = dict.fromkeys(sorted(self._undefined), manifest.UNDEFINED)
         digests |= {key: one.digest for key, one in digesters.items()}
-        return manifest.group(digests, _shared_data(digesters))
+        data_ids = _shared_data(digesters)
+        for key, (digest, group) in received.items():
+            digests[key] = digest
+            data_ids.setdefault(key, set()).add(id(group))
+        return manifest.group(digests, data_ids)
 
     def _key_of(self, obj: object) -> str | None:
         """Return the key of a definition that this pickle only refers to."""
@@ -181,7 +193,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             if generic.get("origin") is not None:  # `Page[Price]` must be the class that pydantic has cached
                 return operator.getitem, (generic["origin"], generic["args"])
             self._classes.append(obj)
-            return self._reduce_definition(obj, vars(obj), super().reducer_override(obj))
+            return self._reduce_class(obj)
         if issubclass(kind, Function):
             return self._reduce_definition(obj, {}, obj.__reduce__())
         if kind is object:
@@ -218,6 +230,19 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._writer.package.inputs.append(obj)
         return packing.input_at, (len(self._writer.package.inputs) - 1,)
 
+    def _reduce_class(self, cls: type) -> Any:
+        reduced = super().reducer_override(cls)
+        if not _is_by_value(reduced):
+            return reduced
+        attributes = reduced[2][0]
+        sent = script.as_sent(classes.id_of(cls, reduced[1]))
+        if sent is not None:
+            attributes.clear()
+            attributes.update(sent)
+            self._owners.append(sent)
+        self._schemas.append(attributes.get("__pydantic_core_schema__"))
+        return self._reduce_definition(cls, vars(cls), reduced)
+
     def _reduce_function(self, function: FunctionType) -> Any:
         if function.__module__ in _OWN_MODULES:
             return NotImplemented  # pickled by name; cloudpickle would be slow to find that out
@@ -233,6 +258,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._signatures += [function.__annotations__, function.__kwdefaults__]
         if is_of_script and reduced is not NotImplemented:
             named = reduced[2][1]["__globals__"]
+            self._restore_globals(function, named)
             self._names.update(function.__code__.co_names, _inner_names(function.__code__))
             # cloudpickle does not search inner functions for submodules such as `urllib.error`
             if inner := _inner_names(function.__code__):
@@ -240,8 +266,18 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._note_globals(function, named)
         return self._reduce_definition(function, owner, reduced)
 
+    def _restore_globals(self, function: FunctionType, named: dict[str, Any]) -> None:
+        """`named` holds the globals that are pickled with a function of the script. Undo the changes of calls."""
+        if not script.loaded_variables():
+            return
+        for name in sorted(global_names(function.__code__)):
+            sent = {name: self.used[name]} if name in self.used else script.as_sent(name)
+            if sent is not None:
+                named.pop(name, None)
+                named.update(sent)
+        self._owners.append(named.copy())
+
     def _note_globals(self, function: FunctionType, named: dict[str, Any]) -> None:
-        """`named` holds the globals that are pickled with a function of the script."""
         self._undefined |= global_names(function.__code__) - function.__globals__.keys()
         if self._first is not None:
             for name in named.keys() & self._first.used.keys():
@@ -283,12 +319,12 @@ class _Digester(Pickler):
     def __init__(self, whole: Pickler, key: str, value: object) -> None:
         file = _HashedFile()
         super().__init__(file, whole)
-        self._own_key, self._has_inputs = key, False
+        self._own_key, self._has_futures = key, False
         self._searches_left = SENTINELS_MAX
         self.dump(value)
         self._first = None  # a cycle would keep the pickled objects alive
         self.digest = file.hash.digest()[:DIGEST_BYTES]
-        if self._has_inputs or key == manifest.VALUE:
+        if self._has_futures or key == manifest.VALUE:
             self.digest = manifest.UNKNOWN
 
     def _key_of(self, obj: object) -> str | None:
@@ -296,11 +332,16 @@ class _Digester(Pickler):
         key = super()._key_of(obj) or self._first._key_of(obj)
         return None if key == self._own_key else key
 
+    def _restore_globals(self, function: FunctionType, named: dict[str, Any]) -> None:
+        pass
+
     def _note_globals(self, function: FunctionType, named: dict[str, Any]) -> None:
         named.clear()
 
     def _reduce_input(self, obj: object) -> Any:
-        self._has_inputs = True
+        if isinstance(obj, packing.Reference):
+            return bytes, (packing.encode(obj._package),)
+        self._has_futures = True
         return int, ()
 
 
@@ -322,12 +363,28 @@ def _shared_data(picklers: Mapping[str, Pickler]) -> dict[str, set[int]]:
     shared: set[int] = set()
     for pickler in picklers.values():
         objects = pickler.objects()
-        shared.update(one for one in objects.keys() & seen if _is_data(objects[one][1]))
+        shared.update(one for one in objects.keys() & seen if is_data(objects[one][1]))
         seen.update(objects)
     return {key: pickler.objects().keys() & shared for key, pickler in picklers.items()}
 
 
-def _is_data(obj: Any) -> bool:
+def _parts_of_schemas(schemas: Iterable[object]) -> Iterable[object]:
+    """Return the objects in the schemas of pydantic models, which include the schemas of their fields' models."""
+    found: dict[int, object] = {}
+    waiting = list(schemas)
+    while waiting:
+        part = waiting.pop()
+        if id(part) in found:
+            continue
+        found[id(part)] = part
+        if type(part) is list or type(part) is tuple:
+            waiting += part
+        elif type(part) is dict:
+            waiting += part.values()
+    return found.values()
+
+
+def is_data(obj: Any) -> bool:
     if type(obj) is FunctionType:  # other functions are found by their name or through their class
         scope, _, name = obj.__qualname__.rpartition(".")
         return name == "<lambda>" or scope.endswith("<locals>")
@@ -403,6 +460,15 @@ def dumps(value: object, resolve: Callable[[Any], Any] | None = None) -> bytes:
         return file.getvalue()
 
 
+def dump_result(value: object) -> bytes:
+    """Like `dumps`, with a manifest, because a future may pass the result to another call."""
+    with io.BytesIO() as file:
+        pickler = Pickler(file)
+        pickler.dump(value)
+        pickler.write_manifest(_RESULT)
+        return file.getvalue()
+
+
 class Role(NamedTuple):
     """The place of a pickle in its call."""
 
@@ -427,7 +493,7 @@ def dump_for_call(value: object, role: Role = ALONE, bytes_max: float = math.inf
         if role.is_function:
             pickler.write_manifest(value, file.getvalue())
         elif not role.is_continued:
-            pickler.write_manifest(value, None)
+            pickler.write_manifest(value)
         return file.getvalue(), pickler
 
 
@@ -441,14 +507,17 @@ def pack_for_call(
     if role.is_function:
         pickler.write_manifest(value, msgpack.encode((writer.package.sections, writer.package.buffers)))
     elif not role.is_continued:
-        pickler.write_manifest(value, None)
+        pickler.write_manifest(value)
     writer.cut()
     return writer.package, pickler
 
 
 def pack(value: object, writer: packing.Writer) -> packing.Package:
-    """Like `dumps`, for any size."""
-    Pickler(writer).dump(value)
+    """Pickle the value of a handle, with a manifest."""
+    pickler = Pickler(writer)
+    pickler.dump(value)
+    writer.cut()
+    pickler.write_manifest(value)
     writer.cut()
     return writer.package
 

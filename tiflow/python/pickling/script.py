@@ -21,18 +21,18 @@ import pickle
 import sys
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib.machinery import ModuleSpec
 from types import FunctionType, ModuleType
-from typing import Any, Never, TypeAlias
+from typing import Any, NamedTuple, Never, TypeAlias
 from weakref import WeakSet
 
 from msgspec import Struct, msgpack
 
 from tiflow.python import hints, running
-from tiflow.python.pickling import classes, manifest, reducers
+from tiflow.python.pickling import classes, manifest, reducers, singletons
 from tiflow.python.runner import Function
 
 #: the first byte of a pickle that refers to objects in the previous pickle; no ordinary pickle begins with it
@@ -115,6 +115,14 @@ class _MainOfCall(Main):
         delattr(current().main, name)
 
 
+class Loaded(NamedTuple):
+    """The function of a call."""
+
+    function: Callable[..., Any]
+    keys: frozenset[str]  #: of the variables that came with the function
+    size_bytes: int  #: of its pickle
+
+
 class Copy:
     """What a worker process has loaded of the script since `renew`."""
 
@@ -122,8 +130,12 @@ class Copy:
         #: the digest and the group of each variable, by key. No pickle may overwrite these variables
         self.variables: dict[str, tuple[bytes, frozenset[str]]] = {}
         self.definitions: dict[str, Definition] = {}  #: the functions and classes among the variables
-        #: the functions of calls and their sizes in bytes, by pickle; least recently used first
-        self.functions: OrderedDict[bytes, tuple[Callable[..., Any], int]] = OrderedDict()
+        #: By key, what the pickles have delivered: the attributes of a class, or a dict with a single global. This
+        #: process pickles these values instead of its own, because the changes of calls must stay in the process.
+        self.sent: dict[str, dict[str, Any]] = {}
+        #: by key, the functions that undo in `sent` what calls have changed in place; see `states.watch`
+        self.restorers: dict[str, Callable[[], None]] = {}
+        self.functions: OrderedDict[bytes, Loaded] = OrderedDict()  #: by pickle; least recently used first
         self.is_spent = False  #: whether it has values that no manifest describes, so that no further call may use it
         # the remaining fields are only used after `separate_calls`
         self.main = Main()
@@ -169,7 +181,7 @@ def reduce_definition(definition: Definition, name: str, reduced: reducers.Reduc
     if isinstance(definition, type):
         _complete.add(definition)
         args = classes.prepare(definition, args, state)
-        key = classes.id_in(args)
+        key = classes.id_of(definition, args)
     return key, (_make, (key, name, make, args), (key, name, set_state, state), None, None, _set_state)
 
 
@@ -204,9 +216,13 @@ def _set_state(made: Definition, state: tuple[str, str, Callable[[Definition, An
     if not is_loaded and (_loading_call.get() or made not in _complete):
         adds_variables = bool(key)
         if isinstance(made, type):
+            if is_worker and _loading_call.get():
+                copy.sent[key] = content[0]
             classes.reset(made, content)
         elif is_worker and type(made) is FunctionType and made.__globals__ is vars(main):
             named = content[1]["__globals__"]
+            if _loading_call.get():
+                _note_sent(named)
             for loaded in list(filter(_is_protected, named)):
                 del named[loaded]
             adds_variables = bool(key or named)
@@ -219,6 +235,31 @@ def _set_state(made: Definition, state: tuple[str, str, Callable[[Definition, An
     _complete.add(made)
     if is_worker and name and not _is_protected(name):
         setattr(main, name, made)
+
+
+def _note_sent(named: Mapping[str, Any]) -> None:
+    copy = current()
+    for name in named.keys() - copy.variables.keys():
+        copy.sent[name] = {name: named[name]}
+        singletons.refer_to_process(copy.sent[name])
+
+
+def as_sent(key: str) -> dict[str, Any] | None:
+    """Return a variable as this worker process has received it, or None if it was not received; see `Copy.sent`."""
+    digest, _ = loaded_variables().get(key, (None, None))
+    if digest is None:
+        return None
+    if digest == manifest.UNDEFINED:
+        return {}
+    copy = current()
+    if key in copy.restorers:
+        copy.restorers[key]()
+    return copy.sent.get(key)
+
+
+def loaded_variables() -> Mapping[str, tuple[bytes, frozenset[str]]]:
+    """Return `Copy.variables` in a worker process, and no variables in a client."""
+    return current().variables if isinstance(sys.modules["__main__"], Main) else {}
 
 
 def _is_protected(name: str) -> bool:
@@ -311,12 +352,11 @@ def begin() -> None:
     if current().is_spent or len(current().variables) > VARIABLES_MAX:
         renew()
     elif _of_call.get() is None:
-        _complete.clear()  # a class that only comes with a result or a handle may have changed
+        _complete.clear()  # a class that only comes with a step or a fetched result may have changed
 
 
-def fits(pickled: bytes) -> bool:
-    """Whether a pickle agrees with the current copy about all the variables that both of them have."""
-    groups = manifest.groups_in(pickled)
+def fits(groups: list[dict[str, bytes]]) -> bool:
+    """Whether a manifest agrees with the current copy about all the variables that both of them have."""
     if not groups:
         return True
     variables = current().variables
@@ -360,7 +400,7 @@ class Loader:
     """Unpickles the function of a call, and then its arguments, which may refer to the function's objects.
 
     The pickles include the parts of the client's `__main__` that they need. Only the parts that the current copy
-    lacks are added to it, so first check that the pickle `fits`.
+    lacks are added to it, so first check that the manifest `fits`, and afterwards call `note_loaded`.
     """
 
     _file: io.BytesIO
@@ -387,12 +427,20 @@ class Loader:
                 self._unpickler.load()
         finally:
             _loading_call.reset(was_loading)
-        if end < len(pickled) and isinstance(sys.modules["__main__"], Main):
-            _note_loaded(manifest.groups_in(pickled))
         return value
 
 
-def _note_loaded(groups: list[dict[str, bytes]]) -> None:
+def load_input(pickled: bytes, buffers: Iterable[Any] = ()) -> Any:
+    """Unpickle the value of a handle or a future, in the same way as `Loader` unpickles a part of a call."""
+    was_loading = _loading_call.set(True)
+    try:
+        return pickle.loads(pickled, buffers=buffers)
+    finally:
+        _loading_call.reset(was_loading)
+
+
+def note_loaded(groups: list[dict[str, bytes]]) -> None:
+    """Protect the variables of a manifest from later pickles."""
     variables = current().variables
     for group in groups:
         keys = frozenset(group) - {manifest.VALUE}
