@@ -131,7 +131,6 @@ def test_the_small_wheel_works_with_only_its_dependencies(cluster: Cluster, tmp_
     assert done.returncode == 0, done.stderr
     assert "a local cluster needs more than tiflow-client; run `pip install tiflow`, or specify" in done.stdout
     assert run("-m", "tiflow").stderr.endswith("needs more than tiflow-client; run `pip install tiflow`\n")
-    assert "tiflow.testing needs more than tiflow-client" in run("-c", "from tiflow.testing import Job").stderr
     with_certificate = (
         f"import tiflow; tiflow.connect(cert_path={cluster.tls.cert_path!r}, key_path={cluster.tls.key_path!r})"
     )

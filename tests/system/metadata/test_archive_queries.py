@@ -19,7 +19,7 @@ FILL = f"""
 WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {JOBS})
 INSERT INTO jobs
 SELECT n, 'job-' || n, iif(n = 5, 'failed', 'succeeded'), 'command', x'', '', '', 0,
-    0, 0, 1, 1, 0, 0, 1, 1, n, 0, n, 1, x''
+    0, 1, 1, 0, 0, 1, 1, n, 0, n, 1, x''
 FROM numbers
 """
 

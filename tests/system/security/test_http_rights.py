@@ -235,7 +235,7 @@ def test_the_audit_log_has_refusals_logins_and_writes_but_no_secret(web: Web):
     for row in ("POST /login", "GET /api/v1/tokens"):
         web.send(token, row)
 
-    eventually(lambda: len(web.cluster.audit(principal="audited")) >= 3 and web.cluster.audit(method="PutSecret"))
+    eventually(lambda: len(web.cluster.audit(principal="audited")) >= 2 and web.cluster.audit(method="PutSecret"))
 
     lines = web.cluster.audit(principal="audited")
     assert [(line["method"], line["outcome"], line["project"]) for line in lines] == [

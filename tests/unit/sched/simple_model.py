@@ -755,7 +755,7 @@ class ReferenceModel:
 
     def check(self, state: State) -> None:
         """Raise AssertionError if a task, job, schedule or executor of the machine differs from the model."""
-        assert {job.uid for job in state.jobs.values()} == set(self.jobs)
+        assert {job.uid for job in state.jobs.values()}.union(state.deferred.rows) == set(self.jobs)
         for uid, mine in self.jobs.items():
             job = state.job_of(uid)
             assert job is not None

@@ -115,7 +115,7 @@ function Tabs({ job, current }) {
 }
 
 function Byline({ job, specs }) {
-  const events = useData(pathOf("jobs", job.id, "events")).data?.events ?? [];
+  const events = useData(pathOf("jobs", job.id, "events"), { version: job.ended_at_ms }).data?.events ?? [];
   const by = events[0]?.by;
   const [, schedule] = by?.match(/^schedule (\S+)$/) ?? [];
   const submitter = schedule ? html`<a href=${href("schedules", schedule)}>${by}</a>` : by;
