@@ -8,12 +8,12 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(seeds chaos mysql docker k8s release)
+release_parts=(long seeds chaos mysql docker k8s release)
 
-part_pytest() { # the tests of all three tiers, with new Hypothesis examples
+part_long() { # the tests that are marked as tier 3: most pages of the docs and the dashboard, and long scenarios
     scripts/test-setup.sh 3
     scripts/deploy-tools.sh
-    scripts/pytest-parallel.sh --tiers=1,2,3 -o faulthandler_timeout=0 "$@"
+    scripts/pytest-parallel.sh --tiers=3 --ignore-glob='*/test_library_holes_*' -o faulthandler_timeout=0 "$@"
 }
 
 part_seeds() { # new seeds for the simulations, and 2,000 new examples for the state machine

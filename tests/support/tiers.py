@@ -59,7 +59,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Do not import system tests that cannot be selected. Some need programs that tier 1 does not install."""
     if 2 in config.option.tiers or not is_system_test(collection_path):
         return None
-    if collection_path.match("test_*.py") and "mark.tier(" not in collection_path.read_text():
+    if 3 in config.option.tiers:
+        return None
+    if collection_path.match("test_*.py") and "mark.tier(1" not in collection_path.read_text():
         return True
     return None
 

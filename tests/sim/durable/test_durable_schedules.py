@@ -101,7 +101,7 @@ def test_the_format_has_room_for_what_processes_send():
     assert model.ERROR_CHARS_MAX <= steps.ERROR_CHARS_MAX
 
 
-@pytest.mark.tier(2)
+@pytest.mark.tier(3)
 @pytest.mark.parametrize("name", [name for name, plant in PLANTS.items() if plant.seeds])
 def test_a_planted_bug_is_found(name):
     """If this test has become slow, run it with `-s`, and put the printed seeds into planted.py."""

@@ -58,7 +58,7 @@ def test_schedules_make_progress(pool):
     assert sum(outcome.terms for outcome in outcomes) > 2 * len(outcomes)
 
 
-@pytest.mark.tier(2)
+@pytest.mark.tier(3)
 def test_every_planted_bug_is_found(pool):
     """Each bug is found by one of its seeds, and without the bug, its seeds find nothing.
 

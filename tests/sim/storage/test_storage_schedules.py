@@ -38,7 +38,7 @@ def test_schedules_make_progress_and_violate_no_invariant():
         assert counts[what], counts
 
 
-@pytest.mark.tier(2)
+@pytest.mark.tier(3)
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):
     """If this test has become slow, run it with `-s`, and put the printed seeds into planted.py."""

@@ -109,6 +109,7 @@ def results() -> Iterator[dict[str, Future[unittest.TestResult]]]:
         yield {case.id(): threads.submit(case.run) for case in CASES if case._testMethodName not in SKIPPED}
 
 
+@pytest.mark.tier(3)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id().rpartition("__.")[2])
 def test_cpython(case: unittest.TestCase, results: dict[str, Future[unittest.TestResult]]):
     if reason := SKIPPED.get(case._testMethodName):

@@ -33,6 +33,7 @@ class Stranger(FakeExecutor):
         yield pb.LogChunk(stream="stdout", data=b"of another cluster", attempt=1)
 
 
+@pytest.mark.tier(3)
 @pytest.mark.skipif(os.getuid() != 0, reason="network namespaces need root")
 def test_a_client_that_reaches_neither_executors_nor_the_store_reads_through_masters(tmp_path):
     subprocess.run(

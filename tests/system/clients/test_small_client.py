@@ -115,6 +115,7 @@ def test_both_distributions_have_the_same_bounds():
     assert set(dependencies(CLIENT)) < set(dependencies(REPOSITORY))
 
 
+@pytest.mark.tier(3)
 def test_the_small_wheel_works_with_only_its_dependencies(cluster: Cluster, tmp_path: Path):
     subprocess.run(
         [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=CLIENT, check=True

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.tier(2)
 HOSTILE = "<img src=x onerror=alert(1)>\x1b[2J"
 
 
+@pytest.mark.tier(3)
 def test_lists_show_the_call_and_the_arguments_of_a_failed_item(cluster: Cluster, person: Person):
     def transform(region: str, password: str = "") -> str:
         if region == "asia":

@@ -8,6 +8,7 @@ from itertools import takewhile
 from pathlib import Path
 from subprocess import PIPE, check_output
 
+import pytest
 from playwright.sync_api import Browser, expect
 
 import tiflow
@@ -67,6 +68,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     person.sees("nightly-copy Succeeded")
 
 
+@pytest.mark.tier(3)
 def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(person: Person, http: Http):
     items = [-1 if index == 13 else 1 for index in range(9_001)]
     http("POST", "jobs", {"id": "roots", "function": "math:sqrt", "items": items, "retries": 0})
@@ -85,6 +87,7 @@ def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(perso
     person.sees("--task main/9000")
 
 
+@pytest.mark.tier(3)
 def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Person, http: Http):
     for id in ("stuck-a", "stuck-b", "stuck-c"):
         http("POST", "jobs", WAITS | {"id": id})
@@ -104,6 +107,7 @@ def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Per
     assert http.all("jobs?q=stuck", "jobs", "id", "state") == ["stuck-b/waiting"]
 
 
+@pytest.mark.tier(3)
 def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, http: Http):
     http("POST", "jobs", WAITS | {"id": "twice"})
     person.opens("jobs/twice")
@@ -132,6 +136,7 @@ def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, ht
     person.faults[:] = [fault for fault in person.faults if not fault.startswith("Failed to load resource")]
 
 
+@pytest.mark.tier(3)
 def test_many_running_tasks_are_canceled_only_with_their_number(visit, new_cluster):
     cluster = new_cluster(masters=1, executors=0, master_config={"keepalive-ttl": "20s"})
     http = Http.of(cluster)
@@ -150,6 +155,7 @@ def test_many_running_tasks_are_canceled_only_with_their_number(visit, new_clust
     assert person.faults == []
 
 
+@pytest.mark.tier(3)
 def test_executors_schedules_and_projects_are_managed(person: Person, http: Http):
     person.opens("executors", "e1*Alive 0 of 2")
     person.finds_it_accessible()
@@ -191,6 +197,7 @@ def test_executors_schedules_and_projects_are_managed(person: Person, http: Http
     person.finds_it_accessible()
 
 
+@pytest.mark.tier(3)
 def test_a_page_polls_only_while_it_is_visible(person: Person, http: Http):
     def set_hidden(is_hidden: bool) -> None:
         person.page.evaluate(
@@ -218,6 +225,7 @@ def test_a_page_polls_only_while_it_is_visible(person: Person, http: Http):
     person.sees("polled true Canceled")
 
 
+@pytest.mark.tier(3)
 def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(visit, new_cluster, tmp_path: Path):
     cluster = new_cluster(masters=3, executors=2, master_config={"keepalive-ttl": "20s"})
     first = cluster.wait_leader()
@@ -276,6 +284,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 
+@pytest.mark.tier(3)
 def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(browser: Browser, http: Http):
     first, second = (http("POST", "tokens", {"name": "guest", "role": "viewer"}) for _ in range(2))
     http("PUT", "secrets/default/db", {"value": "hunter2"})
@@ -313,6 +322,7 @@ def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(brows
         assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 
+@pytest.mark.tier(3)
 def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cluster: Cluster, tmp_path: Path):
     cluster.client().command(["true"], id="opened")
     argv = [sys.executable, "-m", "tiflow", "ui", "opened", "--master-addrs", cluster.master_addrs]
@@ -331,6 +341,7 @@ def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cl
             assert page.url == printed.strip()
 
 
+@pytest.mark.tier(3)
 def test_a_workflow_shows_its_steps_and_takes_a_signal(person: Person, cluster: Cluster):
     @tiflow.workflow
     def approval() -> object:
@@ -348,6 +359,7 @@ def test_a_workflow_shows_its_steps_and_takes_a_signal(person: Person, cluster: 
     job.delete()
 
 
+@pytest.mark.tier(3)
 def test_dev_opens_the_dashboard_with_no_token_in_arguments(browser: Browser, popen, tmp_path: Path):
     argv = [sys.executable, "-m", "tiflow", "dev", "--open", "--masters=1", "--executors=0", "--port-base=0"]
     env = os.environ | {"BROWSER": f"ln -s %s {tmp_path}/opened", "http_proxy": "http://127.0.0.1:1", "no_proxy": ""}

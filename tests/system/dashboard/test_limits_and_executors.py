@@ -29,6 +29,7 @@ def viewer_of(cluster: Cluster, project: str) -> Http:
     return Http(cluster.http_addresses["m1"], token=token)
 
 
+@pytest.mark.tier(3)
 def test_a_rate_limit_is_found_as_the_reason_for_a_queue_and_raised(person: Person, cluster: Cluster):
     @tiflow.task(limit=tiflow.Limit("mail", rate="2/h"))
     def send(number):
@@ -65,6 +66,7 @@ def test_a_rate_limit_is_found_as_the_reason_for_a_queue_and_raised(person: Pers
     person.sees("of 2/h")
 
 
+@pytest.mark.tier(3)
 def test_the_busiest_keys_are_harmless_and_stay_in_their_project(person: Person, cluster: Cluster, http: Http):
     http("PUT", "projects/shop", {})
     limit = {"name": "<b>host", "concurrency": 1, "key": "{item}"}
@@ -84,6 +86,7 @@ def test_the_busiest_keys_are_harmless_and_stay_in_their_project(person: Person,
     http("POST", "jobs/shop:crawl/cancel")
 
 
+@pytest.mark.tier(3)
 def test_an_executor_shows_use_beside_requests_and_its_reservations(person: Person, cluster: Cluster, http: Http):
     http("PUT", "projects/other", {})
     client = cluster.client()

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.support.apps import write_app
@@ -94,6 +95,7 @@ def hostile(text: str):
 MARKUP = '<img src=x onerror="document.title=1"><script>throw 1</script>\x1b]0;title\x07\u202e\x00' + "w" * 5_000
 
 
+@pytest.mark.tier(3)
 def test_the_partition_that_failed_is_found_understood_and_retried(person: Person, cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     client.apps.deploy(
@@ -134,6 +136,7 @@ def test_the_partition_that_failed_is_found_understood_and_retried(person: Perso
     assert sorted((tmp_path / "extracted").read_text().split()) == ["asia", "eu", "us"]
 
 
+@pytest.mark.tier(3)
 def test_a_long_run_is_folded_and_each_step_has_its_log(person: Person, cluster: Cluster, http: Http, tmp_path: Path):
     client = cluster.client()
     client.apps.deploy(write_app(tmp_path, LONG, app="long"))
@@ -162,6 +165,7 @@ def test_a_long_run_is_folded_and_each_step_has_its_log(person: Person, cluster:
     assert [step["arguments"] for step in shown["steps"]["steps"]] == ["number=1234"]
 
 
+@pytest.mark.tier(3)
 def test_waits_and_plain_calls_are_shown_as_they_happened(person: Person, cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     client.apps.deploy(write_app(tmp_path, APPROVAL, app="approval"))
@@ -181,6 +185,7 @@ def test_waits_and_plain_calls_are_shown_as_they_happened(person: Person, cluste
     person.sees("Step 4: fetch")
 
 
+@pytest.mark.tier(3)
 def test_markup_and_control_characters_are_only_text(person: Person, cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     client.apps.deploy(write_app(tmp_path, HOSTILE, app="hostile"))
@@ -195,6 +200,7 @@ def test_markup_and_control_characters_are_only_text(person: Person, cluster: Cl
         assert not person.finds_clipped_columns(), view
 
 
+@pytest.mark.tier(3)
 def test_a_viewer_sees_only_its_own_project(visit, cluster: Cluster, http: Http, tmp_path: Path):
     code = """
 gate = tiflow.Limit("{0}-limit", concurrency=1)

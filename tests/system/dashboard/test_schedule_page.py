@@ -50,6 +50,7 @@ def cell(person: Person, label: str):
     return person.main.get_by_role("button", name=label)
 
 
+@pytest.mark.tier(3)
 def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     client.apps.deploy(write_app(tmp_path / "app", NIGHTLY.format(folder=tmp_path), app="etl"))
@@ -85,6 +86,7 @@ def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cl
     assert ([one.local for one in oldest.columns], oldest.next_before_ms) == (["2025-03-01T02:30:00+01:00"], None)
 
 
+@pytest.mark.tier(3)
 def test_a_command_is_retried_and_a_backfill_is_stopped(person: Person, http: Http, tmp_path: Path):
     script = f"[ -e {tmp_path}/mended ] || exit 3; sleep 600"
     http("POST", "schedules", {"name": "files", "cron": "0 3 * * *", "job": {"argv": ["sh", "-c", script]}})
@@ -105,6 +107,7 @@ def test_a_command_is_retried_and_a_backfill_is_stopped(person: Person, http: Ht
     http("POST", "jobs/files-20250101T030000Z/cancel")
 
 
+@pytest.mark.tier(3)
 def test_an_old_dialog_does_not_run_a_time_twice(person: Person, cluster: Cluster, http: Http):
     def run(day: str) -> None:
         cluster.cli("backfill", "once", "--from", f"2025-01-{day}", "--to", f"2025-01-{day}", check=True)
@@ -127,6 +130,7 @@ def test_an_old_dialog_does_not_run_a_time_twice(person: Person, cluster: Cluste
     person.sees("the newest of 2 runs for this time")
 
 
+@pytest.mark.tier(3)
 def test_needs_attention_reaches_zero(person: Person, http: Http):
     for number in range(8):
         http("POST", "jobs", {"id": f"bad{number}", "argv": ["false"]})

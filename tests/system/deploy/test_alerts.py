@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from tests.system.deploy.tools import ENGINE, REPOSITORY, run, tool
@@ -116,6 +117,7 @@ def check_cases(rules: Path, target: str, cases: list[tuple[str, Series, Series]
     promtool("test", "rules", file)
 
 
+@pytest.mark.tier(3)
 def test_each_alert_fires_only_when_it_should_and_has_a_runbook(tmp_path: Path):
     check_cases(MONITORING / "alerts.yaml", 'job="tiflow"', CASES, tmp_path / "tests.json")
 

@@ -153,6 +153,7 @@ def test_the_chart_passes_lint(helm: str):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.tier(3)
 @pytest.mark.parametrize("version", ["1.31", "1.37"])
 def test_the_rendered_manifests_are_valid(version: str, rendered: dict[tuple[str, str], Output], tmp_path: Path):
     for (helm, name), (code, _, stderr) in rendered.items():
@@ -218,12 +219,14 @@ def test_a_setting_restarts_only_the_pods_that_use_it():
     assert checksums("serverMaster.config=keepalive-ttl = '7s'")[0] == executor
 
 
+@pytest.mark.tier(3)
 def test_invalid_values_are_rejected_with_the_name_of_the_key():
     for (helm, settings), (code, _, stderr) in templates({settings: settings for settings in INVALID}).items():
         assert code != 0, f"{helm} accepts {settings}"
         assert INVALID[settings] in stderr, f"{helm}, {settings}: {stderr}"
 
 
+@pytest.mark.tier(3)
 def test_executors_get_only_the_token_for_joining_and_tasks_cannot_read_it(installed: Manifests):
     pod, secrets = installed.pod("StatefulSet", "test-executor"), installed.secrets()
     files = {path: file for volume in pod["volumes"] for path, file in installed.files(volume).items()}

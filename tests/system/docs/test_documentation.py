@@ -22,7 +22,13 @@ def name_of(page: Path) -> str:
     return f"{page.parent.name}/{page.stem}".removeprefix(f"{REPOSITORY.name}/")
 
 
-@pytest.mark.parametrize("page", WITH_CODE, ids=name_of)
+def with_tier(page: Path) -> object:
+    """Each page starts a cluster, so only the README and the tutorials run in every build."""
+    is_read_first = page in TUTORIALS or page.name == "README.md"
+    return pytest.param(page, marks=pytest.mark.tier(2 if is_read_first else 3), id=name_of(page))
+
+
+@pytest.mark.parametrize("page", [with_tier(page) for page in WITH_CODE])
 def test_the_examples_of_a_page_work(page: Path, tmp_path: Path):
     runnable = "".join(block.text for block in blocks(page) if block.kind in ("console", "python"))
     starts_its_cluster = page in TUTORIALS or re.search(r"^\$ .*tiflow dev", runnable, re.MULTILINE)

@@ -5,9 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.tier(3)
 def test_the_site_builds_without_broken_links_and_loads_nothing_from_other_hosts(tmp_path: Path):
     command = [
         sys.executable,

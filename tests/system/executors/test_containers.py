@@ -72,6 +72,7 @@ def logs_of(cluster: Cluster, job: tiflow.Job) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.tier(3)
 def test_a_command_has_the_files_and_variables_of_its_image_and_its_changes_are_dropped(cluster: Cluster):
     script = "cat greeting; echo changed >greeting; echo $COLOR $SHAPE $TIFLOW_INDEX; test ! -e /usr/bin/podman"
 
@@ -219,6 +220,7 @@ def test_the_python_of_an_image_starts_within_the_limits_of_its_task(cluster: Cl
         assert niceness.result(60) == os.nice(0) + 3  # it is not applied twice
 
 
+@pytest.mark.tier(3)
 def test_live_usage_counts_all_processes_of_a_container(cluster: Cluster):
     """The work is done by an orphan, whose parent in the container has exited."""
     job = shell(cluster, "(setsid dd if=/dev/zero of=/dev/null bs=100M &); sleep 600", grace=0.1)
@@ -227,6 +229,7 @@ def test_live_usage_counts_all_processes_of_a_container(cluster: Cluster):
     job.cancel()
 
 
+@pytest.mark.tier(3)
 def test_an_unpacked_image_does_not_wait_for_other_pulls(new_cluster, podman: Engine):
     cluster = new_cluster(masters=1, executors=1, slots=PULLS_MAX + 1, env=podman.env)
     shell(cluster, "true").result(60)
@@ -244,6 +247,7 @@ def test_an_unpacked_image_does_not_wait_for_other_pulls(new_cluster, podman: En
         assert [job.state for job in cluster.client().jobs()].count("running") == PULLS_MAX
 
 
+@pytest.mark.tier(3)
 def test_an_unpacked_image_needs_no_free_disk_space(cluster: Cluster, new_cluster, podman: Engine):
     """The free space is above the reserve, but below twice the reserve, at which pulls stop."""
     shell(cluster, "true").result(60)
@@ -258,6 +262,7 @@ def test_an_unpacked_image_needs_no_free_disk_space(cluster: Cluster, new_cluste
         short.client().command(["true"], image=PYTHON).result(60)
 
 
+@pytest.mark.tier(3)
 def test_tasks_go_only_to_executors_that_allow_their_image(new_cluster, podman: Engine):
     others = [f"localhost/other-{number}:*" for number in range(30)]  # longer than an ordinary label may be
     cluster = new_cluster(masters=1, executors=1, env=podman.env, executor_config={"images": {"allowed": others}})
@@ -410,6 +415,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.tier(3)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_container_is_dead_before_its_task_starts_again(new_cluster, podman: Engine, fault: str):
     """The container resists: it ignores SIGTERM, and has a daemon and a process in the background."""

@@ -19,6 +19,7 @@ from tiflow.errors import NotFound
 from tiflow.exec.sandbox.policy import Kernel, Requirements, decide
 
 
+@pytest.mark.tier(3)
 def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
     popen: Callable[..., subprocess.Popen], tmp_path: Path
 ):

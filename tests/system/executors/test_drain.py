@@ -31,6 +31,7 @@ def tasks_per_executor(cluster: Cluster, id: str) -> dict[str, int]:
     return found
 
 
+@pytest.mark.tier(3)
 def test_an_executor_stays_drained_under_a_new_leader_and_after_its_own_restart(
     new_cluster: NewCluster,
 ):
@@ -67,6 +68,7 @@ def test_an_executor_stays_drained_under_a_new_leader_and_after_its_own_restart(
     job.cancel()
 
 
+@pytest.mark.tier(3)
 def test_tasks_that_run_at_the_deadline_of_a_drain_are_stopped_and_run_elsewhere(
     new_cluster: NewCluster, tmp_path: Path
 ):

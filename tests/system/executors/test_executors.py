@@ -153,6 +153,7 @@ model.APART_MS = 600_000
 """
 
 
+@pytest.mark.tier(3)
 def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_cluster: NewCluster, tmp_path: Path):
     """The other executor has no free slot. The lost task waits for it, and does not return to the excluded one."""
     ttl = {"keepalive-ttl": "60s"}  # so that the guardian reports each death before the lease expires

@@ -171,6 +171,7 @@ def test_a_task_keeps_its_device_while_it_waits_and_is_told_about_a_deadlock(clu
         start(client, outer, gpu=2, retries=0).result(60)
 
 
+@pytest.mark.tier(3)
 @pytest.mark.parametrize("through", ["task", "workflows"])
 def test_an_indirect_wait_for_its_own_device_is_a_deadlock(cluster: Cluster, through: str):
     @tiflow.task(gpu=1)
@@ -195,6 +196,7 @@ def test_an_indirect_wait_for_its_own_device_is_a_deadlock(cluster: Cluster, thr
         start(cluster.client(), outer, gpu=2, retries=0).result(60)
 
 
+@pytest.mark.tier(3)
 def test_a_gang_uses_the_devices_beside_a_blocked_task_or_is_a_deadlock(tmp_path: Path):
     def outer(size):
         argv = ["sh", "-c", f"touch {tmp_path}/{size}-$RANK"]
@@ -209,6 +211,7 @@ def test_a_gang_uses_the_devices_beside_a_blocked_task_or_is_a_deadlock(tmp_path
         assert sorted(path.name for path in tmp_path.iterdir()) == ["4-0", "4-1", "4-2", "4-3"]
 
 
+@pytest.mark.tier(3)
 def test_a_process_that_does_not_exit_is_killed_before_any_member_starts(cluster: Cluster):
     def model():
         atexit.register(time.sleep, 3_600)

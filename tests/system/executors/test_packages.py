@@ -211,6 +211,7 @@ def test_settings_of_uv_are_followed_or_refused(cluster: Cluster, tmp_path: Path
     assert outcome in (job.wait(timeout=60).error or next(job.results()))
 
 
+@pytest.mark.tier(3)
 def test_builds_that_hang_do_not_delay_other_projects(new_cluster, wheels: Path, tmp_path: Path):
     config = {"packages": {"wheels": str(wheels)}}
     cluster = new_cluster(masters=1, executors=1, slots=BUILDS_MAX + 1, executor_config=config)
@@ -365,6 +366,7 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
         next(start_map(client, "mine:f", [1], packages=["shop"]).results())
 
 
+@pytest.mark.tier(3)
 def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_path: Path):
     class Index(http.server.SimpleHTTPRequestHandler):
         def send_head(self):

@@ -10,6 +10,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.python import versions
 
 
+@pytest.mark.tier(3)
 def test_calls_run_only_on_executors_with_the_same_python_version(cluster: Cluster, monkeypatch):
     client = cluster.client()
     python = versions.PYTHON

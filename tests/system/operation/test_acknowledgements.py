@@ -178,6 +178,7 @@ def test_a_failed_delivery_is_no_job_of_its_own_but_is_noticed(cluster: Cluster,
     check()
 
 
+@pytest.mark.tier(3)
 def test_many_failures_hide_no_other_failure_without_a_warning(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=0)
     client, http = cluster.client(), Http.of(cluster)
@@ -204,6 +205,7 @@ def test_many_failures_hide_no_other_failure_without_a_warning(new_cluster: Call
     assert (problems(client), leader_overview(client).warning) == ([], "")
 
 
+@pytest.mark.tier(3)
 def test_the_failed_deliveries_of_a_schedule_hide_no_job(cluster: Cluster, client: tiflow.Client):
     http = Http.of(cluster)
     client.command(["false"], id="payroll").wait()

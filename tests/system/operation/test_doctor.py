@@ -4,6 +4,8 @@ import json
 import tarfile
 from pathlib import Path
 
+import pytest
+
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.ports import free_ports
@@ -19,6 +21,7 @@ def unpack(path: Path) -> dict[str, str]:
         return {one.name.partition("/")[2]: archive.extractfile(one).read().decode() for one in archive}
 
 
+@pytest.mark.tier(3)
 def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_path: Path, monkeypatch):
     cluster: Cluster = new_cluster(
         executors=2,
@@ -89,6 +92,7 @@ def test_invalid_settings_of_the_client_are_explained(tmp_path: Path, capsys):
     assert "no.pem" in unpack(bundle)["alerts.json"]
 
 
+@pytest.mark.tier(3)
 def test_executors_are_shown_selected_and_drained(new_cluster):
     cluster: Cluster = new_cluster(masters=1, executors=2, executor_config={"labels": {"zone": "eu"}})
     client = cluster.client()

@@ -4,6 +4,8 @@ import re
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
+import pytest
+
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.metrics import samples
 from tests.support.ports import free_port
@@ -57,6 +59,7 @@ def check_names(*texts: str) -> None:
         assert used <= set(re.findall(r"(?m)^\w+", texts[0])), file
 
 
+@pytest.mark.tier(3)
 def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster, monkeypatch, tmp_path):
     executor = f"127.0.0.1:{free_port()}"
     patches = dict.fromkeys(("m1", "m2", "m3"), PATCH)

@@ -5,6 +5,8 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.master.archive import backup
@@ -35,6 +37,7 @@ def format_of(cluster: Cluster, name: str) -> int:
     return int(float(line.split()[1]))
 
 
+@pytest.mark.tier(3)
 def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tmp_path: Path):
     one = new_cluster(masters=1, executors=1)
     ended = start_map(one.client(), "operator:neg", KEPT, id="ended")
@@ -57,6 +60,7 @@ def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tm
         assert waiting.uid == client.job("waiting").cancel().uid
 
 
+@pytest.mark.tier(3)
 def test_three_masters_move_to_new_addresses(new_cluster: Callable[..., Cluster]):
     old = new_cluster(masters=3, executors=0)
     leader = old.wait_leader()
@@ -93,6 +97,7 @@ def test_a_backup_of_a_minority_is_restored_only_with_allow_loss(new_cluster: Ca
     assert restore("--allow-loss").returncode == 4  # existing data is never overwritten
 
 
+@pytest.mark.tier(3)
 def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
@@ -171,6 +176,7 @@ def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Clu
     assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"
 
 
+@pytest.mark.tier(3)
 def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=3, executors=1, master_config={"raft": {"finalize-after": "0s"}})
     for name in ("m1", "m2"):

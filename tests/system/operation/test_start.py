@@ -134,6 +134,7 @@ def test_the_error_names_an_unknown_job_and_an_invalid_job_file(cluster: Cluster
         assert len(done.stderr.strip().splitlines()) == 1, done.stderr
 
 
+@pytest.mark.tier(3)
 def test_two_executors_cannot_have_the_same_name(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(
         masters=1, executors=1, master_config={"keepalive-ttl": "3s", "keepalive-interval": "300ms"}

@@ -19,6 +19,7 @@ def roles(host: Host) -> list[str]:
     return sorted(master["role"] for master in status["masters"])
 
 
+@pytest.mark.tier(3)
 @everywhere
 def test_one_master_and_one_executor_on_two_hosts(hosts: list[Host]):
     master = hosts[0].start(MASTER)
@@ -72,6 +73,7 @@ def test_the_status_of_a_cluster_that_cannot_form_names_the_master_at_fault(host
     eventually(lambda: hosts[1].expand("master ${ip2}:10240 runs alone") in trouble())
 
 
+@pytest.mark.tier(3)
 @in_namespaces
 def test_the_executor_of_three_masters_also_works_on_the_node_that_the_readme_names(hosts: list[Host]):
     """The README starts it on ip0, and lets it advertise ip1."""
@@ -87,6 +89,7 @@ def test_the_executor_of_three_masters_also_works_on_the_node_that_the_readme_na
     assert "task 3 on" in hosts[2].run("tiflow job logs logged --task 3").stdout
 
 
+@pytest.mark.tier(3)
 @in_namespaces
 def test_three_masters_without_peers_each_warn_that_they_are_alone(hosts: list[Host]):
     masters = [hosts[number].start(master_of_three(number)) for number in range(3)]
@@ -97,6 +100,7 @@ def test_three_masters_without_peers_each_warn_that_they_are_alone(hosts: list[H
         assert re.search("not highly available.*--peers", host.run("tiflow raft status").stderr)
 
 
+@pytest.mark.tier(3)
 @in_namespaces
 @pytest.mark.parametrize("keeps_jobs", [True, False])
 def test_the_error_for_peers_that_are_added_later_has_commands_that_work(hosts: list[Host], keeps_jobs: bool):

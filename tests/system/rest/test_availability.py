@@ -1,10 +1,13 @@
 """The REST API while masters are dead."""
 
+import pytest
+
 from tests.api.test_rest import BODIES, EACH
 from tests.support.cluster import eventually
 from tests.support.rest import WAITS, Http
 
 
+@pytest.mark.tier(3)
 def test_every_route_answers_while_masters_are_dead(new_cluster):
     cluster = new_cluster(masters=3, executors=0, master_config={"metadata": {"retention": "0s"}})
     leader = cluster.wait_leader()

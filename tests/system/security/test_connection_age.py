@@ -4,6 +4,8 @@ import socket
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
+import pytest
+
 from tests.support.cluster import Cluster
 
 #: the master has room for 30 gRPC connections, and renews them after a second
@@ -24,6 +26,7 @@ def receive_until_closed(connection: socket.socket) -> bytes:
     return received
 
 
+@pytest.mark.tier(3)
 def test_idle_connections_are_closed_and_sessions_continue(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH})
     host, port = cluster.addresses["m1"].split(":")

@@ -143,7 +143,7 @@ def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
                 masters.call(request)
 
 
-@pytest.mark.tier(2)
+@pytest.mark.tier(3)
 def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_path: Path):
     security = {"ca-key-path": f"{tmp_path}/certificates/ca-key.pem", "executor-cert-ttl": "8s"}
     config = {"security": security}

@@ -334,7 +334,7 @@ rate_limits.Allowance._wait = wait
 """
 
 
-@pytest.mark.tier(2)
+@pytest.mark.tier(3)
 def test_a_call_that_waits_for_its_turn_does_not_outlive_its_token(tmp_path: Path):
     held = tmp_path / "held"
     patches = {"m1": HOLD_CALLS.format(path=str(held))}

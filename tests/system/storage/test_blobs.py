@@ -42,6 +42,7 @@ def client(cluster: Cluster) -> Iterator[tiflow.Client]:
     eventually(lambda: not stores.holders(cluster))
 
 
+@pytest.mark.tier(3)
 def test_a_large_value_is_stored_once_and_does_not_enter_the_log(cluster: Cluster, client: tiflow.Client):
     array, table = np.arange(3_000_000.0), {number: str(number) for number in range(30_000)}
     handle, before = client.put(array), stores.log_bytes(cluster)
@@ -212,6 +213,7 @@ def test_a_forged_page_fails_only_its_task(client: tiflow.Client):
         list(job.results())
 
 
+@pytest.mark.tier(3)
 def test_long_lists_of_items_are_pages_whose_items_are_still_shown(cluster: Cluster, client: tiflow.Client):
     before, items = stores.log_bytes(cluster), [f"{number:0>90}" for number in range(50_000)]
     job = start_map(client, int, items)
@@ -236,6 +238,7 @@ def test_items_may_be_large_or_handles(cluster: Cluster, client: tiflow.Client):
     assert len(stores.files(cluster, "e1", MIB)) == 1
 
 
+@pytest.mark.tier(3)
 def test_the_quota_refuses_data_until_other_data_is_released(client: tiflow.Client):
     handle = client.put(bytes(60 * MIB))
     with client.executor() as pool:

@@ -19,6 +19,7 @@ census.OVERDUE_S = 0
 """
 
 
+@pytest.mark.tier(3)
 def test_data_attracts_tasks_is_counted_and_is_reported_when_its_holders_are_down(new_cluster):
     cluster = new_cluster(masters=1, executors=4, slots=1, patches={"m1": PATCH})
     client = cluster.client()

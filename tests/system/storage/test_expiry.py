@@ -31,7 +31,7 @@ def archived_ids(cluster, name):
         return [id for (id,) in database.execute("SELECT id FROM jobs ORDER BY uid")]
 
 
-@pytest.mark.tier(2)
+@pytest.mark.tier(3)
 @pytest.mark.mysql
 def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_cluster, mysql):
     config = {"metadata": {"retention": "0s"}, "archive": {"size-max": "150KiB"}}

@@ -59,6 +59,7 @@ def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.tier(3)
 @pytest.mark.parametrize("place", ["masters", pytest.param("mysql", marks=pytest.mark.mysql)])
 def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request: pytest.FixtureRequest, place: str):
     url = request.getfixturevalue("mysql").create_database(f"tiflow_{uuid4().hex[:12]}") if place == "mysql" else None

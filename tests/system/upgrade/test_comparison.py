@@ -56,6 +56,7 @@ def test_a_leader_that_differs_from_the_majority_resigns_and_adopts_its_state(
     assert client.command(["true"]).wait(timeout=20).state == "succeeded"
 
 
+@pytest.mark.tier(3)
 def test_without_a_majority_nothing_is_replaced_and_scheduling_pauses(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=3, executors=1, patches={"m1": OFTEN, "m2": OFTEN + COUNTS, "m3": OFTEN + KEEPS})
     client = cluster.client()

@@ -63,6 +63,7 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return changed(tmp_path_factory.mktemp("next"), *NEXT, *STATE)
 
 
+@pytest.mark.tier(3)
 def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
     new_cluster: Callable[..., Cluster], tmp_path: Path, next_release: Path
 ):
@@ -108,6 +109,7 @@ def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., C
     assert leader_overview(cluster.client()).format == FORMAT
 
 
+@pytest.mark.tier(3)
 def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
     new_cluster: Callable[..., Cluster], next_release: Path
 ):
@@ -133,6 +135,7 @@ def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
     assert re.search("upgrade it|needs a newer tiflow", cluster.log("m3").splitlines()[-1])
 
 
+@pytest.mark.tier(3)
 def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
     new_cluster: Callable[..., Cluster], next_release: Path
 ):

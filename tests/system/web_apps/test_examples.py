@@ -28,6 +28,7 @@ def test_the_django_shop_sends_invoices(cluster: Cluster, tmp_path: Path):
     assert not list(app.root.rglob("*.sqlite3"))
 
 
+@pytest.mark.tier(3)
 def test_the_django_backend_behaves_alike_on_a_cluster_and_in_eager_mode(cluster: Cluster, tmp_path: Path):
     with WebApp("django-shop", cluster, tmp_path) as app:
         shutil.copy(Path(__file__).with_name("extra_tasks.py"), app.root)
@@ -69,6 +70,7 @@ def test_a_deploy_says_what_a_new_django_project_lacks(cluster: Cluster, tmp_pat
         deploy(complete + 'inputs = ["db.sqlite3"]')
 
 
+@pytest.mark.tier(3)
 def test_the_fastapi_app_reports_on_servers(cluster: Cluster, tmp_path: Path):
     with WebApp("fastapi-reports", cluster, tmp_path) as app, socket.create_server(("127.0.0.1", 0)) as listening:
         app.python("-m", "pytest")
