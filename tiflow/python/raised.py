@@ -163,7 +163,7 @@ def _pickle(value: object, mask: Mask | None) -> bytes:
             pickler,  # imported late: functions with plain values do not need cloudpickle
         )
 
-        pickled = pickler.dumps(value)
+        pickled = pickler.dump_result(value)
     except Exception:  # noqa: BLE001  whatever a __reduce__ raises
         return b""
     if mask is not None:

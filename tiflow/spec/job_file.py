@@ -80,7 +80,6 @@ class TasksFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
 _OPTION_FIELDS = [(option, kind.type | None, None) for option, kind in {**CALL_KINDS, **JOB_KINDS}.items()]
 #: All keys of a job file. The OpenAPI document shows this class.
 JobFile: Any = defstruct("JobFile", _OPTION_FIELDS, bases=(TasksFile,), module=__name__, frozen=True, kw_only=True)
-_OWN_KEYS = [field.replace("_", "-") for field in TasksFile.__struct_fields__]
 #: maps each option that sets a single field of a job to that field
 JOB_FIELDS = {
     "id": "id",

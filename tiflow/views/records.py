@@ -55,7 +55,7 @@ class GroupProgress(Struct, frozen=True):
     canceled: int = 0  #: tasks that were canceled
     running: int = 0  #: tasks that are placed on an executor or running
     waiting: int = 0  #: tasks that wait for an executor, for a retry, or for a step
-    #: tasks that will never run, because the groups or steps that they depend on did not end as required
+    #: tasks that will never run, because the steps that they depend on did not end as required
     skipped: int = 0
     cpu_s: float = 0.0  #: CPU time of all attempts that have ended
     memory_bytes: int = 0  #: peak resident memory of a single attempt; 0 if unknown

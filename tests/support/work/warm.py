@@ -106,8 +106,11 @@ def connect_and_fail() -> None:
     raise RowError(connect())
 
 
-def connect_and_nest() -> object:
-    return tiflow.task(Row.connections).start(connect()).id
+def fit_and_nest() -> object:
+    Order.factor = 7
+    POOLS["fitted"] = 3
+    read = lambda: POOLS["fitted"]  # noqa: E731
+    return call(lambda: (Order.factor, read())), read
 
 
 class Node:
@@ -157,14 +160,15 @@ def check_inputs() -> None:
 
 
 def check_results() -> None:
-    """What leaves a process has the variables as the script sent them."""
+    """Outcomes have the classes as the script sent them, and nested calls have what their caller has set."""
     made = tiflow.task(connect).submit()
     assert made.result(60) == Row()
     assert type(tiflow.task(connect_and_fail).submit().exception(60)) is RowError
-    assert call(connect_and_nest)
     POOLS["other"] = []  # the next call leaves no connection in the process
     call(lambda: POOLS)
     assert call(lambda row: row.connections(), made) == [None] * 3
+    nested, read = call(fit_and_nest)
+    assert (nested, read()) == ((7, 3), 3)
 
 
 def check_arguments(client: tiflow.Client) -> None:

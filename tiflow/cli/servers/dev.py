@@ -244,7 +244,10 @@ class Cluster:
             while not stop.asked:
                 for child in self.children:
                     if not child.running:
-                        raise FailedPrecondition(f"{self._describe_end(child)}; see {self._log_path(child)}")
+                        remedy = f"see {self._log_path(child)}"
+                        if child.log_start:  # it has run before, so its saved data may be the cause
+                            remedy += f", or {_START_EMPTY}"
+                        raise FailedPrecondition(f"{self._describe_end(child)}; {remedy}")
                 try:
                     alive = sum(one.state == "alive" for one in client.admin.executors())
                     if alive >= executors and self._are_ours(client.admin.raft_status()):

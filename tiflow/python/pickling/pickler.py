@@ -65,6 +65,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     memo: Any
     globals_ref: dict[int, dict[str, Any]]
     resolve: Callable[[Any], Any] | None = None  #: see `dumps`
+    #: Whether this is the outcome of a call. A process pool would pickle its classes by name, so the classes and
+    #: their globals go as the script sent them. All other pickles contain the current values.
+    is_outcome = False
 
     def __init__(self, file: Any, first: "Pickler | None" = None) -> None:
         """`first` has pickled the function of the call. Its globals and definitions are not pickled again."""
@@ -235,7 +238,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if not _is_by_value(reduced):
             return reduced
         attributes = reduced[2][0]
-        sent = script.as_sent(classes.id_of(cls, reduced[1]))
+        sent = None
+        if self.is_outcome:
+            sent = script.as_sent(classes.id_of(cls, reduced[1]))
         if sent is not None:
             attributes.clear()
             attributes.update(sent)
@@ -268,7 +273,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _restore_globals(self, function: FunctionType, named: dict[str, Any]) -> None:
         """`named` holds the globals that are pickled with a function of the script. Undo the changes of calls."""
-        if not script.loaded_variables():
+        is_anonymous = "<" in function.__qualname__  # a lambda or a closure, which its reader cannot look up by name
+        if not self.is_outcome or is_anonymous or not script.loaded_variables():
             return
         for name in sorted(global_names(function.__code__)):
             sent = {name: self.used[name]} if name in self.used else script.as_sent(name)
@@ -464,6 +470,7 @@ def dump_result(value: object) -> bytes:
     """Like `dumps`, with a manifest, because a future may pass the result to another call."""
     with io.BytesIO() as file:
         pickler = Pickler(file)
+        pickler.is_outcome = True
         pickler.dump(value)
         pickler.write_manifest(_RESULT)
         return file.getvalue()

@@ -130,8 +130,8 @@ class Copy:
         #: the digest and the group of each variable, by key. No pickle may overwrite these variables
         self.variables: dict[str, tuple[bytes, frozenset[str]]] = {}
         self.definitions: dict[str, Definition] = {}  #: the functions and classes among the variables
-        #: By key, what the pickles have delivered: the attributes of a class, or a dict with a single global. This
-        #: process pickles these values instead of its own, because the changes of calls must stay in the process.
+        #: By key, what the pickles have delivered: the attributes of a class, or a dict with a single global. The
+        #: outcomes of calls contain these values, because the changes of calls must stay in the process.
         self.sent: dict[str, dict[str, Any]] = {}
         #: by key, the functions that undo in `sent` what calls have changed in place; see `states.watch`
         self.restorers: dict[str, Callable[[], None]] = {}
