@@ -31,9 +31,9 @@ jobs:
       # test suite of Python 3.11. We start the container ourselves, because the `container` key of a job would
       # expose the runner's Docker socket to the tests.
       #
-      # --privileged  The tests mount file systems, create namespaces, and run podman and a Docker engine.
+      # --privileged  The tests mount file systems, create namespaces, and run podman.
       # --init        The tests kill processes, and PID 1 must reap their orphans.
-      # --volume      A nested Docker engine cannot keep its images on the overlay file system of the container.
+      # --volume      A nested podman cannot keep its images on the overlay file system of the container.
       # cp            The copy belongs to root, and git refuses a repository that belongs to another user.
       - name: Run .ci/run
         run: |

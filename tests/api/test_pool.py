@@ -287,12 +287,17 @@ def test_a_map_whose_results_are_closed_cancels_its_remaining_calls(client, pool
     results = pool.map(pooled.hold, [file] * 21, map(str, range(21)), gates)
     assert next(results) == "0"
 
+    remaining = pool._queue.open_futures()
     results.close()
 
-    eventually(lambda: client.job(pool.id).info().canceled >= 16)
+    # After a quick first call, the leader may already have given any number of calls to the executors.
+    assert all(future.cancelled() or future.is_started for future in remaining)
+    canceled = sum(future.cancelled() for future in remaining)
+    eventually(lambda: client.job(pool.id).info().canceled >= canceled)
     gate()
     pool.shutdown()
-    assert len([word for word in notes(file) if word.isdigit()]) <= 5
+    slots = 2  # their calls may have begun before they were canceled
+    assert len([word for word in notes(file) if word.isdigit()]) <= 21 - canceled + slots
 
 
 # Canceling.

@@ -2,7 +2,7 @@
 
     make test-all ONLY=docker
 
-`.ci/run` runs only the first steps, which deploy three masters and one executor: `--only 3m1e`.
+`--only 3m1e` runs only the first steps, which deploy three masters and one executor.
 
 The test stops everything that it has started. With `--where-possible`, it succeeds if this machine cannot run a
 docker engine, or is too slow to finish within `--within` seconds.
