@@ -32,7 +32,7 @@ from tiflow.exec.net import session as real
 from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.sched.state.bitsets import runs
+from tiflow.base.bitsets import runs
 from tiflow.security.local_key import LocalKey
 from tiflow.security.tls import open_aio_channel
 

@@ -5,9 +5,9 @@ from collections.abc import Iterable
 
 from msgspec import msgpack
 
+from tiflow.base import bitsets
 from tiflow.sched.apply.schedules import active_runs
 from tiflow.sched.query.tasks import results, task_state
-from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.limit_index import ids_of
 from tiflow.sched.state.model import (

@@ -8,6 +8,7 @@ processes must start quickly, so each module imports as little as it can, and th
 - `files` writes files atomically. `shared_store` reads and writes the store of results that all executors share.
     `stderr` writes the final output of a process without blocking.
 - `clock` is the wall clock, which tests replace. `ids` generates ids, and `parts` splits large data into messages.
+- `bitsets` treats integers as sets of tasks.
 - `grpc_channel` is the one place that creates gRPC channels, and `threads` marks the threads of the client.
 - `startup` defers imports, and `systems` checks what this installation can do.
 

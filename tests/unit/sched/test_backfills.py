@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_schedules import MINUTE_MS, SPEC, finish, put
+from tiflow.base.bitsets import merged
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.api.schedules import backfill_times
 from tiflow.master.leader.schedules import due_backfills, due_fires
@@ -18,7 +19,6 @@ from tiflow.master.views.problems import under_its_cause
 from tiflow.rpc import api
 from tiflow.sched.apply import schedules
 from tiflow.sched.apply.schedules import active_runs, state_at, time_of
-from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
     CancelJob,
     FireSchedule,

@@ -4,6 +4,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.sched.support import KEPT, Cluster
+from tiflow.base.bitsets import runs
 from tiflow.errors import (
     Internal,
     InvalidArgument,
@@ -12,7 +13,6 @@ from tiflow.errors import (
 from tiflow.sched.apply import machine
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
 from tiflow.sched.query.tasks import results, task_state, tasks
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,

@@ -9,6 +9,7 @@ import grpc
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base.bitsets import runs
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices, next_turn
 from tiflow.errors import FailedPrecondition
@@ -25,7 +26,6 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.sched.apply.executors import find_executor
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Placement
 from tiflow.security.principal import Caller

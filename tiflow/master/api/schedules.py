@@ -5,6 +5,7 @@ from itertools import islice, pairwise
 
 from msgspec.structs import replace
 
+from tiflow.base.bitsets import merged
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
@@ -16,7 +17,6 @@ from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.views.schedules import orphaned_runs, schedule_info
 from tiflow.rpc import api
 from tiflow.sched.apply.schedules import active_runs, find_schedule, put_schedule, start_backfill, state_at, time_of
-from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
     DeleteSchedule,
     PauseSchedule,

@@ -5,10 +5,10 @@ import hmac
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
+from tiflow.base import bitsets
 from tiflow.errors import NotLeader, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state import bitsets
 from tiflow.sched.state.model import Access, AccessToken, Placement
 from tiflow.security import signed, tokens
 from tiflow.security.principal import (

@@ -8,6 +8,7 @@ import structlog
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base import bitsets
 from tiflow.base.parts import in_parts
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.auth.identity import MasterIdentity
@@ -22,7 +23,6 @@ from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.calls import current_version
 from tiflow.sched.apply.tasks import blocked_tasks
 from tiflow.sched.plan.duties import recalled
-from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Deleted, Group, Job, JobState, Placement, group_spec
 from tiflow.security.principal import STRANGER, Caller

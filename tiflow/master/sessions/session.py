@@ -6,11 +6,11 @@ from itertools import islice
 
 import structlog
 
+from tiflow.base.bitsets import runs
 from tiflow.base.values import OFFSET_MS_MAX
 from tiflow.daemon.turns import Turns
 from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.model import Placement
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import ERROR_CHARS_MAX

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from tiflow.base.bitsets import runs
 from tiflow.sched.state.attempt_log import steps_of
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import AttemptLog, Job
 from tiflow.views.attempts import Attempt

@@ -3,10 +3,10 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
+from tiflow.base import bitsets
 from tiflow.master.sessions.session import Session
 from tiflow.master.views.values import work_text
 from tiflow.sched.plan.reservations import Reservations
-from tiflow.sched.state import bitsets
 from tiflow.sched.state.model import Placement
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.sched.state.tables import Tables

@@ -5,6 +5,8 @@ from typing import TypeAlias
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base import bitsets
+from tiflow.base.bitsets import runs
 from tiflow.base.values import show
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from tiflow.sched.apply.calls import bound, in_new_lane, with_spec
@@ -12,8 +14,6 @@ from tiflow.sched.apply.limits import check_limits
 from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.apply.submissions import parse_token, repeated
 from tiflow.sched.apply.tasks import fresh_runs, unset_succeeded
-from tiflow.sched.state import bitsets
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,

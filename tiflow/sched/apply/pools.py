@@ -4,12 +4,12 @@ from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
+from tiflow.base import bitsets
+from tiflow.base.bitsets import runs
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import check_limits
 from tiflow.sched.apply.projects import check_rows_fit
-from tiflow.sched.state import bitsets
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import AddGroup, AppendCalls, CancelTasks, CloseGroups
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, job_state

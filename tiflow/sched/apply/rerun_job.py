@@ -5,14 +5,14 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from tiflow.base import bitsets
+from tiflow.base.bitsets import runs
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.apply.jobs import check_may_run_again, find_job, with_deadlines
 from tiflow.sched.apply.projects import check_rows_fit
 from tiflow.sched.apply.repairs import retry_durable
 from tiflow.sched.apply.schedules import resume_run
 from tiflow.sched.apply.tasks import failed_bits
-from tiflow.sched.state import bitsets
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent

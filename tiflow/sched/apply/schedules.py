@@ -6,11 +6,11 @@ time that the schedule is waiting for, so each time is handled once, even if the
 
 from msgspec.structs import replace
 
+from tiflow.base.bitsets import merged
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.follow_ups import follow_schedule
 from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once
 from tiflow.sched.apply.projects import check_not_deleted
-from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
     DeleteSchedule,
     FireSchedule,

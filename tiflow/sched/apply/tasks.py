@@ -8,12 +8,12 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
+from tiflow.base import bitsets
+from tiflow.base.bitsets import runs
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.apply.calls import is_outdated
 from tiflow.sched.apply.executor_exclusion import record_failed_start, record_success
 from tiflow.sched.apply.limits import record_starts
-from tiflow.sched.state import bitsets
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, PreemptTasks, TaskEvent, TaskEvents
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent

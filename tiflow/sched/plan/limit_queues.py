@@ -18,8 +18,8 @@ from heapq import heappop, heappush
 from itertools import groupby, islice
 from typing import NamedTuple, TypeAlias
 
+from tiflow.base import bitsets
 from tiflow.sched.apply.tasks import revoked_bits
-from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.grants import Grants
 from tiflow.sched.state.limit_index import Freed, Queued

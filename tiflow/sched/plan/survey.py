@@ -5,12 +5,12 @@ from collections.abc import Container, Mapping
 from functools import cached_property
 from typing import NamedTuple, Self
 
+from tiflow.base.bitsets import runs
 from tiflow.sched.plan.budget import STEPS_MAX
 from tiflow.sched.plan.candidates import Candidates
 from tiflow.sched.plan.limited_tasks import Avoided
 from tiflow.sched.plan.outlook import Cache, Occupant, Outlook, stays
 from tiflow.sched.plan.reservations import Shape, shape_of
-from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import Place, Preemption, PreemptTasks
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Placement

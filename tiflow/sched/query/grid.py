@@ -3,7 +3,7 @@
 import re
 from collections.abc import Collection, Iterator
 
-from tiflow.sched.state import bitsets
+from tiflow.base import bitsets
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Placement
 from tiflow.sched.state.tables import Tables
 

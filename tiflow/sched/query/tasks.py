@@ -6,9 +6,10 @@ from itertools import chain, islice
 
 from msgspec import Struct
 
+from tiflow.base import bitsets
+from tiflow.base.bitsets import runs
 from tiflow.sched.apply.tasks import fresh_runs
-from tiflow.sched.state import bitsets, model
-from tiflow.sched.state.bitsets import runs
+from tiflow.sched.state import model
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, ResultRow, Retry, TaskState
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import NOTIFICATION, Command, JobSpec, Millis, Python

@@ -19,7 +19,7 @@ How it changes:
 
 `snapshot` encodes the values and tables, but no indexes: they are rebuilt after a snapshot is loaded.
 
-Four helpers are shared with the layers above: `bitsets` for sets of tasks, `room` for the free slots and resources
+Three helpers are shared with the layers above: `room` for the free slots and resources
 of an executor, `shared_workers` for the processes that async calls share, and `quota` for what a project
 uses and may use.
 """

@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 from msgspec import field
 
-from tiflow.sched.state import bitsets
+from tiflow.base import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import AppVersion, deployed_work

@@ -15,8 +15,8 @@ from typing import Any, TypeAlias
 from msgspec import Struct, convert, defstruct, msgpack
 from msgspec.structs import asdict, replace
 
+from tiflow.base import bitsets
 from tiflow.base.parts import in_parts
-from tiflow.sched.state import bitsets
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import (

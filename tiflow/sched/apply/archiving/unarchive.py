@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from msgspec import msgpack
 from msgspec.structs import astuple, replace
 
+from tiflow.base import bitsets
 from tiflow.base.parts import in_parts
 from tiflow.errors import FailedPrecondition, NotFound
-from tiflow.sched.state import bitsets, result_table, step_table
+from tiflow.sched.state import result_table, step_table
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Ended

@@ -7,8 +7,8 @@ round holds all the evidence, and a failure counts only if nothing else disturbe
 
 from msgspec.structs import replace
 
+from tiflow.base import bitsets
 from tiflow.sched.apply.tasks import END_HANDLERS, lose_placement, return_tasks
-from tiflow.sched.state import bitsets
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Placement

@@ -1,0 +1,19 @@
+"""The actions: plain functions that take the `State`, and change its rows.
+
+Only the leader runs actions. It runs each one in a transaction, and replicates the rows that have changed. An action
+that raises an exception leaves nothing behind, so an action can check and write in whichever order reads best. It
+raises `Rejected` for a bad request, and `Unavailable` if the request may succeed in a moment. A client whose
+connection breaks repeats its request, so each action recognizes a repeat.
+
+Begin with `calls`, which has the life cycle that all other modules use. A call then passes through these modules:
+
+1. `jobs` or `submissions` creates it, after checking `quotas` and linking its `inputs`.
+2. `grants` gives it a lease, once the planner has found room. It then holds its `limits`.
+3. `attempts` records the executor's report, and retries or ends the call. `executors` ends the leases of lost
+   executors.
+4. `settling` passes its outcome on to `maps`, `workflows`, `follow_ups`, and the calls that have it as an input.
+5. `archive` moves it out of the state.
+
+No action takes time in proportion to the number of waiting calls. Where many rows must change, the action changes one
+row and leaves a chore, which `duties` does in slices. `duties` also handles the timers.
+"""

@@ -1,0 +1,133 @@
+"""Registers, expires and drains executors, and ends or stops the leases that they must no longer have."""
+
+from msgspec.structs import replace
+
+from tiflow.core.actions import attempts, calls, faults
+from tiflow.core.actions.attempts import Report
+from tiflow.core.state.calls import Call, Code, Outcome
+from tiflow.core.state.cluster import Drain, Executor
+from tiflow.core.state.parts import Chore, Work
+from tiflow.core.state.state import State
+from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
+from tiflow.spec.model import DAY_MS, Millis
+
+DEAD_KEPT_MS = 30 * DAY_MS  #: as long as failed jobs are kept, whose logs are found through this row
+
+
+def register(state: State, executor: Executor) -> Executor:
+    """Register a process, and return its incarnation's row. A repeat with the same `boot_id` does nothing.
+
+    The leases of an older incarnation are lost. Its process must have exited, because only one process can lock the
+    executor's data directory. That is not true for a copy of the directory, which is why `location` is compared.
+
+    Raises:
+        AlreadyExists: Another live executor has the same name, or a copy of the same data directory.
+        ResourceExhausted: Too many executors are alive.
+    """
+    old = state.executors.get(executor.uid)
+    if old is not None and not old.is_alive:
+        old = None
+    if old is not None and old.boot_id == executor.boot_id:
+        return old
+    if old is not None and executor.location and old.location not in ("", executor.location):
+        raise AlreadyExists(
+            f"the executor at {executor.address} has the data directory of executor {old.name}, or a copy of it, "
+            f"which is alive at {old.address}; stop one of them, or start this one with an empty data directory"
+        )
+    holder = state.index.executors.get(executor.name, executor.uid)
+    if holder != executor.uid:
+        raise AlreadyExists(
+            f"executor {executor.name} already exists: it is alive on {state.executors[holder].address}, with "
+            "another data directory; stop it, or use another name"
+        )
+    most = state.bounds.executors_max
+    if old is not None:
+        faults.count_crash(state, old)
+    elif len(state.index.executors) >= most:
+        raise ResourceExhausted(f"at most {most} executors can be alive; stop some")
+    if len(state.executors) >= 2 * most:
+        dead = (other for other in state.executors.values() if not other.is_alive)
+        state.executors.delete(min(dead, key=lambda other: other.check_at_ms).uid)
+    review_leases(state, executor.uid)
+    return state.executors.put(replace(executor, incarnation=state.new_uid(), registered_at_ms=state.clock.wall_ms))
+
+
+def expire(state: State, uid: str, incarnation: int, *, has_shut_down: bool = False) -> None:
+    """End an incarnation, so that its calls run elsewhere. Its processes must be certain to be dead."""
+    executor = state.executors.get(uid)
+    if executor is None or not executor.is_alive or executor.incarnation != incarnation:
+        return
+    if not has_shut_down:
+        faults.count_crash(state, executor)
+    clock = state.clock
+    state.executors.put(
+        replace(executor, is_alive=False, ended_at_ms=clock.wall_ms, check_at_ms=clock.now_ms + DEAD_KEPT_MS)
+    )
+    review_leases(state, uid)
+
+
+def drain(state: State, name: str, deadline_ms: Millis | None = None) -> Drain:
+    """Grant nothing more to executors with this name. Calls that still run after `deadline_ms` are moved elsewhere.
+
+    A repeat can make the deadline earlier, but not later. Raises NotFound.
+    """
+    row = state.drains.get(name)
+    if row is None:
+        _check_known(state, name)
+        row = Drain(name, state.clock.wall_ms)
+    if deadline_ms is not None and not row.is_overdue:
+        deadline_at_ms = max(1, state.clock.now_ms + deadline_ms)
+        row = replace(row, deadline_at_ms=min(deadline_at_ms, row.deadline_at_ms or deadline_at_ms))
+    return state.drains.put(row)
+
+
+def undrain(state: State, name: str) -> None:
+    if name in state.drains:
+        state.drains.delete(name)
+    else:
+        _check_known(state, name)
+
+
+def pass_drain_deadline(state: State, name: str) -> None:
+    state.drains.put(replace(state.drains[name], deadline_at_ms=0, is_overdue=True))
+    if name in state.index.executors:
+        review_leases(state, state.index.executors[name])
+
+
+def _check_known(state: State, name: str) -> None:
+    if name not in state.index.executors and all(other.name != name for other in state.executors.values()):
+        raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
+
+
+# ---- leases
+
+
+def review_leases(state: State, uid: str) -> None:
+    """Check the leases of an executor after a change of the executor, of its drain, or of an app."""
+    if state.index.leased.with_prefix((uid,), 1):
+        state.chores.put(Chore(0, Work.REVIEW_EXECUTOR, executor=uid))
+
+
+def review_slice(state: State, chore: Chore) -> None:
+    most = state.bounds.slice_rows
+    keys = state.index.leased.with_prefix((chore.executor,), most, chore.cursor)
+    for _, uid in keys:
+        _review_lease(state, state.calls[uid], state.executors.get(chore.executor))
+    if len(keys) == most:
+        state.chores.put(replace(chore, cursor=(keys[-1][1] + 1,)))
+
+
+def _review_lease(state: State, call: Call, executor: Executor | None) -> None:
+    lease = call.lease
+    assert lease is not None
+    if executor is None or not executor.is_alive or executor.incarnation != lease.seat.incarnation:
+        attempts.end_items(state, call, Report(call.uid, lease.fence, Outcome(Code.LOST), lease.left))
+        return
+    row = state.drains.get(executor.name)
+    if row is not None and row.is_overdue:
+        calls.interrupt(state, call, Code.DRAINED)
+        return
+    current = state.index.current.get(call.request.function)
+    is_outdated = call.version and not call.is_pinned and (current is None or current.version != call.version)
+    if is_outdated and lease.begun != lease.left:
+        calls.interrupt(state, call, Code.GIVEN_BACK)

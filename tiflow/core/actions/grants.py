@@ -1,0 +1,100 @@
+"""Gives queued calls their leases. The planner decides, and these functions write its decisions."""
+
+from msgspec.structs import replace
+
+from tiflow.core.actions import calls, limits
+from tiflow.core.state.calls import Call, Code, Kind, Lease, Outcome, Phase, Seat
+from tiflow.core.state.cluster import Template
+from tiflow.core.state.options import Options
+from tiflow.core.state.state import State
+from tiflow.spec.gangs import GANG_TASKS_MAX
+
+
+def move_if_misplaced(state: State, call: Call, template: Template | None, options: Options) -> bool:
+    """Take a call out of its queue if it no longer belongs there. Return whether the call was moved.
+
+    A deploy, or the cancellation of an owner, may concern a million queued calls. Such an action therefore leaves
+    them where they are, and the planner calls this function for each call that reaches the head of its queue.
+    """
+    if (
+        call.owner
+        and not call.request.id
+        and (calls.stop_by_owner(state, call) or calls.is_held_by_owner(state, call))
+    ):
+        calls.wait(state, call)
+        return True
+    if template is None or (options.gang and not _can_be_gang(state, call, options)):
+        calls.close(state, call, Outcome(Code.CANNOT_RUN))
+        return True
+    if not options.limits and not call.keys:
+        return False
+    keys = limits.keys_of(state, call, template, options)
+    if keys is None:
+        calls.close(state, call, Outcome(Code.NO_LIMIT_KEY))
+        return True
+    if keys != call.keys:
+        calls.wait(state, call)
+        return True
+    if has_mixed_keys(call, options):
+        calls.wait(state, _without_first(state, call, 1))
+        calls.wait(state, replace(call, count=1))
+        return True
+    return False
+
+
+def _can_be_gang(state: State, call: Call, options: Options) -> bool:
+    if call.kind is not Kind.ITEMS:
+        return True  # a single call runs as usual
+    return call.count == state.maps[call.owner].count <= GANG_TASKS_MAX and not options.limits
+
+
+def has_mixed_keys(call: Call, options: Options) -> bool:
+    """Whether a queued row has items with different keys. The planner moves them to their queues one at a time."""
+    return call.count > 1 and not call.keys and any(limit.key for limit in options.limits)
+
+
+def _without_first(state: State, call: Call, count: int) -> Call:
+    """Return a row for the other items. It gets the newest uid, so that items which wait for a retry come first."""
+    return replace(call, uid=state.new_uid(), position=call.position + count, count=call.count - count)
+
+
+def grant(state: State, call: Call, count: int, seat: Seat, template: Template, options: Options) -> Call | None:
+    """Give a lease to the first `count` items of a queued call. Return the row of any other items."""
+    wall_ms = state.clock.wall_ms
+    rest = None
+    if count < call.count:
+        rest = calls.wait(state, _without_first(state, call, count))
+
+    holds = call.holds
+    is_first_holder = bool(options.limits) and not holds
+    if is_first_holder:
+        holds = limits.buckets_of(options, call.keys)
+    if call.owner in state.maps:
+        _mark_started(state, call.owner)
+    lease = Lease(state.new_uid(), seat, wall_ms, left=(1 << count) - 1, is_first_holder=is_first_holder)
+    granted = replace(
+        call,
+        phase=Phase.RUNNING,
+        count=count,
+        lease=lease,
+        attempt=call.attempt + 1,
+        version=template.version,
+        is_pinned=call.is_pinned or call.kind is Kind.WORKFLOW,
+        keys=(),
+        holds=holds,
+        avoid_until_ms=0,
+        expires_at_ms=0,
+        started_at_ms=call.started_at_ms or wall_ms,
+    )
+    state.calls.put(granted)
+    return rest
+
+
+def _mark_started(state: State, uid: int) -> None:
+    """Record the first grant in a map or in a client's submissions, and in the owner of a submitted map."""
+    while uid in state.maps:
+        owner = state.calls[uid]
+        if owner.started_at_ms and not owner.expires_at_ms:
+            return
+        state.calls.put(replace(owner, started_at_ms=owner.started_at_ms or state.clock.wall_ms, expires_at_ms=0))
+        uid = owner.owner

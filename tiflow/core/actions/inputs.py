@@ -1,0 +1,157 @@
+"""Inputs: the futures and jobs among the arguments of a call. A call waits until all its inputs have ended."""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.base import bitsets
+from tiflow.core.actions import results
+from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
+from tiflow.core.state.parts import WHOLE, Chore, Input, Work
+from tiflow.core.state.state import State
+from tiflow.errors import InvalidArgument, NotFound, ResourceExhausted
+
+
+class Source(Struct, frozen=True):
+    """What a new call waits for."""
+
+    uid: int
+    position: int = WHOLE  #: an item of a map, or a step of a workflow
+    outcome: Outcome | None = None  #: the leader sets this if it has found the source in the archive
+    is_only_awaited: bool = False  #: see `Input`
+
+
+class SourceNotFound(NotFound):
+    """An input is not in the state. The leader can look for it in the archive, and repeat the action."""
+
+    def __init__(self, uid: int) -> None:
+        super().__init__("a future or a job among the arguments no longer exists; pass its value instead")
+        self.uid = uid
+
+
+def link(state: State, uid: int, project: str, sources: Sequence[Source], step: int = 0) -> int:
+    """Store the inputs of a new call, or of a step of a workflow. Return how many of them have not ended.
+
+    Raises:
+        SourceNotFound: A source does not exist, or belongs to another project.
+        InvalidArgument: There are too many sources, or a source cannot be an input.
+        ResourceExhausted: Too many calls wait for one of the sources.
+    """
+    bounds = state.bounds
+    if len(sources) > bounds.inputs_max:
+        raise InvalidArgument(
+            f"a call can have at most {bounds.inputs_max} futures among its arguments, and this call has "
+            f"{len(sources)}; combine their results in several stages"
+        )
+    missing = 0
+    for number, source in enumerate(sources):
+        outcome = source.outcome or _outcome_of(state, project, source)
+        if outcome is None and state.index.dependent_counts[source.uid] >= bounds.dependents_max:
+            raise ResourceExhausted(
+                f"at most {bounds.dependents_max} calls can wait for one job; wait for the job, and pass its result"
+            )
+        state.inputs.put(
+            Input(uid, step, number, source.uid, source.position, outcome, source.is_only_awaited, project)
+        )
+        missing += outcome is None
+    return missing
+
+
+def relink_failures(state: State, call: Call) -> int:
+    """Let a call that is retried wait again for its unsuccessful inputs, which may have been retried as well. Return
+    how many inputs have not ended. An input whose source has left the state keeps its outcome."""
+    missing = 0
+    for row in inputs_of(state, call.uid):
+        has_succeeded = row.outcome is not None and row.outcome.code is Code.SUCCEEDED
+        outcome = row.outcome
+        if not (has_succeeded or row.is_only_awaited) and row.source in state.calls:
+            outcome = _outcome_of(state, row.project, Source(row.source, row.position))
+        elif outcome is None and row.source not in state.calls:
+            outcome = Outcome(Code.CANCELED)
+        state.inputs.put(replace(row, outcome=outcome))
+        missing += outcome is None
+    return missing
+
+
+def inputs_of(state: State, uid: int) -> list[Input]:
+    """Return the inputs of a call in the order of its arguments."""
+    rows = []
+    for _, table, key in state.index.parts.with_prefix((uid, "inputs")):
+        if not key[1]:
+            rows.append(state.tables[table][key])
+    return rows
+
+
+def failure_of(state: State, uid: int) -> Outcome | None:
+    """Return the outcome of a call whose inputs have all ended, if one of them keeps the call from running.
+
+    The first such input counts, and not the earliest, so that a replay of a workflow sees the same exception.
+    """
+    for row in inputs_of(state, uid):
+        outcome = row.outcome
+        if outcome is None or outcome.code is Code.SUCCEEDED or row.is_only_awaited:
+            continue
+        if outcome.code in CANCELLATIONS or outcome.code is Code.INPUT_FAILED:
+            return outcome
+        return replace(outcome, code=Code.INPUT_FAILED, caused_by=outcome.code)
+    return None
+
+
+def announce(state: State, uid: int, position: int, outcome: Outcome) -> None:
+    """Pass the outcome of a call, an item or a step to the inputs that wait for it, if there are any."""
+    if uid not in state.index.dependent_counts or (uid, Work.RELEASE, position, "") in state.chores:
+        return
+    if state.index.dependents.with_prefix((uid, position, False), 1):
+        state.chores.put(Chore(uid, Work.RELEASE, position, outcome=outcome))
+
+
+def awaited_positions(state: State, uid: int, start: int, stop: int) -> list[int]:
+    """Return the items or steps in [start, stop) of a call for which inputs wait."""
+    positions: list[int] = []
+    while uid in state.index.dependent_counts:
+        found = state.index.dependents.with_prefix((uid,), 1, (start,))
+        if not found or found[0][1] >= stop:
+            break
+        _, position, has_ended, _ = found[0]
+        if not has_ended:
+            positions.append(position)
+        start = position + 1
+    return positions
+
+
+def _outcome_of(state: State, project: str, source: Source) -> Outcome | None:
+    call = state.calls.get(source.uid)
+    if call is None or call.request.project != project:
+        raise SourceNotFound(source.uid)
+    if source.position == WHOLE and (call.request.id or call.kind in (Kind.CALL, Kind.WORKFLOW)):
+        return call.outcome
+    if call.kind is Kind.MAP and 0 <= source.position < state.maps[call.uid].count:
+        return _outcome_of_item(state, call, source.position)
+    if call.kind is not Kind.WORKFLOW or source.position == WHOLE:
+        raise InvalidArgument("an input must be a future or a job")
+    step = state.steps.get((call.uid, source.position))
+    if step is None:
+        raise InvalidArgument(f"step {source.position} has not begun, so it cannot be an input")
+    if step.outcome is None and call.outcome is not None:
+        return Outcome(Code.OWNER_ENDED)
+    return step.outcome
+
+
+def _outcome_of_item(state: State, owner: Call, position: int) -> Outcome | None:
+    is_unqueued = any(start <= position < stop for start, stop in state.maps[owner.uid].unqueued)
+    ((_, _, succeeded, _),) = results.marks(state, owner.uid, position, position + 1)
+    if (is_unqueued and not succeeded) or _is_owned(state, owner, position):
+        return None
+    result = results.newest_result(state, owner.uid, position)
+    assert result is not None, "an item that no call contains has ended"
+    return results.outcome_of_item(result, position)
+
+
+def _is_owned(state: State, owner: Call, position: int) -> bool:
+    for _, first, uid in state.index.owned.with_prefix((owner.uid,)):
+        call = state.calls[uid]
+        is_within = first <= position < first + call.count
+        if is_within and (call.lease is None or bitsets.has_bit(call.lease.left, position - first)):
+            return True
+    return False

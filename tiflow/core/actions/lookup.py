@@ -1,0 +1,78 @@
+"""Finds rows, and the template and the options that apply to a call. Nothing here writes."""
+
+from tiflow.core.state.calls import Call, Kind, Request
+from tiflow.core.state.cluster import Project, Template
+from tiflow.core.state.options import Options, overridden
+from tiflow.core.state.state import State
+from tiflow.errors import NotFound
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import DEFAULT_PROJECT
+
+_NO_OPTIONS = Options()
+_DEFAULT_PROJECT = Project(DEFAULT_PROJECT)
+
+
+def find_job(state: State, job_id: str, uid: int = 0) -> Call:
+    """Return a job. With a `uid`, a newer job with the same id is not returned. Raises NotFound."""
+    found = state.index.jobs.get(job_id)
+    if found is None or uid not in (0, found):
+        raise NotFound(f"job {job_id[:200]} not found; `tiflow job list` lists the jobs of all your projects")
+    return state.calls[found]
+
+
+def find_project(state: State, name: str) -> Project:
+    """Return a project. Raises NotFound."""
+    project = state.projects.get(name)
+    if project is not None:
+        return project
+    if name == DEFAULT_PROJECT:
+        return _DEFAULT_PROJECT
+    raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
+
+
+def find_template(state: State, request: Request, version: str = "") -> Template:
+    """Return the template that a new call names. Raises NotFound."""
+    template = state.templates.get((request.function, version)) or state.index.current.get(request.function)
+    if template is None or template.project != request.project:
+        raise NotFound(f"function {request.function[:200]} not found; `tiflow app list` lists the deployed functions")
+    return template
+
+
+def leased_call(state: State, uid: int, fence: int) -> Call | None:
+    """Return a call if it still has the lease with this fencing token. Requests of older attempts get None."""
+    call = state.calls.get(uid)
+    if call is None or call.lease is None or call.lease.fence != fence:
+        return None
+    return call
+
+
+def template_of(state: State, call: Call) -> Template | None:
+    """Return the template of the running or the next attempt; None if a deploy has removed the function."""
+    if call.version:
+        return state.templates.get((call.request.function, call.version))
+    template = state.index.current.get(call.request.function)
+    if template is None or (template.is_workflow and call.kind is Kind.CALL):
+        return None
+    if call.kind is Kind.WORKFLOW and not template.is_workflow:
+        return None
+    if call.kind is Kind.ITEMS and template.is_workflow:
+        return None
+    return template
+
+
+def options_of(state: State, call: Call) -> Options:
+    """Return the options of the call's template, overridden by those of its caller."""
+    template = template_of(state, call)
+    options = _NO_OPTIONS if template is None else template.options
+    if call.request.overrides is None:
+        return options
+    return overridden(options, call.request.overrides)
+
+
+def key_of(state: State, call: Call) -> str:
+    """Return the idempotency key of a call, which is the same in every attempt.
+
+    Most keys follow from the uid, which no cluster ever issues twice. A call that a restored cluster may create a
+    second time, such as a step, has its key in its request. An item's key is derived from the key of its map.
+    """
+    return call.request.key or derive_key(state.cluster_row.origin, call.uid)

@@ -1,0 +1,90 @@
+"""What follows when a call ends or an owner changes. These chores connect the calls, maps and workflows."""
+
+from msgspec.structs import replace
+
+from tiflow.core.actions import calls, follow_ups, inputs, jobs, maps, submissions, workflows
+from tiflow.core.state.calls import Call, Code, Kind, Outcome
+from tiflow.core.state.parts import WHOLE, Chore, Input, Work
+from tiflow.core.state.state import State
+
+
+def settle(state: State, uid: int) -> None:
+    """Tell the dependents, the follow-up and the owner of a call that the call has ended."""
+    call = state.calls[uid]
+    assert call.outcome is not None
+    inputs.announce(state, uid, WHOLE, call.outcome)
+    if call.kind is Kind.WORKFLOW:
+        for number in inputs.awaited_positions(state, uid, 0, 1 << 62):  # these steps will never end
+            inputs.announce(state, uid, number, Outcome(Code.OWNER_ENDED))
+    if calls.has_job_options(call):
+        follow_ups.follow(state, call)
+    if call.owner:
+        _tell_owner(state, state.calls[uid])
+
+
+def _tell_owner(state: State, call: Call) -> None:
+    owner = state.calls.get(call.owner)
+    if owner is None:
+        if not call.request.id:
+            calls.discard(state, call)
+        return
+    if owner.kind is Kind.WORKFLOW:
+        workflows.end_owned(state, owner, call)
+        if not call.request.id:
+            calls.discard(state, call)
+        if state.workflows[owner.uid].continues:
+            state.chores.put(Chore(owner.uid, Work.NEXT_ROUND))
+    else:
+        maps.count_ended(state, owner, call)
+        if owner.kind is Kind.SUBMISSIONS and (owner.stop or owner.outcome):
+            calls.discard(state, call)
+    maps.end_if_done(state, state.calls[owner.uid])
+
+
+def review_owned_slice(state: State, chore: Chore) -> None:
+    """Stop, pause or resume some of the calls of an owner, as the owner now requires."""
+    most = state.bounds.slice_rows
+    keys = state.index.owned.with_prefix((chore.uid,), most, chore.cursor)
+    for _, _, uid in keys:
+        _follow_owner(state, state.calls[uid])
+    if len(keys) == most:
+        _, position, uid = keys[-1]
+        state.chores.put(replace(chore, cursor=(position, uid + 1)))
+    elif chore.uid in state.calls:
+        maps.end_if_done(state, state.calls[chore.uid])
+
+
+def _follow_owner(state: State, call: Call) -> None:
+    stop = calls.stop_by_owner(state, call)
+    if stop is None:
+        calls.reconsider(state, call)
+    elif call.request.id:
+        jobs.cancel_call(state, call, stop)
+    elif call.outcome is None:
+        calls.stop(state, call, stop)
+    elif not submissions.is_unsettled(state, call):
+        calls.discard(state, call)  # a submitted call whose outcome the client will never read
+
+
+def release_slice(state: State, chore: Chore) -> None:
+    """Copy an outcome to some of the inputs that wait for it."""
+    assert chore.outcome is not None
+    most = state.bounds.slice_rows
+    keys = state.index.dependents.with_prefix((chore.uid, chore.position, False), most)
+    for *_, key in keys:
+        _release(state, state.inputs[key], chore.outcome)
+    if len(keys) == most:
+        state.chores.put(chore)
+
+
+def _release(state: State, row: Input, outcome: Outcome) -> None:
+    if row.step:
+        workflows.end_awaiting_step(state, row.uid, row.step, outcome)
+        return
+    if row.is_only_awaited:
+        outcome = Outcome(outcome.code)
+    state.inputs.put(replace(row, outcome=outcome))
+    call = state.calls.get(row.uid)
+    if call is None or call.outcome is not None or call.stop is not None:
+        return
+    calls.wait(state, jobs.with_inputs(state, call, call.missing_inputs - 1))

@@ -1,0 +1,165 @@
+"""Makes the leader's log entries. One entry carries everything that has happened since the previous entry."""
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable
+from itertools import islice
+from typing import Any, TypeAlias
+
+from msgspec import Struct
+
+from tiflow.core.actions import archive, duties
+from tiflow.core.entries import UnencodableRow
+from tiflow.core.plan.fit import Conditions
+from tiflow.core.plan.planner import Planner
+from tiflow.core.state.index import Alarm
+from tiflow.core.state.state import Clock, State
+from tiflow.core.transaction import Reply, Transaction
+from tiflow.spec.model import Millis
+
+Action: TypeAlias = Callable[[State], Any]
+
+#: An entry takes no more requests once they have written this many rows, or have added this many bytes. Together with
+#: the other bounds, this limits the size of an entry, and the time for which it occupies the event loop.
+REQUEST_WRITES_MAX, REQUEST_BYTES_MAX = 400, 2 << 20
+TIMERS_MAX = 100
+#: Chores may write this many rows, plus a multiple of what the requests have written, so that they never fall behind.
+CHORE_WRITES_MIN, CHORE_WRITES_PER_WRITE = 300, 4
+ARCHIVE_EVERY_MS = 1_000
+#: A new leader counts only the time that the log has recorded against a rate, so an idle log must still advance.
+IDLE_MS_MAX = 10_000
+BUG_PAUSE_MS = 10_000  #: how long a timer or a chore is skipped after it has raised an exception
+
+
+class Proposal(Struct, frozen=True):
+    """A log entry to propose, and the replies that become true when it is committed."""
+
+    entry: bytes | None  #: None if there is nothing to log
+    replies: list[Reply]  #: one for each request that was taken, in order
+    bugs: list[Exception]
+
+
+class Leader:
+    """Lives for one term, and is used in a loop: call `next_entry`, commit and apply the entry, and repeat.
+
+    Each entry is made from the state after the previous entry, so the first call must wait until the master has
+    applied its whole log. If an entry is not committed, discard this object.
+    """
+
+    def __init__(self, state: State, conditions: Conditions) -> None:
+        self._state = state
+        self._conditions = conditions
+        self.planner = Planner(state, conditions)
+        self._next_archive_ms: Millis = 0
+        self._paused_until_ms: dict[Hashable, Millis] = {}  #: by timer or chore
+
+    def next_entry(self, clock: Clock, requests: deque[Action]) -> Proposal:
+        """Run the oldest requests, the timers that are due, the chores and the planner, and return their entry.
+
+        The requests that were run are removed from `requests`. Even a rejection must wait for the commit, because it
+        may follow from an earlier request of the same entry, or from the state of a leader that was already deposed.
+        """
+        try:
+            proposal = self._run(Transaction(self._state, clock), requests)
+        except UnencodableRow:  # find the action that has written the row, and leave that action out
+            self.planner = Planner(self._state, self._conditions)
+            proposal = self._run(Transaction(self._state, clock, checks_each_action=True), requests)
+        for _ in proposal.replies:
+            requests.popleft()
+        return proposal
+
+    def _run(self, transaction: Transaction, requests: Iterable[Action]) -> Proposal:
+        state = self._state
+        idle_ms = state.clock.now_ms - transaction.previous_clock.now_ms
+        try:
+            if state.clock.now_ms >= self._next_archive_ms:
+                self._archive(transaction)
+            before = len(state.journal)
+            replies = self._run_requests(transaction, requests)
+            self._run_timers(transaction)
+            self._run_chores(transaction, CHORE_WRITES_MIN + CHORE_WRITES_PER_WRITE * (len(state.journal) - before))
+            self.planner.plan(transaction)
+            is_needed = bool(replies or state.journal or (state.starts and idle_ms >= IDLE_MS_MAX))
+        finally:
+            entry = transaction.finish()
+        return Proposal(entry if is_needed else None, replies, transaction.bugs)
+
+    def _archive(self, transaction: Transaction) -> None:
+        has_more = transaction.run(archive.archive_batch).value
+        self._next_archive_ms = 0 if has_more else self._state.clock.now_ms + ARCHIVE_EVERY_MS
+
+    def _run_requests(self, transaction: Transaction, requests: Iterable[Action]) -> list[Reply]:
+        state = self._state
+        writes_max = len(state.journal) + REQUEST_WRITES_MAX
+        bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
+        replies = []
+        for request in islice(requests, REQUEST_WRITES_MAX):
+            replies.append(transaction.run(request))
+            if len(state.journal) >= writes_max or state.index.grown_bytes >= bytes_max:
+                break
+        return replies
+
+    def _run_timers(self, transaction: Transaction) -> None:
+        state = self._state
+        if self._paused_until_ms:
+            self._paused_until_ms = {key: at for key, at in self._paused_until_ms.items() if at > state.clock.now_ms}
+        for _ in range(TIMERS_MAX):
+            alarm, wait_ms = self._next_alarm(state.clock)
+            if alarm is None or wait_ms > 0:
+                return
+            _, timer, key = alarm
+            if transaction.run(duties.TIMER_HANDLERS[timer], key).error is not None:
+                self._paused_until_ms[alarm] = state.clock.now_ms + BUG_PAUSE_MS
+
+    def _next_alarm(self, clock: Clock) -> tuple[Alarm | None, Millis]:
+        """Return the timer that is due first, and the time until then."""
+        index = self._state.index
+        first, first_wait_ms = None, 0
+        for alarms, now_ms in (
+            (index.timers, clock.now_ms),
+            (index.wall_timers, clock.wall_ms),
+            (index.receipts, clock.now_ms),
+        ):
+            if not alarms.size:
+                continue
+            alarm: Alarm | None = alarms.first()
+            if alarm in self._paused_until_ms:
+                alarm = next((other for other in alarms if other not in self._paused_until_ms), None)
+            if alarm is not None and (first is None or alarm[0] - now_ms < first_wait_ms):
+                first, first_wait_ms = alarm, alarm[0] - now_ms
+        return first, first_wait_ms
+
+    def _run_chores(self, transaction: Transaction, writes: int) -> None:
+        state = self._state
+        writes_max = len(state.journal) + writes
+        bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
+        while state.chores and len(state.journal) < writes_max and state.index.grown_bytes < bytes_max:
+            key = self._next_chore()
+            if key is None:
+                return
+            if transaction.run(duties.do_chore, key).error is not None:
+                self._paused_until_ms[key] = state.clock.now_ms + BUG_PAUSE_MS
+
+    def _next_chore(self) -> Any:
+        for key in self._state.index.chores:
+            if key not in self._paused_until_ms:
+                return key
+        return None
+
+    def idle_ms(self, clock: Clock) -> Millis | None:
+        """Return how long the leader may wait for a request before it calls `next_entry`; None means forever."""
+        state = self._state
+        if self.planner.is_behind or (state.chores and self._next_chore() is not None):
+            return 0
+        times_ms = list(self._paused_until_ms.values())
+        alarm, wait_ms = self._next_alarm(clock)
+        if alarm is not None:
+            times_ms.append(clock.now_ms + wait_ms)
+        if self.planner.next_alarm_ms is not None:
+            times_ms.append(self.planner.next_alarm_ms)
+        if state.index.ended.size:
+            times_ms.append(self._next_archive_ms)
+        if state.starts:
+            times_ms.append(state.clock.now_ms + IDLE_MS_MAX)
+        if not times_ms:
+            return None
+        return max(0, min(times_ms) - clock.now_ms)

@@ -1,0 +1,88 @@
+"""The state machine that every master runs. It stores the rows that the leader has sent, and decides nothing."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec import Struct
+
+from tiflow.core import entries
+from tiflow.core.actions.lookup import template_of
+from tiflow.core.state.cluster import ArchiveChange, Bounds
+from tiflow.core.state.state import State
+from tiflow.core.state.table import Change
+
+
+class ArchiveUpdate(Struct, frozen=True):
+    """A change that this master must make to its archive."""
+
+    change: ArchiveChange
+    rows: dict[str, list[Any]]  #: for a job that is stored, all its rows by table, including its template
+
+
+class Applied(Struct, frozen=True):
+    """What a log entry has done. The leader dispatches calls and answers waiting clients from these changes."""
+
+    changes: dict[str, list[Change]]  #: by table
+    archive: list[ArchiveUpdate]
+
+
+class Machine:
+    """Implements `tiflow.raft.api.StateMachine`.
+
+    Attributes:
+        state: The committed state. Do not keep a reference to it, because `restore` replaces it.
+    """
+
+    def __init__(self, bounds: Bounds | None = None) -> None:
+        self.state = State(bounds or Bounds())
+
+    def apply(self, data: bytes) -> Applied | None:
+        """Apply one log entry. Return None if it was made for another revision, and so has no effect.
+
+        Raises:
+            UnreadableEntry: The master must stop.
+        """
+        state = self.state
+        entry = entries.decode_entry(data)
+        if entry.revision != state.revision + 1:
+            return None
+        changes = entries.changes_of(state, entry)
+        archive = []
+        for _, _, change in changes.pop("archive_changes", ()):
+            rows = rows_of_job(state, change.uid) if change.action == "store" else {}
+            archive.append(ArchiveUpdate(change, rows))
+        state.store(changes)
+        state.revision, state.next_uid, state.clock = entry.revision, entry.next_uid, entry.clock
+        return Applied(changes, archive)
+
+    def snapshot(self) -> Iterator[bytes]:
+        """Capture the state now, and encode it in slices while the result is iterated."""
+        return entries.encode_snapshot(self.state)
+
+    def restore(self, data: bytes) -> None:
+        """Replace the state with a snapshot.
+
+        Raises:
+            UnreadableEntry: The state is unchanged.
+        """
+        state = State(self.state.bounds)
+        for entry in entries.decode_snapshot(data):
+            state.store(entries.changes_of(state, entry))
+            state.revision, state.next_uid, state.clock = entry.revision, entry.next_uid, entry.clock
+        self.state = state
+
+
+def rows_of_job(state: State, uid: int) -> dict[str, list[Any]]:
+    """Return everything that is needed to show a job, or to run it again, by table."""
+    job = state.calls[uid]
+    rows: dict[str, list[Any]] = {"calls": [job]}
+    if uid in state.maps:
+        rows["maps"] = [state.maps[uid]]
+    if uid in state.workflows:
+        rows["workflows"] = [state.workflows[uid]]
+    for _, table, key in state.index.parts.with_prefix((uid,)):
+        rows.setdefault(table, []).append(state.tables[table][key])
+    template = template_of(state, job)
+    if template is not None:
+        rows["templates"] = [template]
+    return rows

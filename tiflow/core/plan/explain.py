@@ -1,0 +1,46 @@
+"""Explains why a queued call has not started, with the same checks that the planner makes."""
+
+from collections import Counter
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.core.actions import limits
+from tiflow.core.actions.lookup import options_of, template_of
+from tiflow.core.plan import fit
+from tiflow.core.plan.fit import Conditions, Demand, Obstacle
+from tiflow.core.state.calls import Call, Phase
+from tiflow.core.state.queues import lane_of
+from tiflow.core.state.state import State
+
+
+class Explanation(Struct, frozen=True):
+    """If there is no obstacle and `room` is at least `seats`, the call only waits for its turn."""
+
+    obstacle: Obstacle | None  #: what holds the call back on every executor
+    executors: Counter[Obstacle]  #: how many live executors have each obstacle
+    room: int  #: the seats that fit now
+    seats: int  #: the seats that the call needs at once
+    is_first: bool  #: whether the call is at the head of its queue
+
+
+def explain(state: State, conditions: Conditions, call: Call) -> Explanation | None:
+    """Return why a call waits; None if its phase says why, or if the planner is about to end it."""
+    template, options = template_of(state, call), options_of(state, call)
+    if call.phase is not Phase.QUEUED or template is None:
+        return None
+    lane = lane_of(call)
+    is_first = state.index.lanes[lane][call.keys].first() == call.uid
+    keys = limits.keys_of(state, call, template, options)  # a deploy may have changed them
+    demand = Demand(lane, replace(call, keys=keys or ()), template, options)
+    obstacle = fit.lane_obstacle(state, conditions, demand) or fit.queue_obstacle(state, demand)
+
+    shunned = fit.shunned_executors(state, conditions, demand)
+    executors, total_room = Counter[Obstacle](), 0
+    for uid in state.index.executors.values():
+        room = fit.room_on(state, conditions, state.index.loads[uid], demand, shunned)
+        if isinstance(room, int):
+            total_room += room
+        else:
+            executors[room] += 1
+    return Explanation(obstacle or fit.project_obstacle(state, demand), executors, total_room, demand.seats, is_first)

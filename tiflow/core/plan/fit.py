@@ -1,0 +1,230 @@
+"""Decides whether the call at the head of a queue can start. Each function returns room, or the obstacle.
+
+The planner and the explanations of waiting calls use only these functions, so they cannot disagree.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Container, Mapping
+from enum import Enum, auto
+from typing import Any
+
+from msgspec import Struct
+
+from tiflow.core.actions.lookup import find_project
+from tiflow.core.actions.quotas import memory_quota
+from tiflow.core.plan import gpus
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.cluster import Executor, Template
+from tiflow.core.state.index import Bucket
+from tiflow.core.state.loads import SUSPECT_LOSSES, Load
+from tiflow.core.state.options import Options
+from tiflow.core.state.queues import Lane
+from tiflow.core.state.state import State
+from tiflow.spec.model import Millis
+from tiflow.spec.selectors import selects
+
+UNLIMITED = 1 << 62
+MEMORY_CHECK_MS = 1_000  #: how often a project without memory is checked again
+
+
+class Reason(Enum):
+    """Why a call cannot start. The comments name the subject of the obstacle."""
+
+    # These reasons hold on every executor.
+    PROJECT_MEMORY = auto()  #: the project
+    PROJECT_SLOTS = auto()  #: the project
+    SECRET = auto()  #: the name of a secret that is missing, or whose key the leader lacks
+    LIMIT_PAUSED = auto()  #: a bucket
+    CONCURRENCY = auto()  #: a bucket
+    RATE = auto()  #: a bucket
+
+    # These reasons hold on an executor even if it is idle.
+    OFFLINE = auto()
+    DRAINED = auto()
+    SELECTOR = auto()  #: the selector
+    CAPACITY = auto()  #: the name of the resource
+
+    # These reasons hold until other calls end.
+    SLOTS = auto()
+    RESOURCE = auto()  #: the name of the resource
+    MAX_PER_EXECUTOR = auto()
+    SHUNNED = auto()  #: the executor is excluded or has lost the call, and another executor suits the call
+
+
+class Obstacle(Struct, frozen=True):
+    reason: Reason
+    subject: Any = None
+    until_ms: Millis = 0  #: log time at which the obstacle ends by itself; 0 if that is unknown
+
+
+class Conditions(Struct, frozen=True):
+    """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret becomes usable."""
+
+    connected: Container[str]  #: the uids of the executors that have a session
+    is_secret_usable: Callable[[str], bool] = lambda name: True
+    #: returns how many bytes of a call's data each executor already has, by uid
+    local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
+
+
+class Demand(Struct, frozen=True):
+    """The call at the head of a queue, with the version and the options that it would run with."""
+
+    lane: Lane
+    call: Call
+    template: Template
+    options: Options
+
+    @property
+    def seats(self) -> int:
+        """How many seats the call needs at the same time."""
+        if self.options.gang and self.call.kind is Kind.ITEMS:
+            return self.call.count
+        return 1
+
+
+def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
+    """Return what keeps all queues of a lane from starting on any executor."""
+    project = find_project(state, demand.lane.project)
+    if state.index.usage[project.name].memory_bytes > memory_quota(state, project):
+        return Obstacle(Reason.PROJECT_MEMORY, project.name, state.clock.now_ms + MEMORY_CHECK_MS)
+    for name in demand.options.secrets:
+        if not conditions.is_secret_usable(name):
+            return Obstacle(Reason.SECRET, name)
+    if demand.lane.has_limits_already:
+        return None
+    for limit in demand.options.limits:
+        if limit.key and not state.limits[limit.name].is_paused:
+            continue
+        obstacle = bucket_obstacle(state, (limit.name, ""))
+        if obstacle is not None:
+            return obstacle
+    return None
+
+
+def queue_obstacle(state: State, demand: Demand) -> Obstacle | None:
+    """Return the keyed limit that keeps one queue of a lane from starting."""
+    for limit, key in zip(demand.options.limits, demand.call.keys, strict=False):
+        obstacle = bucket_obstacle(state, (limit.name, key))
+        if obstacle is not None:
+            return obstacle
+    return None
+
+
+def bucket_obstacle(state: State, bucket: Bucket) -> Obstacle | None:
+    """Return why a bucket of a limit allows no further attempt."""
+    limit, index, clock = state.limits[bucket[0]], state.index, state.clock
+    if limit.is_paused:
+        return Obstacle(Reason.LIMIT_PAUSED, bucket)
+    if 0 < limit.concurrency <= index.held[bucket]:
+        return Obstacle(Reason.CONCURRENCY, bucket)
+    rate = limit.rate
+    if rate is None:
+        return None
+    places = rate.count - index.unbegun[bucket]
+    if places <= 0:
+        return Obstacle(Reason.RATE, bucket)
+    times_ms = index.starts.get(bucket, [])
+    if len(times_ms) - bisect_left(times_ms, clock.measured_ms - rate.window_ms) < places:
+        return None
+    left_ms = times_ms[-places] + rate.window_ms + 1 - clock.measured_ms
+    return Obstacle(Reason.RATE, bucket, clock.now_ms + left_ms)
+
+
+def project_obstacle(state: State, demand: Demand) -> Obstacle | None:
+    """Return the quota that keeps a call from taking new seats. The call may still join a seat."""
+    project = state.projects.get(demand.lane.project)
+    if project is not None and 0 < project.slots_max < state.index.usage[project.name].slots + demand.seats:
+        return Obstacle(Reason.PROJECT_SLOTS, project.name)
+    return None
+
+
+def mismatch(state: State, conditions: Conditions, executor: Executor, options: Options) -> Obstacle | None:
+    """Return why an executor could not run a call even if it were idle."""
+    if executor.uid not in conditions.connected:
+        return Obstacle(Reason.OFFLINE)
+    if executor.name in state.drains:
+        return Obstacle(Reason.DRAINED)
+    return unsuitable(executor.labels, executor.capacity, options)
+
+
+def unsuitable(labels: Mapping[str, str], capacity: Mapping[str, int], options: Options) -> Obstacle | None:
+    """Return why a machine cannot run a call. The machine need not exist yet, so autoscaling can ask too."""
+    for selector in options.selectors:
+        if not selects(selector, labels.get(selector.key)):
+            return Obstacle(Reason.SELECTOR, selector)
+    for name, amount in options.resources:
+        if amount > capacity_of(capacity, name):
+            return Obstacle(Reason.CAPACITY, name)
+    return None
+
+
+def capacity_of(capacity: Mapping[str, int], resource: str) -> int:
+    """Return the capacity for a resource. If it is not set, cpu and memory are unlimited, and others are missing."""
+    if resource in ("cpu", "memory"):
+        return capacity.get(resource, UNLIMITED)
+    return capacity.get(resource, 0)
+
+
+def room_on(
+    state: State, conditions: Conditions, load: Load, demand: Demand, shunned: Container[str]
+) -> int | Obstacle:
+    """Return how many new seats for this call fit on a live executor, or why none fits."""
+    executor, options = load.executor, demand.options
+    assert executor is not None
+    obstacle = mismatch(state, conditions, executor, options)
+    if obstacle is not None:
+        return obstacle
+    if executor.uid in shunned:
+        return Obstacle(Reason.SHUNNED)
+    room = load.free_slots
+    if room <= 0:
+        return Obstacle(Reason.SLOTS)
+    for name, amount in options.resources:
+        if name == "gpu":
+            room = min(room, gpus.room(load, amount))
+        else:
+            room = min(room, (capacity_of(executor.capacity, name) - load.resources[name]) // amount)
+        if room <= 0:
+            return Obstacle(Reason.RESOURCE, name)
+    if options.max_per_executor and demand.call.owner:
+        room = min(room, options.max_per_executor - load.items_by_owner[demand.call.owner])
+    if room <= 0:
+        return Obstacle(Reason.MAX_PER_EXECUTOR)
+    return room
+
+
+def idle_room(state: State, conditions: Conditions, executor: Executor, demand: Demand) -> int:
+    """Return how many seats for this call would fit on an executor if it were idle."""
+    room = room_on(state, conditions, Load(executor, executor.slots), demand, ())
+    return room if isinstance(room, int) else 0
+
+
+def could_ever_fit(state: State, conditions: Conditions, demand: Demand, shunned: Container[str] = ()) -> bool:
+    """Whether the present executors could run a call once they are idle."""
+    missing = demand.seats
+    for uid, load in state.index.loads.items():
+        if load.executor is not None and uid not in shunned:
+            missing -= idle_room(state, conditions, load.executor, demand)
+        if missing <= 0:
+            return True
+    return False
+
+
+def shunned_executors(state: State, conditions: Conditions, demand: Demand) -> Container[str]:
+    """Return the uids of the executors that a call avoids, unless the other executors could never run it.
+
+    Either an executor or one of its calls may have caused a crash. So a lost call goes to another executor, and a
+    call that was lost repeatedly avoids the other such calls. If it is lost again, the calls beside it succeed
+    elsewhere.
+    """
+    if not demand.lane.avoided and not state.faults:
+        return ()
+    shunned = set(demand.lane.avoided)
+    for faults in state.faults.values():
+        if faults.excluded_until_ms and faults.name in state.index.executors:
+            shunned.add(state.index.executors[faults.name])
+    if len(demand.lane.avoided) >= SUSPECT_LOSSES:
+        shunned.update(uid for uid, load in state.index.loads.items() if load.suspects)
+    if not shunned or not could_ever_fit(state, conditions, demand, shunned):
+        return ()
+    return shunned

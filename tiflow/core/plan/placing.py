@@ -1,0 +1,136 @@
+"""The one path on which calls are placed: it serves the head of one queue, or says what blocks the queue."""
+
+from collections.abc import Callable
+from operator import attrgetter
+
+from msgspec import Struct
+
+from tiflow.core.actions import gangs, grants
+from tiflow.core.actions.lookup import find_project, options_of, template_of
+from tiflow.core.actions.quotas import Level, memory_quota
+from tiflow.core.plan import fit, seats
+from tiflow.core.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.core.state.calls import LEASE_ITEMS_MAX, Call, Seat
+from tiflow.core.state.loads import Load
+from tiflow.core.state.queues import Lane
+from tiflow.core.state.state import State
+
+_free_slots = attrgetter("free_slots")
+
+
+class Blocked(Struct, frozen=True):
+    """Why a queue could not be served."""
+
+    obstacle: Obstacle
+    demand: Demand
+    is_whole_lane: bool = True
+
+
+def serve(
+    state: State, conditions: Conditions, lane: Lane, keys: tuple[str, ...], is_wanted: Callable[[Demand, Load], bool]
+) -> Blocked | None:
+    """Grant one seat's worth of calls from the head of a queue, or all members of a gang.
+
+    A head that no longer belongs in its queue is moved instead. The result is None if the queue has changed.
+
+    Args:
+        is_wanted: Returns whether other work waits for a slot of an executor, so that a seat there is not refilled.
+    """
+    queues = state.index.lanes[lane]
+    call = state.calls[queues[keys].first()]
+    template, options = template_of(state, call), options_of(state, call)
+    if template is None:
+        grants.move_if_misplaced(state, call, None, options)
+        return None
+    demand = Demand(lane, call, template, options)
+    if len(queues) > 1 and grants.has_mixed_keys(call, options) and not _may_add_rows(state, lane.project):
+        until_ms = state.clock.now_ms + fit.MEMORY_CHECK_MS
+        return Blocked(Obstacle(Reason.PROJECT_MEMORY, lane.project, until_ms), demand, is_whole_lane=False)
+    if grants.move_if_misplaced(state, call, template, options):
+        return None
+
+    obstacle = fit.lane_obstacle(state, conditions, demand)
+    if obstacle is not None:
+        return Blocked(obstacle, demand)
+    if keys:
+        obstacle = fit.queue_obstacle(state, demand)
+        if obstacle is not None:
+            return Blocked(obstacle, demand, is_whole_lane=False)
+
+    if options.gang and lane.map:
+        is_placed = _place_gang(state, conditions, demand)
+    else:
+        is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted)
+    if is_placed:
+        return None
+    return Blocked(fit.project_obstacle(state, demand) or Obstacle(Reason.SLOTS), demand)
+
+
+def _may_add_rows(state: State, name: str) -> bool:
+    quota_bytes = memory_quota(state, find_project(state, name))
+    return state.index.usage[name].memory_bytes < quota_bytes * Level.ADDED // 8
+
+
+def _place_calls(
+    state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: Callable[[Demand, Load], bool]
+) -> bool:
+    """Fill one seat. Async calls prefer a process that is running, and other calls prefer a free slot."""
+    calls_max = seats.capacity(state, demand)
+    shunned = fit.shunned_executors(state, conditions, demand)
+    load = None
+    if state.index.free and fit.project_obstacle(state, demand) is None:
+        load = seats.best_executor(state, conditions, demand, shunned)
+    is_async = demand.options.calls_per_worker > 1
+
+    if load is None or is_async:
+        use = seats.shared_seat(state, conditions, demand, calls_max, shunned, lambda load: is_wanted(demand, load))
+        if use is not None:
+            count = calls_max - use.items
+            if not is_async:
+                count = min(count, _even_share(waiting, seats.count_shared(state, demand)))
+            _fill(state, demand, use.seat, count)
+            return True
+    if load is None:
+        return False
+    count = calls_max
+    if not is_async and min(calls_max, waiting) > 1:
+        count = min(count, _even_share(waiting, sum(map(_free_slots, state.index.free.values()))))
+    _fill(state, demand, seats.open_seat(state, load, demand, calls_max), count)
+    return True
+
+
+def _even_share(items: int, seats_count: int) -> int:
+    return -(-items // seats_count)
+
+
+def _fill(state: State, demand: Demand, seat: Seat, count: int) -> None:
+    """Grant up to `count` items from the head of a queue. A call with limits needs its own turn and check."""
+    lane, first, template, options = demand.lane, demand.call, demand.template, demand.options
+    if options.limits and not lane.has_limits_already:
+        count = 1
+    call = first
+    while True:
+        items = min(count, call.count, LEASE_ITEMS_MAX)
+        grants.grant(state, call, items, seat, template, options)
+        count -= items
+        if not count or first.keys not in state.index.lanes.get(lane, ()):
+            return
+        call = state.calls[state.index.lanes[lane][first.keys].first()]
+        if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):
+            return
+
+
+def _place_gang(state: State, conditions: Conditions, demand: Demand) -> bool:
+    """Give each member of a gang a seat, if all of them fit."""
+    shunned = fit.shunned_executors(state, conditions, demand)
+    rooms = (fit.room_on(state, conditions, load, demand, shunned) for load in state.index.free.values())
+    total_room = sum(room for room in rooms if isinstance(room, int))
+    if total_room < demand.seats or fit.project_obstacle(state, demand) is not None:
+        return False
+    gangs.open_attempt(state, demand.call.owner, demand.seats)
+    rest: Call | None = demand.call
+    while rest is not None:
+        load = seats.best_executor(state, conditions, demand, shunned)
+        assert load is not None, "the room was counted"
+        rest = grants.grant(state, rest, 1, seats.open_seat(state, load, demand, 1), demand.template, demand.options)
+    return True

@@ -1,0 +1,100 @@
+"""The options that the scheduler acts on, and the rule by which a caller's options override those of a template."""
+
+from typing import Any, Literal, TypeAlias
+
+from msgspec.structs import replace
+
+from tiflow.spec.limits import LimitSpec
+from tiflow.spec.model import GRACE_MS, Blob, Millis, Selector
+from tiflow.spec.record import Record
+
+#: Pairs of a resource and an amount, sorted by name: cpu and gpu in thousandths, memory in bytes, others in units.
+Resources: TypeAlias = tuple[tuple[str, int], ...]
+DEFAULT_PRIORITY = 50
+UNLIMITED_RETRIES = -1
+
+
+class FollowUp(Record, frozen=True):
+    """The call that `on_failure` or `on_success` starts."""
+
+    function: str  #: the name of a template
+    arguments: bytes = b""
+
+
+class Options(Record, frozen=True):
+    """How calls run. docs/reference/options.md describes each option; a time of 0 means that there is no limit."""
+
+    priority: int = DEFAULT_PRIORITY
+    resources: Resources = ()
+    selectors: tuple[Selector, ...] = ()
+    strategy: Literal["spread", "binpack"] = "spread"
+    spread_over: str = ""
+    max_per_executor: int = 0
+    limits: tuple[LimitSpec, ...] = ()  #: `LimitSpec.name` is the id of the limit, which includes its project
+    calls_per_worker: int = 1
+    gang: bool = False
+    preemptible: bool = False
+    secrets: tuple[str, ...] = ()  #: the stored secrets without which no attempt can start
+
+    retries: int = 0
+    backoff_ms: Millis = 1_000
+    backoff_max_ms: Millis = 300_000
+    timeout_ms: Millis = 0
+    grace_ms: Millis = GRACE_MS
+    deadline_ms: Millis = 0
+    expires_ms: Millis = 0
+    max_failures: int = 0
+    keep_ms: Millis | None = None
+    labels: tuple[tuple[str, str], ...] = ()
+    on_failure: FollowUp | None = None
+    on_success: FollowUp | None = None
+
+
+class Overrides(Record, frozen=True):
+    """The options that a caller has set. They apply to every version of the function."""
+
+    names: tuple[str, ...] = ()  #: the fields of `values` that were set, sorted
+    values: Options = Options()
+    #: The options that only executors act on, such as `env`. Calls share a process only if this field is equal.
+    payload: bytes = b""
+    blobs: tuple[Blob, ...] = ()  #: the data that `payload` refers to
+
+
+#: The options that decide where and when a call can start. Calls that differ in one of them wait in different lanes.
+#: The priority is not listed, because a call copies it when the call is created.
+PLACEMENT_OPTIONS = frozenset(
+    {
+        "resources",
+        "selectors",
+        "strategy",
+        "spread_over",
+        "max_per_executor",
+        "limits",
+        "calls_per_worker",
+        "gang",
+        "preemptible",
+        "secrets",
+    }
+)
+
+
+def overridden(options: Options, overrides: Overrides) -> Options:
+    """Return the options of a template with the caller's options. Resources and secrets are merged by name."""
+    values = overrides.values
+    changes: dict[str, Any] = {name: getattr(values, name) for name in overrides.names}
+    if "resources" in changes:
+        amounts = dict(options.resources) | dict(values.resources)
+        changes["resources"] = tuple(sorted((name, amount) for name, amount in amounts.items() if amount))
+    if "secrets" in changes:
+        changes["secrets"] = options.secrets + values.secrets
+    return replace(options, **changes)
+
+
+def placement_of(overrides: Overrides) -> tuple[Any, ...]:
+    """Return a value that is equal for overrides which the planner can treat alike."""
+    found: list[Any] = [
+        (name, getattr(overrides.values, name)) for name in overrides.names if name in PLACEMENT_OPTIONS
+    ]
+    if overrides.payload:
+        found.append(overrides.payload)
+    return tuple(found)

@@ -1,0 +1,116 @@
+"""A table of frozen rows, which records its changes so that they can be undone and sent to the other masters."""
+
+from collections.abc import Callable
+from functools import cache
+from itertools import repeat
+from operator import attrgetter
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from msgspec import UNSET, Raw, UnsetType, defstruct, msgpack
+from msgspec.structs import astuple, fields, replace
+
+from tiflow.spec.record import Record
+
+Key = TypeVar("Key")
+Row = TypeVar("Row", bound=Record)
+#: a table, a key, and the row that had this key before a write
+Write: TypeAlias = tuple["Table[Any, Any]", Any, Any]
+#: a key with its old row and its new row; None means that there is no row
+Change: TypeAlias = tuple[Any, Any, Any]
+_encode = msgpack.Encoder().encode
+
+
+class BrokenIndex(Exception):
+    """A bug has interrupted the update of an index. The rows are intact, but the indexes must be rebuilt."""
+
+
+class Table(dict[Key, Row], Generic[Key, Row]):
+    """Rows by their keys. Read it like a dict, but write to it only with `put` and `delete`.
+
+    Attributes:
+        reindex: Receives the old and the new row after each write; None means that there is no row.
+    """
+
+    def __init__(self, name: str, row_type: type[Row], key_fields: tuple[str, ...], journal: list[Write]) -> None:
+        self.name = name
+        self.key_of: Callable[[Any], Any] = attrgetter(*key_fields)
+        self.reindex: Callable[[Row | None, Row | None], None] = _ignore
+        self._journal = journal
+        self._field_names = row_type.__struct_fields__
+        self._patch_type, self._decode = _codec(row_type, key_fields)
+
+    def put(self, row: Row) -> Row:
+        """Add a row, or replace the row that has the same key. Return the row."""
+        key = self.key_of(row)
+        old = self.get(key)
+        self._journal.append((self, key, old))
+        self.store(key, old, row)
+        return row
+
+    def delete(self, key: Key) -> None:
+        """Delete the row with this key. Raises KeyError."""
+        old = self[key]
+        self._journal.append((self, key, old))
+        self.store(key, old, None)
+
+    def store(self, key: Key, old: Row | None, new: Row | None) -> None:
+        """Replace a row without recording the change. Raises BrokenIndex."""
+        if new is None:
+            del self[key]
+        else:
+            self[key] = new
+        try:
+            self.reindex(old, new)
+        except Exception as bug:
+            raise BrokenIndex(f"table {self.name}, key {key!r}") from bug
+
+    def encode(self, changes: list[Change]) -> Raw:
+        """Encode changes for the log. A changed row is encoded as a patch, which has only the changed fields."""
+        added, patched, deleted = [], [], []
+        for key, old, new in changes:
+            if old is None:
+                added.append(new)
+            elif new is None:
+                deleted.append(key)
+            else:
+                pairs = zip(self._field_names, astuple(old), astuple(new), strict=True)
+                values = {name: value for name, old_value, value in pairs if value is not old_value}
+                patched.append((key, self._patch_type(**values)))
+        return Raw(_encode((added, patched, deleted)))
+
+    def encode_rows(self, rows: list[Row]) -> Raw:
+        """Encode the addition of these rows."""
+        return Raw(_encode((rows, (), ())))
+
+    def check(self, data: Raw) -> None:
+        """Raise MsgspecError unless the result of `encode` can be decoded."""
+        self._decode(data)
+
+    def decode(self, data: Raw) -> list[Change]:
+        """Return the changes that `encode` has encoded, relative to the present rows. Raises MsgspecError."""
+        added, patched, deleted = self._decode(data)
+        changes: list[Change] = list(zip(map(self.key_of, added), repeat(None), added))
+        for key, patch in patched:
+            pairs = zip(self._field_names, astuple(patch), strict=True)
+            values = {name: value for name, value in pairs if value is not UNSET}
+            changes.append((key, self[key], replace(self[key], **values)))
+        if deleted:
+            changes += [(key, self[key], None) for key in deleted]
+        return changes
+
+
+def _ignore(old: object, new: object) -> None:
+    pass
+
+
+@cache
+def _codec(row_type: type[Record], key_fields: tuple[str, ...]) -> tuple[Any, Callable[[Raw], Any]]:
+    """Return the type of a table's patches, and the decoder of its changes."""
+    types = {field.name: field.type for field in fields(row_type)}
+    optional_fields = [(name, field_type | UnsetType, UNSET) for name, field_type in types.items()]
+    patch_type = defstruct(f"{row_type.__name__}Patch", optional_fields, gc=False, forbid_unknown_fields=True)
+    key_type: Any = types[key_fields[0]]
+    if len(key_fields) > 1:
+        key_type = tuple[tuple(types[name] for name in key_fields)]  # type: ignore[misc]
+    changes_type = tuple[list[row_type], list[tuple[key_type, patch_type]], list[key_type]]  # type: ignore[valid-type]
+    return patch_type, msgpack.Decoder(changes_type).decode

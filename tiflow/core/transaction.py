@@ -1,0 +1,69 @@
+"""The transaction in which the leader runs actions, and which becomes one log entry."""
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import Struct
+
+from tiflow.core import entries
+from tiflow.core.state.state import Clock, State
+from tiflow.core.state.table import BrokenIndex
+from tiflow.errors import Internal, Rejected, TiflowError, Unavailable
+
+
+class Reply(Struct, frozen=True):
+    """What an action has returned, or why it has changed nothing."""
+
+    value: Any = None
+    error: TiflowError | None = None
+
+
+class Transaction:
+    """Changes the leader's state tentatively. `finish` undoes the changes, and returns them as a log entry.
+
+    The leader's state thus contains only committed rows whenever other code runs. A transaction must be finished in
+    the turn of the event loop in which it was created.
+
+    Attributes:
+        bugs: The unexpected exceptions of actions, for the leader's log.
+    """
+
+    def __init__(self, state: State, clock: Clock, *, checks_each_action: bool = False) -> None:
+        self.state = state
+        self.bugs: list[Exception] = []
+        self.previous_clock = state.clock
+        self._previous_uid = state.next_uid
+        self._checks_each_action = checks_each_action
+        state.set_clock(clock)
+
+    def run(self, action: Callable[..., Any], *arguments: Any) -> Reply:
+        """Call an action with the state and these arguments. If it raises an exception, undo its writes."""
+        state = self.state
+        since = len(state.journal)
+        try:
+            value = action(state, *arguments)
+            if self._checks_each_action:
+                entries.encode_changes(state, state.changes(since))
+        except (Rejected, Unavailable) as error:
+            state.undo(since)
+            return Reply(error=error)
+        except Exception as bug:  # noqa: BLE001  one bad request must not stop the leader
+            state.undo(since, rebuilds_index=isinstance(bug, BrokenIndex))
+            self.bugs.append(bug)
+            return Reply(error=Internal(f"{type(bug).__name__}: {bug}"))
+        return Reply(value)
+
+    def finish(self) -> bytes:
+        """Return the log entry, and restore the committed state.
+
+        Raises:
+            UnencodableRow: An action has written a row that the masters could not read. The state is restored too.
+        """
+        state = self.state
+        changes = state.changes()
+        try:
+            return entries.encode_entry(state, changes)
+        finally:
+            state.store(changes, backwards=True)
+            state.journal.clear()
+            state.next_uid, state.clock = self._previous_uid, self.previous_clock
