@@ -26,13 +26,13 @@ from typing import Any
 import grpc.aio
 
 from tiflow import __version__
+from tiflow.base.bitsets import runs
 from tiflow.base.ids import new_uid
 from tiflow.daemon.connections import raise_file_limit
 from tiflow.exec.net import session as real
 from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.base.bitsets import runs
 from tiflow.security.local_key import LocalKey
 from tiflow.security.tls import open_aio_channel
 
