@@ -5,6 +5,7 @@ import sys
 
 BENCHMARKS = {
     "speed": "latency and throughput of a cluster; --against COMMIT compares two versions",
+    "calls": "the Python function calls that one submit, start or workflow costs in each process",
     "peers": "latency, throughput, CPU time and recovery, compared with Celery, Ray, Restate and others",
     "warm": "the first call of an app after five idle minutes, compared with Celery",
     "failover": "how long a killed leader or executor delays tasks",
