@@ -16,7 +16,15 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain, json_item
 from tiflow.python.pickling import pickler
-from tiflow.python.runner import APP_VARIABLE, Function, check_iterables, find_by_name, layers, start_in_thread
+from tiflow.python.runner import (
+    APP_VARIABLE,
+    Function,
+    check_iterables,
+    find_by_name,
+    layers,
+    options_for,
+    start_in_thread,
+)
 from tiflow.python.texts import describe_arguments
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -32,7 +40,7 @@ from tiflow.spec.deployed.call_options import (
 )
 from tiflow.spec.deployed.json_arguments import json_digest, json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, GroupSpec, Python
-from tiflow.spec.options import Options
+from tiflow.spec.options import START, Options
 
 
 @dataclass(frozen=True)
@@ -194,13 +202,13 @@ def named_function(client: Connection, function: Function) -> NamedFunction | No
 def _own_options(function: Function) -> dict[str, Any]:
     """Return the options that the deployed decorator does not have. Raises InvalidArgument for a wrapper."""
     if isinstance(function.function, str):  # the app may contain this exact task, or only its function
-        given = {name: value for name, value in function.run_options.items() if name not in ONLY_DEPLOYED}
+        given = {name: value for name, value in options_for(function, START).items() if name not in ONLY_DEPLOYED}
         return given | function.caller_options
     deployed = find_by_name(function)
     if not isinstance(deployed, Function) or deployed is function.target:
         return function.caller_options
     if deployed.function is function.function:
-        return function.run_options | function.caller_options
+        return options_for(function, START) | function.caller_options
     if any(layer is deployed.function for layer in layers(function.function)):
         raise InvalidArgument(
             f"{function.__name__} is wrapped in another function, which a call by name would skip; put the wrapper "

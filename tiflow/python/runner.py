@@ -26,7 +26,7 @@ from tiflow.python import running
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
-from tiflow.spec.options import CALL_KINDS, SCHEDULE_KINDS
+from tiflow.spec.options import CALL_KINDS, Place
 from tiflow.spec.steps import WAIT_MS_MAX
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
@@ -77,11 +77,6 @@ class Function:
     @property
     def _origin(self) -> "Function":
         return self._wrapped if isinstance(self._wrapped, Function) else self
-
-    @property
-    def run_options(self) -> dict[str, Any]:
-        """The options that were set explicitly, except for the options of schedules."""
-        return {name: value for name, value in self.explicit_options.items() if name not in SCHEDULE_KINDS}
 
     @property
     def function(self) -> Callable[..., Any] | str:
@@ -257,12 +252,28 @@ def layers(function: Any) -> Iterator[Any]:
             function = getattr(function, "__wrapped__", None)
 
 
-def options_of(function: object) -> Mapping[str, Any]:
-    """Return the options of the task or workflow that a callable is or wraps."""
+def options_of(function: object, place: Place | None = None) -> Mapping[str, Any]:
+    """Return the options of the task or workflow that a callable is or wraps. For `place`, see `options_for`."""
     for layer in layers(function):
-        if issubclass(type(layer), Function):
+        if not issubclass(type(layer), Function):
+            continue
+        if place is None:
             return layer.explicit_options  # type: ignore[no-any-return]
+        return options_for(layer, place)
     return {}
+
+
+def options_for(function: Function, place: Place) -> dict[str, Any]:
+    """Return the options for one way of calling a function. They must still be passed to `check_options`.
+
+    The options of a decorator are defaults, so those that cannot apply here are left out. The options of the caller
+    all stay, and are refused if they cannot apply. So is `gang`, because a member of a gang cannot run alone.
+    """
+    options = function.explicit_options
+    if not options:
+        return {}
+    kept = {*place.options, *function.caller_options, "gang"}
+    return {name: value for name, value in options.items() if name in kept}
 
 
 def check_iterables(method: str, iterables: tuple[Iterable[Any], ...]) -> None:

@@ -13,7 +13,7 @@ from tiflow.python import texts
 from tiflow.python.encoding import encode_plain
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import packing, pickler
-from tiflow.python.runner import Function
+from tiflow.python.runner import Function, options_for
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, Blob, GroupSpec, JobSpec
@@ -139,9 +139,9 @@ def is_workflow(value: object) -> TypeGuard[Function]:
 
 def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
     """Return the options for the job of a function, with specs for the workflows in `on_failure` and `on_success`."""
-    options = workflow.run_options
-    jobs = {key: options[key] for key in ("on_failure", "on_success") if is_workflow(options.get(key))}
     place = WORKFLOW if workflow.is_workflow else START
+    options = options_for(workflow, place)
+    jobs = {key: options[key] for key in ("on_failure", "on_success") if is_workflow(options.get(key))}
     given = check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, place)
     if workflow.is_workflow:
         given.setdefault("grace", GRACE)

@@ -15,7 +15,7 @@ from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopp
 from tiflow.python import running, texts, workflows
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.runner import Function, callable_of, workflow_threads
+from tiflow.python.runner import Function, callable_of, options_for, workflow_threads
 from tiflow.python.running import Attempt, Continuing, Process
 from tiflow.python.workflows import Arguments
 from tiflow.replay import specs
@@ -95,11 +95,11 @@ class Replay:
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
         master = self._attempt.spec
-        if not _LOCAL_OPTIONS.issuperset(function.run_options) or master.isolated or master.ulimits != Ulimits():
+        options = options_for(function, STEP)
+        if not _LOCAL_OPTIONS.issuperset(options) or master.isolated or master.ulimits != Ulimits():
             return self._submit(function, args, kwargs, is_plain=True).result()
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
-            options = function.run_options
             given = args, kwargs, self.ledger.callers.shared_variables()
             self._call_here(spec, callable_of(function), check_options(options, STEP), given)
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
@@ -165,7 +165,7 @@ class Replay:
 
     def _submit(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
         function = callable_of(task)
-        options = with_own_limit(check_options(task.run_options, STEP), task)
+        options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
         keys = KeyReader(task, options).keys(args, kwargs)
         spec = self._next(CALL, task, args, kwargs)
         given = args, kwargs, self.ledger.callers.shared_variables() if is_plain else None
@@ -280,7 +280,7 @@ class Replay:
         return StartedJob(names.bare(self.ledger.steps[future.number].child_id))
 
     def start_map(self, function: Function, iterables: Any, kwargs: Any) -> Never:
-        if function.run_options.get("gang"):
+        if function.explicit_options.get("gang"):
             raise FailedPrecondition(f"a workflow cannot use start_map; {GANG_IN_WORKFLOW}")
         raise FailedPrecondition(
             f"a workflow cannot use start_map; use {function.__name__}.map, call {function.__name__}.start for each "

@@ -106,11 +106,7 @@ class Workflow(Function, Generic[P, T]):
     def _replay(self) -> Any:
         """Check that this workflow can run now, and return the replay of the calling workflow, if there is one."""
         self.check_outermost()
-        own, declared = self.explicit_options, self._origin.explicit_options
-        # the schedule of the decorator is meant for `deploy`, and does not prevent another run
-        check_options(
-            {name: own.get(name) for name in SCHEDULE_KINDS if own.get(name) != declared.get(name)}, WORKFLOW
-        )
+        check_options({name: self.caller_options.get(name) for name in SCHEDULE_KINDS}, WORKFLOW)
         return replay_runner()
 
 

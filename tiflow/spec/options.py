@@ -59,7 +59,11 @@ class Options(TypedDict, total=False):
     """The options of calls and jobs. Every option can be omitted, and passing None restores its default.
 
     A duration is a number of seconds, a string such as ``"30s"``, or a timedelta. A size is a number of bytes or a
-    string such as ``"4GiB"``. Setting an option where it does not apply raises InvalidArgument.
+    string such as ``"4GiB"``.
+
+    The options of a decorator are defaults, and each applies where it can, so a task with `keep` or `cron` can still
+    be a step of a workflow. An option that you pass to ``.options(...)`` raises InvalidArgument if it does not apply
+    to the call. `gang` is never ignored.
     """
 
     #: The number of times a call is retried after an exception, a non-zero exit code, a crash or a timeout. The

@@ -22,7 +22,7 @@ from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
 from tiflow.python.raised import Raised
-from tiflow.python.runner import Arguments, Function, callable_of
+from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import group_spec
 from tiflow.spec.failures import describe
@@ -190,7 +190,7 @@ class _Runner:
     def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
         if running.shared_call.get() is None:  # the caller is the test, and not a task
             runner.refuse_submit_in_app(function)
-        given = check_options(function.run_options, SUBMIT)
+        given = check_options(options_for(function, SUBMIT), SUBMIT)
         group = _spec_of(function, given, is_call=True).groups[0]
         keys, futures = KeyReader(function, given), []
         for args, kwargs in arguments:
@@ -219,7 +219,8 @@ class _Runner:
         return self._start(function, ((args, kwargs) for args in zip(*iterables, strict=True)), is_call=False)
 
     def _start(self, function: Function, arguments: Iterable[Arguments], *, is_call: bool) -> Job[Any]:
-        given = check_options(function.run_options, WORKFLOW if function.is_workflow else START)
+        place = WORKFLOW if function.is_workflow else START
+        given = check_options(options_for(function, place), place)
         if given.get("gang"):
             raise InvalidArgument("gang: needs tasks that run side by side, unlike eager calls; use a local cluster")
         spec = _spec_of(function, given, is_call=is_call)

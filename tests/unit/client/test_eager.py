@@ -77,6 +77,27 @@ async def test_calls_work_in_an_event_loop(tiflow_eager):
     assert await (await divide.astart(6, 2)) == await divide.submit(6, 2) == 3
 
 
+@tiflow.task(priority=80, keep="1h", cron="@yearly", expires="1h", output="show")
+def with_defaults(value):
+    return value
+
+
+@tiflow.workflow
+def with_step(options):
+    return with_defaults.options(**options)(1) + with_defaults.submit(2).result()
+
+
+def test_the_options_of_a_decorator_apply_where_they_can_and_those_of_a_caller_are_never_ignored(tiflow_eager):
+    assert with_step.start({}).result() == 3
+    assert with_defaults.start(1).result() == with_defaults.submit(1).result() == 1
+
+    for verb in ("start", "submit"):
+        with pytest.raises(InvalidArgument, match=r"cron: does not apply to .*; deploy"):
+            getattr(with_defaults.options(cron="@daily"), verb)(1)
+    with pytest.raises(tiflow.TiflowError, match="keep: does not apply to a task in a workflow"):
+        with_step.start({"keep": "1d"}).result()
+
+
 def test_a_test_fails_where_the_cluster_would(tiflow_eager):
     given = [1]
     tiflow.task(list.clear).start(given).result()

@@ -24,7 +24,7 @@ from tiflow.python.raised import InitializerFailed
 from tiflow.python.runner import Arguments, callable_of, layers, name_of, options_of, refuse_in_workflow
 from tiflow.python.workflows import is_workflow
 from tiflow.spec.model import CLIENT_TTL_MS_MAX
-from tiflow.spec.options import EXECUTOR, SCHEDULE_KINDS, check_options
+from tiflow.spec.options import EXECUTOR, check_options
 from tiflow.spec.parse import parse_selector
 
 FETCH_AHEAD = 4  #: number of large results of a `map` that are fetched in advance
@@ -137,7 +137,7 @@ class Executor(standard.Executor):
         if any(map(is_workflow, layers(named))):
             raise TypeError(f"{name_of(named)} is a workflow, so an executor cannot run it; use its start method")
         options: Mapping[str, Any] = self._options
-        own = {key: value for key, value in options_of(named).items() if key not in SCHEDULE_KINDS}
+        own = options_of(named, EXECUTOR)
         if own:
             options = self._options | check_options(own, EXECUTOR)
         futures = self._runner.send(self._queue, named, function, options, arguments, is_wanted=is_wanted)

@@ -19,10 +19,10 @@ from tiflow.errors import FailedPrecondition
 from tiflow.python import calls, texts
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
-from tiflow.python.runner import Arguments, Function, callable_of, name_of, refuse_submit_in_app
+from tiflow.python.runner import Arguments, Function, callable_of, name_of, options_for, refuse_submit_in_app
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
-from tiflow.spec.options import JOB_KINDS, SUBMIT, check_options
+from tiflow.spec.options import JOB_KINDS, START, SUBMIT, check_options
 
 CLOSED = "the connection to the cluster is closed; call tiflow.connect() again"
 
@@ -48,9 +48,9 @@ class ClusterRunner:
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         refuse_submit_in_app(function)
-        options = {}
-        if function.run_options:
-            options = check_options(function.run_options, SUBMIT)
+        options = options_for(function, SUBMIT)
+        if options:
+            options = check_options(options, SUBMIT)
         options["labels"] = {"function": function.__name__[:LABEL_CHARS_MAX], **options.get("labels", {})}
         return self.send(self.queue, function, callable_of(function), options, calls)
 
@@ -180,10 +180,10 @@ class ClusterRunner:
             return named.start(*args, **kwargs)
         if function.is_workflow:
             return workflow_submission.submit(self.client, function, args, kwargs)
-        return starting.start_call(self.client, function.target, args, kwargs, function.run_options)
+        return starting.start_call(self.client, function.target, args, kwargs, options_for(function, START))
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
         named = by_name.named_function(self.client, function)
         if named is not None:
             return named.start_map(*iterables, **kwargs)
-        return starting.start_map(self.client, function.target, iterables, kwargs, function.run_options)
+        return starting.start_map(self.client, function.target, iterables, kwargs, options_for(function, START))
