@@ -6,9 +6,10 @@ from typing import Any
 
 from msgspec import MsgspecError, Raw, msgpack
 
+from tiflow.core.state import cluster
 from tiflow.core.state.state import Clock, State
 from tiflow.core.state.table import Change
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, check_format, share_defaults
 
 SLICE_BYTES = 256 << 10  #: the approximate size of a slice of a snapshot, which takes about 1 ms to encode
 _SLICE_ROWS = 50  #: rows that are encoded at once
@@ -56,6 +57,15 @@ def encode_changes(state: State, changes: dict[str, list[Change]]) -> tuple[tupl
     return tuple(tables)
 
 
+def check_rows(changes: dict[str, list[Change]], format: int) -> None:
+    """Raise FailedPrecondition unless masters that know only this format can read the new rows."""
+    for rows in changes.values():
+        for _, _, row in rows:
+            if row is not None:
+                share_defaults(row)  # a newer field is left out of the log only if it holds the default object itself
+                check_format(row, format)
+
+
 def decode_entry(data: bytes | memoryview) -> Entry:
     try:
         return _decode(data)
@@ -71,6 +81,11 @@ def changes_of(state: State, entry: Entry) -> dict[str, list[Change]]:
             changes.setdefault(name, []).extend(state.tables[name].decode(data))
     except (MsgspecError, KeyError) as error:
         raise UnreadableEntry(f"this log is damaged or needs a newer tiflow: {error!r}") from error
+    for _, _, row in changes.get("cluster", ()):
+        if row.format > cluster.FORMAT:
+            raise UnreadableEntry(
+                f"the cluster uses format {row.format}, and this tiflow supports up to {cluster.FORMAT}; upgrade it"
+            )
     return changes
 
 

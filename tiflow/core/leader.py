@@ -8,6 +8,7 @@ from typing import Any, TypeAlias
 from msgspec import Struct
 
 from tiflow.core.actions import archive, duties
+from tiflow.core.actions.schedules import firing
 from tiflow.core.entries import UnencodableRow
 from tiflow.core.plan.fit import Conditions
 from tiflow.core.plan.planner import Planner
@@ -73,6 +74,8 @@ class Leader:
         try:
             if state.clock.now_ms >= self._next_archive_ms:
                 self._archive(transaction)
+            if state.clock.wall_ms < transaction.previous_clock.wall_ms:
+                transaction.run(firing.rewind_slice)
             before = len(state.journal)
             replies = self._run_requests(transaction, requests)
             self._run_timers(transaction)

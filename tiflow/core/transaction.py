@@ -6,6 +6,7 @@ from typing import Any
 from msgspec import Struct
 
 from tiflow.core import entries
+from tiflow.core.state import cluster
 from tiflow.core.state.state import Clock, State
 from tiflow.core.state.table import BrokenIndex
 from tiflow.errors import Internal, Rejected, TiflowError, Unavailable
@@ -34,6 +35,7 @@ class Transaction:
         self.previous_clock = state.clock
         self._previous_uid = state.next_uid
         self._checks_each_action = checks_each_action
+        self._format = state.cluster.get(0, cluster.Cluster()).format
         state.set_clock(clock)
 
     def run(self, action: Callable[..., Any], *arguments: Any) -> Reply:
@@ -42,6 +44,8 @@ class Transaction:
         since = len(state.journal)
         try:
             value = action(state, *arguments)
+            if self._format < cluster.FORMAT:  # an upgrade is not finalized, so some masters may be older
+                entries.check_rows(state.changes(since), self._format)
             if self._checks_each_action:
                 entries.encode_changes(state, state.changes(since))
         except (Rejected, Unavailable) as error:

@@ -1,11 +1,12 @@
 """What must be true of the state between any two log entries."""
 
 from collections import Counter
+from itertools import pairwise
 from typing import Any
 
 from tiflow.core.plan.fit import capacity_of
 from tiflow.core.state import sizes
-from tiflow.core.state.calls import ENDED, Call, Kind, Phase
+from tiflow.core.state.calls import ENDED, Call, Kind, Phase, Role
 from tiflow.core.state.index import OWNER_KINDS, Index, Usage
 from tiflow.core.state.parts import WHOLE, Work
 from tiflow.core.state.state import State
@@ -21,6 +22,7 @@ def check(state: State) -> None:
     _check_maps(state)
     _check_workflows(state)
     _check_inputs(state)
+    _check_schedules(state)
     for uid, _, _ in state.index.parts:
         assert uid in state.calls or _has_chore(state, uid, Work.PURGE), f"the parts of {uid} are left behind"
 
@@ -121,6 +123,32 @@ def _check_workflows(state: State) -> None:
         call = state.calls[uid]
         if call.phase is Phase.SUSPENDED and workflow.awaits > 0 and not workflow.continues:
             assert state.steps[uid, workflow.awaits].outcome is None, f"workflow {uid} has missed its step"
+
+
+def _check_schedules(state: State) -> None:
+    for name, schedule in state.schedules.items():
+        assert name not in state.deleted_schedules
+        assert not (schedule.is_paused and schedule.next_at_ms), schedule
+        assert all(start < stop for start, stop, _ in schedule.history), schedule
+        assert all(first[1] <= second[0] for first, second in pairwise(schedule.history)), schedule
+        assert not schedule.app or schedule.request.function in state.index.current or schedule.app not in state.apps
+    for call in state.calls.values():
+        if call.request.schedule and call.phase in (Phase.QUEUED, Phase.RUNNING, Phase.OPEN):
+            assert call.has_turn, call
+        if call.phase in ENDED and not _has_chore(state, call.uid, Work.SETTLE):
+            assert (call.has_turn, call.role) == (False, Role.MANUAL), call
+    if state.chores:
+        return
+
+    # Whatever waits in the queue of a schedule has something to wait for.
+    active = {name for name, _ in state.index.active_runs}
+    busy = {name for name, backfill in state.backfills.items() if backfill.pending}
+    for name, _ in state.index.waiting_runs:
+        assert name in active | busy, f"no run of {name} has the turn"
+        assert name not in state.schedules or state.schedules[name].timing.overlap != "allow"
+    for name in busy:
+        has_runs = state.index.runs.with_prefix((name,), 1)
+        assert state.backfills[name].check_at_ms or state.schedules[name].wants_items or has_runs, name
 
 
 def _check_inputs(state: State) -> None:

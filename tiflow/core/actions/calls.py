@@ -54,6 +54,10 @@ def wait(state: State, call: Call) -> Call:
         state.chores.put(Chore(call.uid, Work.NEXT_ROUND))
     elif is_paused:
         phase = Phase.PAUSED
+    elif call.request.schedule and not call.has_turn:
+        phase = Phase.AWAITING_TURN
+        call = replace(call, deadline_at_ms=0, expires_at_ms=0)  # they begin again with its turn
+        state.chores.put(Chore(call.uid, Work.PASS_TURN))
     elif call.kind in OWNER_KINDS:
         phase = Phase.OPEN
     else:
@@ -76,6 +80,10 @@ def _queue_keys(state: State, call: Call) -> tuple[str, ...]:
 def reconsider(state: State, call: Call) -> None:
     """Store a call after it or its owner was paused or resumed. Attempts that have begun run to their end."""
     is_paused = call.is_paused or is_held_by_owner(state, call)
+    if call.phase is Phase.AWAITING_TURN:  # a paused run leaves the queue, so that it does not block the other runs
+        state.chores.put(Chore(call.uid, Work.PASS_TURN))
+        wait(state, call)
+        return
     if call.phase in (Phase.QUEUED, Phase.OPEN, Phase.PAUSED) and is_paused != (call.phase is Phase.PAUSED):
         wait(state, call)
         return
@@ -137,6 +145,7 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
         phase = Phase.SKIPPED
     else:
         phase = Phase.FAILED
+        call = replace(call, failed_revision=state.revision + 1)
 
     archive_at_ms = 0
     if request.id:
@@ -209,4 +218,4 @@ def is_held_by_owner(state: State, call: Call) -> bool:
     owner = state.calls.get(call.owner)
     if owner is None or call.request.id:
         return False
-    return owner.is_paused or owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.PAUSED)
+    return owner.is_paused or owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN, Phase.PAUSED)

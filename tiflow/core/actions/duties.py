@@ -19,6 +19,7 @@ from tiflow.core.actions import (
     workflows,
 )
 from tiflow.core.actions.lookup import options_of
+from tiflow.core.actions.schedules import backfills, firing, runs
 from tiflow.core.state.calls import Code, Outcome
 from tiflow.core.state.index import ChoreKey, Timer
 from tiflow.core.state.parts import Work
@@ -46,6 +47,10 @@ def do_chore(state: State, key: ChoreKey) -> None:
             archive.purge_slice(state, chore.uid)
         case Work.REVIEW_EXECUTOR:
             executors.review_slice(state, chore)
+        case Work.PASS_TURN:
+            runs.pass_turn(state, state.calls[chore.uid].request.schedule)
+        case Work.REWIND_SCHEDULES:
+            firing.rewind_slice(state)
 
 
 def _end_delay(state: State, uid: int) -> None:
@@ -85,6 +90,9 @@ TIMER_HANDLERS: dict[Timer, Callable[[State, Any], None]] = {
     Timer.STARTS: limits.delete_if_expired,
     Timer.DRAIN: executors.pass_drain_deadline,
     Timer.EXCLUSION: faults.end_exclusion,
+    Timer.SCHEDULE: firing.fire,
+    Timer.BACKFILL: backfills.start_next_run,
+    Timer.DELETED_SCHEDULE: lambda state, name: state.deleted_schedules.delete(name),
     Timer.EXECUTOR: lambda state, uid: state.executors.delete(uid),
     Timer.FAULTS: lambda state, name: state.faults.delete(name),
     Timer.TAKEN_ID: lambda state, job_id: state.taken_ids.delete(job_id),

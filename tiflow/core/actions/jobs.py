@@ -138,6 +138,8 @@ def create(
         raise id_is_taken(request.id)
     if request.unique and (request.project, request.unique) in state.index.unique:
         raise FailedPrecondition(f"job {request.id}: another unfinished job has the key {request.unique!r}")
+    if request.function in state.index.scheduled and owner is None and not (request.client or request.schedule):
+        request = replace(request, schedule=state.index.scheduled[request.function])  # it waits for its turn
     template = find_template(state, request, owner.version if owner is not None else "")
     options = template.options
     if request.overrides is not None:

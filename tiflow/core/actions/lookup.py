@@ -30,6 +30,12 @@ def find_project(state: State, name: str) -> Project:
     raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
 
 
+def check_not_deleted(state: State, project: str) -> None:
+    """Raise NotFound for a deleted project, so that a late request leaves nothing to a new project with its name."""
+    if project in state.deleted_projects and project not in state.projects:
+        raise NotFound(f"project {project} not found, because it was deleted")
+
+
 def find_template(state: State, request: Request, version: str = "") -> Template:
     """Return the template that a new call names. Raises NotFound."""
     template = state.templates.get((request.function, version)) or state.index.current.get(request.function)

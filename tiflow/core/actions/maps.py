@@ -54,7 +54,7 @@ def end_if_done(state: State, owner: Call) -> None:
         if owner.phase is Phase.CLOSING and owner.stop is not None:
             calls.end(state, owner, owner.stop)
         return
-    if owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS):
+    if owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN):
         return
     progress = state.maps[owner.uid]
     if progress.succeeded == progress.count:

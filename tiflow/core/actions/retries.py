@@ -8,6 +8,7 @@ from tiflow.base import bitsets
 from tiflow.core.actions import calls, inputs, jobs, results
 from tiflow.core.actions.lookup import find_job, options_of
 from tiflow.core.actions.quotas import Level, check_quota
+from tiflow.core.actions.schedules import runs
 from tiflow.core.state import sizes
 from tiflow.core.state.calls import ENDED, Call, Code, Event, Kind
 from tiflow.core.state.parts import Chore, Work
@@ -128,6 +129,8 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
             f"job {request.id} was stopped during its delay, and a retry would run it too early; start a new job"
         )
     check_quota(state, request.project, Level.NEW, 0, jobs=1)
+    if request.schedule:
+        runs.record_retry(state, job)
     job = calls.with_note(state, job, Event.RETRIED, by, text)
     job = replace(
         job,

@@ -3,13 +3,14 @@
 from msgspec.structs import replace
 
 from tiflow.core.actions import calls, follow_ups, inputs, jobs, maps, submissions, workflows
+from tiflow.core.actions.schedules import runs
 from tiflow.core.state.calls import Call, Code, Kind, Outcome
 from tiflow.core.state.parts import WHOLE, Chore, Input, Work
 from tiflow.core.state.state import State
 
 
 def settle(state: State, uid: int) -> None:
-    """Tell the dependents, the follow-up and the owner of a call that the call has ended."""
+    """Tell the dependents, the follow-up, the schedule and the owner of a call that the call has ended."""
     call = state.calls[uid]
     assert call.outcome is not None
     inputs.announce(state, uid, WHOLE, call.outcome)
@@ -18,6 +19,8 @@ def settle(state: State, uid: int) -> None:
             inputs.announce(state, uid, number, Outcome(Code.OWNER_ENDED))
     if calls.has_job_options(call):
         follow_ups.follow(state, call)
+    if call.request.schedule:
+        runs.settle(state, state.calls[uid])
     if call.owner:
         _tell_owner(state, state.calls[uid])
 

@@ -1,6 +1,7 @@
 """Stores the templates of scripts and commands, and deploys apps.
 
-A deploy changes only templates. Waiting calls name their function, and get its current version when they are granted.
+A deploy changes only templates, and the limits and schedules that they declare. Waiting calls name their function,
+and get its current version when they are granted.
 """
 
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from tiflow.core.actions import executors, limits
 from tiflow.core.actions.lookup import find_project
 from tiflow.core.actions.quotas import Level, check_quota
+from tiflow.core.actions.schedules.definitions import follow_app
 from tiflow.core.state import sizes
 from tiflow.core.state.calls import ENDED, Phase
 from tiflow.core.state.cluster import App, Release, Template
@@ -78,9 +80,11 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
             f"app {bare(release.app)} was changed by another deploy in the meantime, so nothing was changed; run the "
             "command again"
         )
+    old_functions: Sequence[str] = ()
     if app is None:
         _check_room_for_app(state, release.project)
     else:
+        old_functions = state.releases[app.name, app.versions[0]].functions
         _withdraw(state, app)
 
     if stored is None:
@@ -97,7 +101,9 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
     _unlist(state, release.app, older[kept:])
     for uid in list(state.index.loads):
         executors.review_leases(state, uid)  # calls that have not begun must get the new version
-    return state.apps.put(App(release.app, (release.version, *older[:kept]), state.new_uid(), release.project))
+    app = state.apps.put(App(release.app, (release.version, *older[:kept]), state.new_uid(), release.project))
+    follow_app(state, app.name, old_functions)
+    return app
 
 
 def delete_app(state: State, name: str, replaces: int, *, force: bool = False) -> None:
@@ -121,6 +127,7 @@ def delete_app(state: State, name: str, replaces: int, *, force: bool = False) -
     _withdraw(state, app)
     _unlist(state, name, app.versions)
     state.apps.delete(name)
+    follow_app(state, name, functions)
 
 
 def find_app(state: State, name: str) -> App:

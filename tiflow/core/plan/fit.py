@@ -58,7 +58,7 @@ class Obstacle(Struct, frozen=True):
 
 
 class Conditions(Struct, frozen=True):
-    """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret becomes usable."""
+    """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret's key arrives."""
 
     connected: Container[str]  #: the uids of the executors that have a session
     is_secret_usable: Callable[[str], bool] = lambda name: True

@@ -23,7 +23,7 @@ SAMPLE_LANES = 32  #: lanes that are considered for the seats which can take mor
 BUG_PAUSE_MS = 10_000
 _LANE_DEPTH = 4
 #: A change in one of these tables may let any queue start.
-_WAKING_TABLES = frozenset({"apps", "limits", "projects", "executors", "drains", "faults"})
+_WAKING_TABLES = frozenset({"apps", "limits", "projects", "executors", "drains", "faults", "secrets"})
 
 
 class Planner:

@@ -1,11 +1,12 @@
 """The replicated state: tables of frozen rows, and the indexes that every master derives from them.
 
-The rows are defined in three modules:
+The rows are defined in five modules:
 
 - `calls` has the row of a call, which is the only representation of waiting or running work. `options` has the
   options that a call takes from its template or from its caller.
 - `parts` has the rows that belong to a call: the results of a map, the steps of a workflow, inputs and chores.
 - `cluster` has the rows that outlive calls, such as templates, limits and executors.
+- `schedules` has schedules and backfills, and `access` has tokens, revocations and secrets.
 
 `state.State` holds one `table.Table` for each type of row. A table records each write in the journal, from which the
 leader makes a log entry. It also passes the old and the new row to `index.Index`, which keeps the `queues` of waiting

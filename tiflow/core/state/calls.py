@@ -38,6 +38,7 @@ class Phase(IntEnum):
     FAILED = 11
     CANCELED = 12
     SKIPPED = 13
+    AWAITING_TURN = 14  #: the earlier runs of its schedule end
 
 
 ENDED = frozenset({Phase.SUCCEEDED, Phase.FAILED, Phase.CANCELED, Phase.SKIPPED})
@@ -82,6 +83,14 @@ class Code(IntEnum):
     NO_LIMIT_KEY = 47  #: the current version needs a key for a limit, and the arguments do not provide one
     TOO_MANY_STEPS = 48
     DEADLOCK = 49
+
+    # A schedule has not started a run. CANNOT_RUN is the code for any other refusal.
+    MISSED = 70  #: the cluster had no leader at that time
+    OVERLAPPED = 71  #: the previous regular run has not ended, and `overlap` is "skip"
+    BLOCKED = 72  #: an earlier run seems to be stuck; the message is its id
+    TOO_MANY_RUNS = 73
+    QUOTA_EXCEEDED = 74
+    ITEMS_UNREADABLE = 75
 
 
 CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})
@@ -212,6 +221,15 @@ class Note(Record, frozen=True):
     text: str = ""
 
 
+class Role(IntEnum):
+    """How a run has joined the queue of its schedule."""
+
+    MANUAL = 0  #: a user has started, triggered or retried it
+    REGULAR = 1  #: `overlap` can cancel it, or skip later runs because of it
+    POSTPONED = 2  #: a regular run that became due behind a manual run or a backfill; `overlap` ignores it
+    BACKFILL = 3
+
+
 class Call(Record, frozen=True):
     """A call, a workflow, or a part of a map.
 
@@ -249,6 +267,11 @@ class Call(Record, frozen=True):
     is_alone: bool = False  #: whether the call must not share a seat, because it may have brought down a process
     attempts: tuple[Attempt, ...] = ()  #: the newest few
 
+    #: The next two fields apply to the runs of a schedule. Both are reset when the end of the run is settled, so a
+    #: retry joins the queue again as a manual run.
+    role: Role = Role.MANUAL
+    has_turn: bool = False
+
     is_paused: bool = False
     missing_inputs: int = 0
     start_at_ms: Millis = 0  #: wall clock; 0 once the delay is over
@@ -268,6 +291,7 @@ class Call(Record, frozen=True):
     outcome: Outcome | None = None  #: set exactly if the phase is one of ENDED
     started_at_ms: Millis = 0  #: wall clock of the first grant
     ended_at_ms: Millis = 0  #: wall clock
+    failed_revision: int = 0  #: the revision at which the call last failed; see `Acknowledgement`
     archive_at_ms: Millis = 0  #: wall clock; set for a job that has ended
     notes: tuple[Note, ...] = ()  #: the newest few
     retry_token: str = ""  #: identifies the newest retry by a user, so that a repeated request does nothing

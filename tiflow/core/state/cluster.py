@@ -3,14 +3,27 @@
 A row with the field `check_at_ms` is deleted when it is no longer used. The leader checks that at this log time.
 """
 
-from typing import Literal
+from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
 from tiflow.core.state.options import Options
+from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
+from tiflow.spec.names import project_in
 from tiflow.spec.record import Record
+
+FORMAT = 1  #: the newest format of rows that this release can read; see `tiflow.spec.record`
+Subject: TypeAlias = tuple[str, str, str]  #: the kind, the name and the state of a problem
+
+
+class Hold(Record, frozen=True):
+    """A period in which executors keep their calls without a leader, and their leases do not expire."""
+
+    revision: int  #: the revision at which the hold began or was last extended
+    left_ms: Millis  #: for how long a new leader must not expire any lease
+    masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
 
 
 class Cluster(Record, frozen=True):
@@ -20,6 +33,10 @@ class Cluster(Record, frozen=True):
     origin: str = ""  #: the root of all idempotency keys, which survives a restore
     archive_changes: int = 0  #: how many `ArchiveChange` rows the log has contained
     receipts_from_ms: Millis = 0  #: log time before which receipts may have been dropped to make room
+    #: The format that all masters can read. An action that writes a newer row or value is rejected, so code that sets
+    #: a new field without being asked to must check this format first.
+    format: int = 1
+    hold: Hold | None = None
 
 
 class Parameter(Record, frozen=True):
@@ -42,6 +59,7 @@ class Template(Record, frozen=True):
     blobs: tuple[Blob, ...] = ()
     parameters: tuple[Parameter, ...] = ()
     is_workflow: bool = False
+    timing: Timing | None = None  #: the schedule that a deployed function declares
     is_current: bool = True  #: whether new calls use it; at most one version of a name is current
     project: str = DEFAULT_PROJECT
     size_bytes: int = 0
@@ -195,6 +213,23 @@ class TakenId(Record, frozen=True):
     project: str = DEFAULT_PROJECT
 
 
+class Acknowledgement(Record, frozen=True):
+    """Records that a user has seen the failures of a subject up to a revision.
+
+    A later failure always has a higher revision, whereas its time may be earlier if a clock was set back.
+    """
+
+    subject: Subject
+    revision: int
+    by: str
+    at_ms: Millis  #: wall clock
+
+    @property
+    def project(self) -> str:
+        kind, name, _ = self.subject
+        return name if kind == "project" else project_in(name)
+
+
 class ArchiveChange(Record, frozen=True):
     """A change that every master makes to its archive. The row is in the log, but never in the state."""
 
@@ -223,6 +258,15 @@ class Bounds(Struct, frozen=True):
     apps_max: int = 100  #: per project
     versions_kept: int = 10  #: older versions of an app that stay although no call uses them
     limits_max: int = 10_000  #: per project
+    schedules_max: int = 1_000  #: per project
+    schedule_runs_max: int = 100  #: unfinished regular runs of a schedule, and the concurrency of a backfill
+    postponed_runs_max: int = 2_000  #: per schedule
+    projects_max: int = 1_000
+    tokens_max: int = 5_000
+    revoked_names_max: int = 50_000
+    secrets_max: int = 5_000  #: per project, like their total size
+    sealed_bytes_max: int = 4 << 20
+    acknowledgements_max: int = 10_000  #: the oldest are dropped first, so their failures show again
     steps_max: int = 50_000  #: per workflow, like the next two
     signals_max: int = 20_000
     workflow_bytes_max: int = 64 << 20

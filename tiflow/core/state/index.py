@@ -13,7 +13,8 @@ from typing import Any, TypeAlias
 from msgspec import Struct
 
 from tiflow.core.state import sizes
-from tiflow.core.state.calls import ENDED, Call, Kind, Lease, Phase, Seat
+from tiflow.core.state.access import Secret
+from tiflow.core.state.calls import ENDED, Call, Kind, Lease, Phase, Role, Seat
 from tiflow.core.state.cluster import (
     App,
     Drain,
@@ -30,6 +31,7 @@ from tiflow.core.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
 from tiflow.core.state.options import Options
 from tiflow.core.state.parts import Chore, Chunk, Input, Page, Signal, Step, Work
 from tiflow.core.state.queues import Lane, Queue, lane_of
+from tiflow.core.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.core.state.sorted_set import SortedSet
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import SIGNAL
@@ -37,7 +39,9 @@ from tiflow.spec.steps import SIGNAL
 Bucket: TypeAlias = tuple[str, str]  #: one counter of a limit: the id of the limit, and a key or ""
 ChoreKey: TypeAlias = tuple[int, Work, int, str]
 OWNER_KINDS = frozenset({Kind.MAP, Kind.SUBMISSIONS})  #: the kinds that never run
-_WAITING = frozenset({Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.BACKING_OFF, Phase.PAUSED, Phase.QUEUED})
+_WAITING = frozenset(
+    {Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.BACKING_OFF, Phase.PAUSED, Phase.QUEUED, Phase.AWAITING_TURN}
+)
 
 
 class Timer(IntEnum):
@@ -59,6 +63,9 @@ class Timer(IntEnum):
     FAULTS = 13
     TAKEN_ID = 14
     RECEIPT = 15
+    SCHEDULE = 30
+    BACKFILL = 31
+    DELETED_SCHEDULE = 32
 
 
 Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row
@@ -73,6 +80,10 @@ class Usage(Struct):
     memory_bytes: int = 0
     apps: int = 0
     limits: int = 0
+    follow_ups: int = 0  #: follow-ups that have not ended
+    schedules: int = 0
+    secrets: int = 0
+    sealed_bytes: int = 0  #: of its secrets
 
 
 class Index:
@@ -122,6 +133,13 @@ class Index:
         self.version_uses = Counter[tuple[str, str]]()  #: the same by function and version
         self.limit_uses = Counter[str]()
 
+        self.scheduled: dict[str, str] = {}  #: by deployed function, the name of the schedule that it declares
+        self.planned_schedules: SortedSet[tuple[Millis, str]] = SortedSet()  #: `planned_at_ms` and name
+        self.wanting_items: dict[str, None] = {}  #: the names of the schedules for which the leader must read items
+        self.runs: SortedSet[tuple[str, Role, int]] = SortedSet()  #: schedule, role, uid; see `_count_run`
+        self.active_runs: SortedSet[tuple[str, int]] = SortedSet()  #: schedule and uid of the runs that have the turn
+        self.waiting_runs: SortedSet[tuple[str, int]] = SortedSet()
+
     # ---- calls
 
     def move_call(self, old: Call | None, new: Call | None) -> None:
@@ -170,6 +188,8 @@ class Index:
             add_to(self.counts, (request.function, phase), sign * items)
         if call.version:
             add_to(self.version_uses, (request.function, call.version), sign)
+        if request.schedule:
+            self._count_run(call, sign)
         if phase in ENDED:
             if request.id:
                 self.ended.update((call.archive_at_ms, call.uid), sign)
@@ -178,6 +198,8 @@ class Index:
         usage = self.usage[request.project]
         if request.id and request.cause is None:
             usage.jobs += sign
+        elif request.id:
+            usage.follow_ups += sign
         if phase in _WAITING and call.kind not in OWNER_KINDS:
             usage.waiting += sign * items
         if phase is Phase.QUEUED:
@@ -200,6 +222,18 @@ class Index:
             self.timers.update((call.deadline_at_ms, Timer.DEADLINE, call.uid), sign)
         if call.expires_at_ms:
             self.timers.update((call.expires_at_ms, Timer.EXPIRY, call.uid), sign)
+
+    def _count_run(self, run: Call, sign: int) -> None:
+        """A run stays in the queue until its end is settled, so that no later run begins before a backfill has seen
+        the outcome. A manual run joins the queue only when nothing else holds it back, such as a delay."""
+        name = run.request.schedule
+        if run.has_turn:
+            self.active_runs.update((name, run.uid), sign)
+        elif run.phase is Phase.AWAITING_TURN:
+            self.waiting_runs.update((name, run.uid), sign)
+        elif run.role is Role.MANUAL:
+            return
+        self.runs.update((name, run.role, run.uid), sign)
 
     def _count_queued(self, call: Call, sign: int) -> None:
         lane = lane_of(call)
@@ -362,6 +396,34 @@ class Index:
     def count_taken_id(self, row: TakenId, sign: int) -> None:
         self._count_timer(row.check_at_ms, Timer.TAKEN_ID, row.id, sign)
         self.charge(row.project, sign * sizes.ROW_BYTES)
+
+    def count_schedule(self, schedule: Schedule, sign: int) -> None:
+        name, request = schedule.name, schedule.request
+        self.usage[request.project].schedules += sign
+        self.charge(request.project, sign * (sizes.CALL_BYTES + schedule.request_bytes))
+        add_to(self.function_uses, request.function, sign)
+        if request.overrides is not None:
+            self.count_references(request.overrides.values, sign)
+        if schedule.app:
+            _set_entry(self.scheduled, request.function, name, sign)
+        self.planned_schedules.update((schedule.planned_at_ms, name), sign)
+        if schedule.wants_items:
+            _set_entry(self.wanting_items, name, None, sign)
+        elif schedule.next_at_ms:
+            self.wall_timers.update((schedule.next_at_ms, Timer.SCHEDULE, name), sign)
+
+    def count_backfill(self, backfill: Backfill, sign: int) -> None:
+        self._count_timer(backfill.check_at_ms, Timer.BACKFILL, backfill.schedule, sign)
+
+    def count_deleted_schedule(self, row: DeletedSchedule, sign: int) -> None:
+        self._count_timer(row.check_at_ms, Timer.DELETED_SCHEDULE, row.name, sign)
+        self.charge(row.project, sign * sizes.ROW_BYTES)
+
+    def count_secret(self, secret: Secret, sign: int) -> None:
+        usage = self.usage[secret.project]
+        usage.secrets += sign
+        usage.sealed_bytes += sign * len(secret.sealed)
+        self.charge(secret.project, sign * sizes.secret_bytes(secret))
 
     def move_receipt(self, old: Receipt | None, new: Receipt | None) -> None:
         if old is not None and new is not None and old.check_at_ms == new.check_at_ms:

@@ -147,6 +147,8 @@ class Work(IntEnum):
     NEXT_ROUND = 5
     PURGE = 6  #: delete the parts of a call that was deleted or archived
     REVIEW_EXECUTOR = 7  #: end or stop the leases that an executor must no longer have
+    PASS_TURN = 20  #: let the next run proceed in the queue that the call has joined
+    REWIND_SCHEDULES = 21  #: compute the next times again, because the wall clock was set back
 
 
 class Chore(Record, frozen=True):
@@ -156,7 +158,7 @@ class Chore(Record, frozen=True):
     that concerns many rows is done in slices, and its row lets the next leader continue.
     """
 
-    uid: int  #: the call; 0 for an executor
+    uid: int  #: the call; 0 for an executor, or for all schedules
     work: Work
     position: int = WHOLE  #: for RELEASE, the item or the step
     executor: str = ""

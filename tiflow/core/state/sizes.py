@@ -1,5 +1,6 @@
 """How much each row counts against the memory quota of its project: its data, and about what its objects take."""
 
+from tiflow.core.state.access import Secret
 from tiflow.core.state.calls import Attempt, Call, Outcome
 from tiflow.core.state.parts import Chunk, Input, Page, Signal, Step
 
@@ -36,6 +37,10 @@ def step_bytes(step: Step) -> int:
 
 def signal_bytes(signal: Signal) -> int:
     return ROW_BYTES + len(signal.value)
+
+
+def secret_bytes(secret: Secret) -> int:
+    return ROW_BYTES + len(secret.sealed)
 
 
 def input_bytes(row: Input) -> int:

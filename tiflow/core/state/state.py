@@ -5,8 +5,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from tiflow.core.state.access import Access, AccessToken, DeletedProject, RevokedName, Secret
 from tiflow.core.state.calls import Call
 from tiflow.core.state.cluster import (
+    Acknowledgement,
     App,
     ArchiveChange,
     Bounds,
@@ -20,11 +22,13 @@ from tiflow.core.state.cluster import (
     Release,
     RunTime,
     Starts,
+    Subject,
     TakenId,
     Template,
 )
 from tiflow.core.state.index import ChoreKey, Index
 from tiflow.core.state.parts import Chore, Chunk, Input, Map, Page, Signal, Step, Workflow
+from tiflow.core.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.core.state.table import BrokenIndex, Change, Row, Table, Write
 from tiflow.spec.keys import first_fence
 from tiflow.spec.model import Millis
@@ -42,6 +46,7 @@ class Clock(Record, frozen=True):
 
 
 _NEW_CLUSTER = Cluster()
+_NEW_ACCESS = Access()
 
 
 class State:
@@ -84,6 +89,21 @@ class State:
         self.receipts: Table[str, Receipt] = self._table("receipts", Receipt, "client")
         self.taken_ids: Table[str, TakenId] = self._table("taken_ids", TakenId, "id")
         self.archive_changes: Table[int, ArchiveChange] = self._table("archive_changes", ArchiveChange, "number")
+        self.acknowledgements: Table[Subject, Acknowledgement] = self._table(
+            "acknowledgements", Acknowledgement, "subject"
+        )
+
+        self.schedules: Table[str, Schedule] = self._table("schedules", Schedule, "name")
+        self.backfills: Table[str, Backfill] = self._table("backfills", Backfill, "schedule")
+        self.deleted_schedules: Table[str, DeletedSchedule] = self._table(
+            "deleted_schedules", DeletedSchedule, "name"
+        )
+
+        self.access_rows: Table[int, Access] = self._table("access", Access, "key")
+        self.tokens: Table[str, AccessToken] = self._table("tokens", AccessToken, "id")
+        self.revoked_names: Table[str, RevokedName] = self._table("revoked_names", RevokedName, "name")
+        self.deleted_projects: Table[str, DeletedProject] = self._table("deleted_projects", DeletedProject, "name")
+        self.secrets: Table[str, Secret] = self._table("secrets", Secret, "name")
         self.rebuild_index()
 
     def _table(self, name: str, row_type: type[Row], *key_fields: str) -> Table[Any, Row]:
@@ -111,6 +131,10 @@ class State:
         self.faults.reindex = _recount(index.count_faults)
         self.receipts.reindex = index.move_receipt
         self.taken_ids.reindex = _recount(index.count_taken_id)
+        self.schedules.reindex = _recount(index.count_schedule)
+        self.backfills.reindex = _recount(index.count_backfill)
+        self.deleted_schedules.reindex = _recount(index.count_deleted_schedule)
+        self.secrets.reindex = _recount(index.count_secret)
         for table in self.tables.values():
             for row in table.values():
                 table.reindex(None, row)
@@ -118,6 +142,10 @@ class State:
     @property
     def cluster_row(self) -> Cluster:
         return self.cluster.get(0, _NEW_CLUSTER)
+
+    @property
+    def access(self) -> Access:
+        return self.access_rows.get(0, _NEW_ACCESS)
 
     def new_uid(self) -> int:
         """Return a number for a call, a lease or an incarnation that is higher than any earlier one."""

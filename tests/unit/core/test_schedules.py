@@ -1,0 +1,417 @@
+"""Schedules and backfills. The clock begins at 08:00 UTC, and runs are named by their scheduled time."""
+
+from contextlib import suppress
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from tests.unit.core import invariants
+from tests.unit.core.support import WALL_MS, Cluster, own
+from tiflow.core.actions import jobs, retries, templates
+from tiflow.core.actions.admin import cluster as cluster_actions
+from tiflow.core.actions.admin import projects
+from tiflow.core.actions.schedules import backfills, definitions, firing, history
+from tiflow.core.actions.schedules.runs import Items
+from tiflow.core.state.calls import Call, Code, Phase, Request, Role
+from tiflow.core.state.cluster import Project, Template
+from tiflow.core.state.options import FollowUp
+from tiflow.core.state.schedules import BackfillStop, Schedule
+from tiflow.core.state.state import Clock
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.spec.deployed.apps import Timing
+
+MINUTE_MS, HOUR_MS = 60_000, 3_600_000
+
+
+class Scheduled(Cluster):
+    """A cluster with the schedule "s", which runs every minute, and with a wall clock that can be set."""
+
+    def __init__(self, overlap: str = "skip", *, checks: bool = True, slots: int = 9, **fields: Any) -> None:
+        self.wall_offset_ms = 0
+        super().__init__(checks=checks, slice_rows=2)
+        self.join(slots=slots)
+        self.function("alert")
+        self.function(on_failure=FollowUp("alert") if fields.pop("alerts", False) else None)
+        self.put(overlap=overlap, **fields)
+
+    @property
+    def clock(self) -> Clock:
+        return Clock(self.now_ms, WALL_MS + self.now_ms + self.wall_offset_ms, self.now_ms)
+
+    @property
+    def schedule(self) -> Schedule:
+        return self.state.schedules["s"]
+
+    def put(self, cron: str = "* * * * *", overlap: str = "skip", missed: str = "skip", **fields: Any) -> None:
+        fields = {"request": Request("f"), "token": f"put-{next(self._numbers)}", **fields}
+        self.run(
+            definitions.put_schedule, Schedule("s", Timing(cron, "UTC", overlap, missed), **fields), replaces=True
+        )
+
+    def jump(self, duration_ms: int) -> None:
+        """Set the wall clock. A jump forward looks like an outage."""
+        self.wall_offset_ms += duration_ms
+        self.commit()
+        self.settle()
+
+    def trigger(self) -> int:
+        return self.run(firing.trigger, "s", jobs.Token("user", next(self._numbers), self.now_ms)).uid
+
+    def backfill(self, start: str, end: str, only: tuple[str, ...] = (), **keywords: Any) -> None:
+        days = (f"2027-01-15T{start}", f"2027-01-15T{end}")
+        selection = backfills.select(self.schedule, *days, only, self.clock.wall_ms)
+        self.run(backfills.start, "s", f"backfill-{next(self._numbers)}", selection, **keywords)
+
+    def retry(self, uid: int) -> None:
+        self.run(retries.retry, self.id_of(uid), uid, f"retry-{next(self._numbers)}")
+
+    def alerts(self) -> list[Code]:
+        return [call.request.cause.outcome.code for call in self.state.calls.values() if call.request.cause]
+
+    def one_by_one(self) -> list[str]:
+        """Let all runs succeed, and check that no two run together. Return their times."""
+        finished = []
+        while running := self.running():
+            assert len(running) == 1
+            finished += times(running)
+            self.report(running[0])
+        return finished
+
+
+def times(runs: list[Call]) -> list[str]:
+    scheduled = [run.request.scheduled for run in runs]
+    return [time.local[11:16] if time and time.at_ms else "manual" for time in scheduled]
+
+
+def test_a_run_is_a_job_whose_id_and_key_are_the_same_in_a_restored_cluster() -> None:
+    original, restored = Scheduled(), Scheduled(checks=False)
+    original.run(cluster_actions.set_origin, "origin")
+    restored.machine.restore(b"".join(original.machine.snapshot()))
+    restored.elect()
+    original.advance(MINUTE_MS)
+    restored.jump(MINUTE_MS + 5_000)
+
+    (first,), (second,) = original.running(), restored.running()
+    assert first.uid != second.uid
+    assert first.request == second.request
+    assert (first.request.id, first.request.schedule) == ("s-20270115T080100Z", "s")
+    assert first.request.key
+
+
+@pytest.mark.parametrize(
+    ("overlap", "running", "after_first"),
+    [("skip", ["08:01"], []), ("allow", ["08:01", "08:02", "08:03"], None), ("replace", ["08:01"], ["08:03"])],
+)
+def test_overlap_decides_between_regular_runs(
+    overlap: str, running: list[str], after_first: list[str] | None
+) -> None:
+    cluster = Scheduled(overlap)
+    cluster.advance(3 * MINUTE_MS)
+
+    assert times(cluster.running()) == running
+    first = cluster.running()[0]
+    assert (first.lease.stop is not None) == (overlap == "replace")
+    if after_first is not None:
+        cluster.report(first, Code.STOPPED if first.lease.stop else Code.SUCCEEDED)
+        assert cluster.one_by_one() == after_first
+
+
+@pytest.mark.parametrize("overlap", ["skip", "replace"])
+def test_all_other_runs_wait_for_their_turn_and_are_never_skipped_or_canceled(overlap: str) -> None:
+    cluster = Scheduled(overlap, request=Request("f", overrides=own(expires_ms=1_000)))
+    cluster.trigger()
+    cluster.backfill("07:00", "07:01")
+    cluster.advance(2 * MINUTE_MS)
+    cluster.trigger()
+    cluster.elect()
+
+    assert cluster.one_by_one() == ["manual", "07:00", "07:01", "08:01", "08:02", "manual"]
+    assert {call.phase for call in cluster.state.calls.values()} == {Phase.SUCCEEDED}
+
+
+def test_slow_runs_catch_up_after_a_manual_run() -> None:
+    cluster = Scheduled(checks=False)
+    cluster.trigger()
+    for _ in range(6):
+        cluster.advance(2 * MINUTE_MS)
+        cluster.report(cluster.running()[0])
+
+    assert not cluster.state.index.waiting_runs.size
+
+
+def test_failed_days_are_retried_in_turn_unless_another_run_has_done_their_work() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:03")
+    failed = []
+    while running := cluster.running():
+        failed.append(running[0].uid)
+        cluster.report(running[0], Code.RAISED)
+    cluster.backfill("07:03", "07:03")
+    assert cluster.running()[0].request.id == "s-20270115T070300Z_3"
+    with pytest.raises(FailedPrecondition, match="same time has not ended"):
+        cluster.retry(failed[3])
+
+    for uid in failed[:3]:
+        cluster.retry(uid)
+
+    assert cluster.one_by_one() == ["07:03", "07:00", "07:01", "07:02"]
+    with pytest.raises(FailedPrecondition, match="same time has succeeded"):
+        cluster.retry(failed[3])
+
+
+def test_a_run_that_is_canceled_or_paused_in_the_queue_lets_no_run_start_early_and_blocks_none() -> None:
+    cluster = Scheduled()
+    first, canceled, paused, last = (cluster.trigger() for _ in range(4))
+    cluster.run(jobs.cancel, cluster.id_of(canceled))
+    cluster.run(jobs.set_paused, cluster.id_of(paused), is_paused=True)
+    assert [run.uid for run in cluster.running()] == [first]
+
+    cluster.report(first)
+    cluster.run(jobs.set_paused, cluster.id_of(paused), is_paused=False)
+    cluster.run(definitions.delete_schedule, "s")
+
+    assert [run.uid for run in cluster.running()] == [last]
+    assert [run.uid for run in cluster.drain_work()] == [last, paused]
+
+
+def test_a_backfill_has_its_own_concurrency_and_can_stop_at_the_first_failure() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:09", concurrency=2, stops_on_failure=True)
+    cluster.advance(MINUTE_MS)
+    cluster.report(cluster.running()[0])
+    assert times(cluster.running()) == ["07:01", "07:02"]
+
+    cluster.report(cluster.running()[0], Code.RAISED)
+
+    assert cluster.state.backfills["s"].stop is BackfillStop.RUN_FAILED
+    assert cluster.one_by_one() == ["07:02", "08:01"]
+    cluster.backfill("07:00", "07:03", only=("failed", "missing"))
+    assert cluster.one_by_one() == ["07:01", "07:03"]
+
+
+def test_a_backfill_that_the_quota_refuses_does_not_wait_for_the_runs_behind_it() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:01")
+    cluster.advance(MINUTE_MS)
+    cluster.run(projects.set_project, Project("default", jobs_max=1))
+
+    assert cluster.one_by_one() == ["07:00", "08:01"]
+    assert cluster.state.backfills["s"].refusal.code is Code.QUOTA_EXCEEDED
+    cluster.advance(backfills.RETRY_MS)
+    assert cluster.one_by_one() == ["07:01"]
+
+
+def test_a_new_cron_line_stops_the_backfill_and_is_not_hidden_by_runs_of_the_old_line() -> None:
+    cluster = Scheduled("allow", cron="1 * * * *")
+    cluster.advance(MINUTE_MS)
+    cluster.backfill("05:00", "07:30")
+    cluster.put(overlap="allow")
+    assert times(cluster.drain_work()) == ["08:01", "05:01"]
+
+    cluster.advance(MINUTE_MS)
+
+    assert times(cluster.running()) == ["08:02"]
+    with pytest.raises(FailedPrecondition, match="was changed or recreated"):
+        cluster.backfill("07:00", "07:01", only=("missing",))
+
+
+def test_only_refuses_the_times_that_the_history_has_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "PERIODS_MAX", 2)
+    cluster = Scheduled(checks=False)
+    cluster.backfill("07:00", "07:02")
+    for code in (Code.RAISED, Code.SUCCEEDED, Code.RAISED):
+        cluster.report(cluster.running()[0], code)
+
+    with pytest.raises(FailedPrecondition, match="no longer known"):
+        cluster.backfill("07:00", "07:02", only=("failed",))
+    cluster.backfill("07:02", "07:05", only=("failed",))
+    assert cluster.one_by_one() == ["07:02"]
+
+
+@pytest.mark.parametrize(
+    ("missed", "outage_ms", "started", "alerts"),
+    [
+        ("skip", 90_000, ["08:01"], []),
+        ("skip", 5 * MINUTE_MS + 10_000, ["08:05"], [Code.MISSED]),
+        ("run-once", 5 * MINUTE_MS + 10_000, ["08:05"], []),
+    ],
+)
+def test_runs_that_an_outage_delays(missed: str, outage_ms: int, started: list[str], alerts: list[Code]) -> None:
+    cluster = Scheduled("allow", missed=missed, alerts=True)
+    cluster.jump(outage_ms)
+
+    assert times([call for call in cluster.running() if call.request.schedule]) == started
+    assert cluster.alerts() == alerts
+
+
+def test_the_times_during_a_pause_get_no_runs() -> None:
+    cluster = Scheduled("allow", missed="run-once")
+    cluster.run(definitions.set_paused, "s", is_paused=True)
+    cluster.advance(2 * MINUTE_MS)
+    cluster.run(definitions.set_paused, "s", is_paused=False)
+    cluster.advance(MINUTE_MS)
+
+    assert times(cluster.running()) == ["08:03"]
+
+
+def test_after_a_clock_was_ahead_all_schedules_continue_and_repeat_no_time() -> None:
+    cluster = Scheduled("allow", missed="run-once")
+    for name in "abcd":
+        cluster.run(definitions.put_schedule, replace(cluster.schedule, name=name, timing=Timing("2 * * * *")))
+    cluster.jump(3 * MINUTE_MS + 30_000)
+    cluster.jump(-3 * MINUTE_MS)
+    cluster.advance(4 * MINUTE_MS)
+
+    runs = cluster.running()
+    assert times([run for run in runs if run.request.schedule == "s"]) == ["08:03", "08:01", "08:02", "08:04"]
+    assert [run.request.schedule for run in runs if run.request.schedule != "s"] == list("abcd")
+
+
+@pytest.mark.parametrize(("cron", "blocked_ms"), [("* * * * *", 10 * MINUTE_MS), ("1 * * * *", HOUR_MS)])
+def test_a_stuck_run_is_reported_once(cron: str, blocked_ms: int) -> None:
+    cluster = Scheduled(cron=cron, alerts=True, checks=False)
+    cluster.advance(blocked_ms)
+    assert not cluster.alerts()
+    cluster.advance(MINUTE_MS)
+    stuck, alert = cluster.running()
+    assert (alert.request.cause.outcome.code, alert.request.cause.schedule) == (Code.BLOCKED, "s")
+    cluster.report(alert)
+
+    cluster.advance(blocked_ms)
+
+    assert cluster.running() == [stuck]
+    assert cluster.schedule.last_firing.is_stuck
+    cluster.report(stuck)
+    assert not cluster.schedule.last_firing.is_stuck
+
+
+def test_a_full_quota_is_reported_by_one_follow_up_at_a_time() -> None:
+    cluster = Scheduled(alerts=True)
+    cluster.run(projects.set_project, Project("default", jobs_max=1))
+    cluster.start("alert")
+    cluster.advance(2 * MINUTE_MS)
+
+    assert cluster.alerts() == [Code.QUOTA_EXCEEDED]
+    assert cluster.schedule.next_at_ms == WALL_MS + 3 * MINUTE_MS
+
+
+def test_the_leader_supplies_the_items_of_each_run() -> None:
+    cluster = Scheduled(items_glob="*.csv", alerts=True)
+
+    def supply(items: Items) -> None:
+        assert list(cluster.state.index.wanting_items) == ["s"]
+        cluster.run(firing.supply_items, "s", "the token of an older definition", Items(7))
+        cluster.run(firing.supply_items, "s", cluster.schedule.token, items)
+
+    cluster.backfill("07:00", "07:01")
+    cluster.advance(MINUTE_MS)
+    supply(Items(1, b"regular"))
+    supply(Items(2, b"first"))
+    assert [cluster[call.owner].request.arguments for call in cluster.drain_work()] == [b"first"] * 2
+    supply(Items(0))
+    assert [cluster[call.owner].request.arguments for call in cluster.drain_work()] == [b"regular"]
+
+    cluster.advance(MINUTE_MS)
+    supply(Items(error="permission denied"))
+    assert cluster.alerts() == [Code.ITEMS_UNREADABLE]
+
+
+def test_a_schedule_keeps_its_templates() -> None:
+    cluster = Scheduled(cron="@yearly", request=Request("f", overrides=own(on_failure=FollowUp("alert"))))
+    cluster.advance(2 * HOUR_MS)
+    assert set(cluster.state.index.current) == {"f", "alert"}
+
+    cluster.run(definitions.delete_schedule, "s")
+    cluster.advance(HOUR_MS)
+    assert not cluster.state.templates
+
+
+@pytest.mark.parametrize(
+    ("changes", "error"),
+    [
+        ({"name": "s"}, AlreadyExists),
+        ({"timing": Timing("0 0 30 2 *")}, InvalidArgument),
+        ({"timing": Timing("@daily", "Mars/Olympus")}, InvalidArgument),
+        ({"request": Request("unknown")}, NotFound),
+    ],
+)
+def test_a_bad_schedule_is_refused(changes: dict[str, Any], error: type[Exception]) -> None:
+    cluster = Scheduled(checks=False)
+    with pytest.raises(error):
+        cluster.run(definitions.put_schedule, replace(cluster.schedule, **{"name": "new", "token": "t", **changes}))
+
+
+def test_deploys_create_change_and_delete_the_schedules_of_an_app() -> None:
+    cluster = Cluster()
+    cluster.deploy("v1", Template("app/f", timing=Timing("@hourly")))
+    with pytest.raises(FailedPrecondition, match="belongs to the app"):
+        cluster.run(definitions.delete_schedule, "app.f")
+    cluster.deploy("v2", Template("app/f", timing=Timing("* * * * *")))
+    assert cluster.state.schedules["app.f"].next_at_ms == WALL_MS + MINUTE_MS
+
+    cluster.run(definitions.set_paused, "app.f", is_paused=True)
+    cluster.deploy("v3", Template("app/f"))
+    assert not cluster.state.schedules
+    cluster.deploy("v1")
+    assert cluster.state.schedules["app.f"].is_paused, "a rollback does not resume the schedule"
+
+    cluster.run(definitions.put_schedule, Schedule("app.g", Timing("@daily"), Request("app/f")))
+    with pytest.raises(AlreadyExists):
+        cluster.deploy("v4", Template("app/g", timing=Timing("@daily")))
+    assert cluster.state.apps["app"].versions[0] == "v1"
+    cluster.run(templates.delete_app, "app", cluster.state.apps["app"].deploy)
+    assert list(cluster.state.schedules) == ["app.g"]
+
+
+def test_starts_of_a_scheduled_function_share_its_queue_until_a_deploy_allows_overlaps() -> None:
+    cluster = Cluster()
+    cluster.join(slots=9)
+    cluster.deploy("v1", Template("app/f", timing=Timing("* * * * *"), is_workflow=True))
+    cluster.start("app/f", delay_ms=HOUR_MS)
+    uids = [cluster.start("app/f") for _ in range(3)]
+    assert [run.uid for run in cluster.running()] == uids[:1]
+
+    cluster.now_ms += MINUTE_MS  # the deploy runs before the timer of the regular run, and must not skip that run
+    cluster.deploy("v2", Template("app/f", timing=Timing("* * * * *", overlap="allow"), is_workflow=True))
+
+    assert times(cluster.running()) == ["manual", "manual", "manual", "08:01"]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_whatever_happens_runs_take_turns_and_no_time_runs_twice(seed: int) -> None:
+    random, overlap = Random(seed), ("skip", "replace")[seed % 2]
+    cluster = Scheduled(overlap, checks=False)
+    roles: dict[int, Role] = {}
+    regular: dict[int, int] = {}
+
+    def end_run() -> None:
+        for run in cluster.running():
+            cluster.report(run, Code.STOPPED if run.lease.stop else random.choice([Code.SUCCEEDED, Code.RAISED]))
+
+    steps = [
+        *[end_run, lambda: cluster.advance(random.randrange(MINUTE_MS))] * 4,
+        cluster.trigger,
+        cluster.elect,
+        lambda: cluster.jump(random.randrange(-2 * MINUTE_MS, MINUTE_MS)),
+        lambda: cluster.backfill("07:00", "07:02", random.choice([(), ("failed", "missing")])),
+        lambda: cluster.run(backfills.stop, "s"),
+        lambda: cluster.retry(random.choice(list(cluster.state.calls) or [cluster.trigger()])),
+        lambda: cluster.run(definitions.set_paused, "s", is_paused=random.random() < 0.2),
+    ]
+    for _ in range(120):
+        with suppress(FailedPrecondition):
+            random.choice(steps)()
+        invariants.check(cluster.state)
+        assert len(cluster.running()) <= 1
+        for run in cluster.state.calls.values():
+            role = roles.setdefault(run.uid, run.role)
+            assert role is Role.REGULAR or run.phase is not Phase.CANCELED
+            if role in (Role.REGULAR, Role.POSTPONED):
+                assert regular.setdefault(run.request.scheduled.at_ms, run.uid) == run.uid
+
+    while cluster.running():
+        end_run()
+    assert regular
+    assert all(call.outcome for call in cluster.state.calls.values())

@@ -1,0 +1,95 @@
+"""The rows with which the masters authenticate callers, and the secrets of jobs. Times are wall clock."""
+
+from typing import Literal, TypeAlias
+
+from tiflow.spec.model import Millis
+from tiflow.spec.record import Record
+
+#: Why executors can no longer join without a token; "" if they still can.
+Closure: TypeAlias = Literal["", "expired", "secret-stored", "requested"]
+
+
+class AccessToken(Record, frozen=True):
+    """A token of a person or a program, without its secret. A time of 0 means never."""
+
+    id: str
+    digest: bytes  #: SHA-256 of the secret
+    name: str
+    role: str
+    projects: tuple[str, ...] = ()  #: empty for all projects
+    by: str = ""
+    created_at_ms: Millis = 0
+    expires_at_ms: Millis = 0
+    revoked_at_ms: Millis = 0
+    used_by: bytes = b""  #: a digest of the key of the executor that has joined with the token
+    is_in_file: bool = False  #: whether a master reads the token from a file, and accepts it unless it is revoked
+    #: Whether the token was deleted with its only project. It stays as a revoked token, so that its streams end.
+    is_deleted: bool = False
+    authority: str = ""  #: the fingerprint of the CA, with which the text of the token ends; "" if it is unknown
+    master: str = ""  #: the address of the master that uses this token as its own administrator token
+
+
+class RevokedName(Record, frozen=True):
+    """Certificates with this name are refused if they were issued up to this time."""
+
+    name: str  #: `NAME/ID` means that the token with this id cannot join as NAME
+    at_ms: Millis
+
+
+class DeletedProject(Record, frozen=True):
+    """Certificates that name this project are refused if they were issued up to this time."""
+
+    name: str
+    at_ms: Millis
+    is_purged: bool = False  #: whether all its rows and jobs are gone, so that a new project can have the name
+
+
+class Secret(Record, frozen=True):
+    """A secret of jobs. Its key is not a part of the state."""
+
+    name: str  #: PROJECT/NAME
+    key_id: str
+    sealed: bytes  #: the nonce, and the value in AES-256-GCM
+    by: str = ""
+    changed_at_ms: Millis = 0
+
+    @property
+    def project(self) -> str:
+        return self.name.partition("/")[0]
+
+
+class JoinedExecutor(Record, frozen=True):
+    """An executor that has joined without a token."""
+
+    name: str
+    host: str  #: the host from which it connected
+    key_digest: bytes  #: SHA-256 of its public key
+
+
+class OpenJoin(Record, frozen=True):
+    """The period in which a new cluster can be joined without a token.
+
+    The period ends as soon as either clock reaches its limit. Both clocks are needed, because only the wall clock
+    runs while all masters are down, and only log time cannot be set back.
+    """
+
+    until_ms: Millis = 0  #: 0 if joining was closed before it had opened
+    log_until_ms: Millis = 0
+    closed: Closure = ""  #: never changes once it is set
+    closed_by: str = ""
+    masters: tuple[str, ...] = ()  #: the addresses of the masters that have joined without a token
+    executors: tuple[JoinedExecutor, ...] = ()
+
+    def has_expired(self, wall_ms: Millis, log_ms: Millis) -> bool:
+        return wall_ms >= self.until_ms or log_ms >= self.log_until_ms
+
+
+class Access(Record, frozen=True):
+    """The only row of its table. It changes whenever a token changes or a right is revoked, so a master can keep
+    what it has derived from the tokens for as long as `State.access` is the same object."""
+
+    key: int = 0
+    tokens_revision: int = 0  #: the revision that last changed a token
+    revoked_revision: int = 0  #: the revision that last revoked any rights
+    open_join: OpenJoin | None = None  #: None if joining without a token was never opened or closed
+    retired_keys: tuple[str, ...] = ()  #: the ids of keys that no secret may use again; each master deletes them
