@@ -8,6 +8,7 @@ from typing import Any, TypeAlias
 from msgspec import Struct
 
 from tiflow.core.actions import archive, duties
+from tiflow.core.actions.workflows import deadlocks
 from tiflow.core.entries import UnencodableRow
 from tiflow.core.plan.fit import Conditions
 from tiflow.core.plan.planner import Planner
@@ -25,6 +26,7 @@ TIMERS_MAX = 100
 #: Chores may write this many rows, plus a multiple of what the requests have written, so that they never fall behind.
 CHORE_WRITES_MIN, CHORE_WRITES_PER_WRITE = 300, 4
 ARCHIVE_EVERY_MS = 1_000
+DEADLOCK_SLICE_EVERY_MS = 250
 #: A new leader counts only the time that the log has recorded against a rate, so an idle log must still advance.
 IDLE_MS_MAX = 10_000
 BUG_PAUSE_MS = 10_000  #: how long a timer or a chore is skipped after it has raised an exception
@@ -50,6 +52,9 @@ class Leader:
         self._conditions = conditions
         self.planner = Planner(state, conditions)
         self._next_archive_ms: Millis = 0
+        self._next_deadlock_slice_ms: Millis = 0
+        self._deadlock_cursor: deadlocks.Cursor = ()
+        self._searched_revision = 0  #: the revision at which the newest search for deadlocks began
         self._paused_until_ms: dict[Hashable, Millis] = {}  #: by timer or chore
 
     def next_entry(self, clock: Clock, requests: deque[Action]) -> Proposal:
@@ -76,6 +81,8 @@ class Leader:
             before = len(state.journal)
             replies = self._run_requests(transaction, requests)
             self._run_timers(transaction)
+            if state.index.suspended_holders.size:
+                self._search_deadlocks(transaction)
             self._run_chores(transaction, CHORE_WRITES_MIN + CHORE_WRITES_PER_WRITE * (len(state.journal) - before))
             self.planner.plan(transaction)
             is_needed = bool(replies or state.journal or (state.starts and idle_ms >= IDLE_MS_MAX))
@@ -128,6 +135,20 @@ class Leader:
                 first, first_wait_ms = alarm, alarm[0] - now_ms
         return first, first_wait_ms
 
+    def _search_deadlocks(self, transaction: Transaction) -> None:
+        state = self._state
+        if state.clock.now_ms < self._next_deadlock_slice_ms or not self._may_have_deadlock():
+            return
+        if not self._deadlock_cursor:
+            self._searched_revision = state.revision
+        self._deadlock_cursor = transaction.run(deadlocks.search_slice, self._deadlock_cursor).value or ()
+        self._next_deadlock_slice_ms = state.clock.now_ms + DEADLOCK_SLICE_EVERY_MS
+
+    def _may_have_deadlock(self) -> bool:
+        """Whether a search is worthwhile. Every deadlock contains a queued call, and begins with a log entry."""
+        state = self._state
+        return bool(state.index.lanes and (self._deadlock_cursor or self._searched_revision != state.revision))
+
     def _run_chores(self, transaction: Transaction, writes: int) -> None:
         state = self._state
         writes_max = len(state.journal) + writes
@@ -158,6 +179,8 @@ class Leader:
             times_ms.append(self.planner.next_alarm_ms)
         if state.index.ended.size:
             times_ms.append(self._next_archive_ms)
+        if state.index.suspended_holders.size and self._may_have_deadlock():
+            times_ms.append(self._next_deadlock_slice_ms)
         if state.starts:
             times_ms.append(state.clock.now_ms + IDLE_MS_MAX)
         if not times_ms:

@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import Struct
 
 from tiflow.core import entries
-from tiflow.core.actions.lookup import template_of
+from tiflow.core.actions.recovery.code import code_of
 from tiflow.core.state.cluster import ArchiveChange, Bounds
 from tiflow.core.state.state import State
 from tiflow.core.state.table import Change
@@ -82,7 +82,4 @@ def rows_of_job(state: State, uid: int) -> dict[str, list[Any]]:
         rows["workflows"] = [state.workflows[uid]]
     for _, table, key in state.index.parts.with_prefix((uid,)):
         rows.setdefault(table, []).append(state.tables[table][key])
-    template = template_of(state, job)
-    if template is not None:
-        rows["templates"] = [template]
-    return rows
+    return rows | code_of(state, job)

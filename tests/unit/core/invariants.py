@@ -7,9 +7,10 @@ from tiflow.core.plan.fit import capacity_of
 from tiflow.core.state import sizes
 from tiflow.core.state.calls import ENDED, Call, Kind, Phase
 from tiflow.core.state.index import OWNER_KINDS, Index, Usage
-from tiflow.core.state.parts import WHOLE, Work
+from tiflow.core.state.parts import WHOLE, Step, Work
 from tiflow.core.state.state import State
 from tiflow.spec.model import DEVICE
+from tiflow.spec.steps import SIGNAL
 
 
 def check(state: State) -> None:
@@ -22,7 +23,11 @@ def check(state: State) -> None:
     _check_workflows(state)
     _check_inputs(state)
     for uid, _, _ in state.index.parts:
-        assert uid in state.calls or _has_chore(state, uid, Work.PURGE), f"the parts of {uid} are left behind"
+        is_moving = uid in state.unarchivings or _has_chore(state, uid, Work.PURGE)
+        assert uid in state.calls or is_moving, f"the parts of {uid} are left behind"
+    for uid in state.unarchivings:
+        assert uid not in state.calls
+        assert not _has_chore(state, uid, Work.PURGE), f"job {uid} would lose the rows that have returned"
 
 
 def rows_of(state: State) -> dict[str, Any]:
@@ -114,6 +119,8 @@ def _check_maps(state: State) -> None:
 
 def _check_workflows(state: State) -> None:
     for uid, workflow in state.workflows.items():
+        if uid in state.unarchivings:
+            continue
         steps = [state.steps[key] for _, _, key in state.index.parts.with_prefix((uid, "steps"))]
         signals = [state.signals[key] for _, _, key in state.index.parts.with_prefix((uid, "signals"))]
         assert (workflow.steps, workflow.signals) == (len(steps), len(signals))
@@ -121,6 +128,30 @@ def _check_workflows(state: State) -> None:
         call = state.calls[uid]
         if call.phase is Phase.SUSPENDED and workflow.awaits > 0 and not workflow.continues:
             assert state.steps[uid, workflow.awaits].outcome is None, f"workflow {uid} has missed its step"
+        if call.outcome is None:
+            assert (workflow.rewind is not None) == _has_chore(state, uid, Work.REWIND), workflow
+            assert not (workflow.is_deleting_steps and call.phase in (Phase.QUEUED, Phase.RUNNING)), call
+        if workflow.continues:
+            assert uid in state.index.owned_calls or _has_chore(state, uid, Work.NEXT_ROUND), workflow
+        for step in steps:
+            _check_step(state, call, step)
+
+
+def _check_step(state: State, workflow: Call, step: Step) -> None:
+    progress = state.workflows[step.uid]
+    assert 0 < step.order <= progress.order, step
+    if step.outcome is not None:
+        assert (step.uid, step.number, 0) not in state.inputs, step
+        assert not step.signal or state.signals[step.uid, step.signal].is_received, step
+        return
+    if progress.is_deleting_steps or workflow.stop is not None or workflow.outcome is not None:
+        return
+    if step.spec.kind == SIGNAL:
+        assert not state.index.inbox.with_prefix((step.uid, step.spec.name)), f"{step} has missed its signal"
+    if step.call:
+        call = state.calls[step.call]
+        assert (call.owner, call.position) == (step.uid, step.number), step
+        assert call.outcome is None or _has_chore(state, call.uid, Work.SETTLE), f"{step} has missed its outcome"
 
 
 def _check_inputs(state: State) -> None:

@@ -14,6 +14,9 @@ Begin with `calls`, which has the life cycle that all other modules use. A call 
 4. `settling` passes its outcome on to `maps`, `workflows`, `follow_ups`, and the calls that have it as an input.
 5. `archive` moves it out of the state.
 
+A user can run an ended job again with `retries`, for which `recovery` may first return the job from the archive.
+`repairs` has the rules for retrying and upgrading workflows.
+
 No action takes time in proportion to the number of waiting calls. Where many rows must change, the action changes one
 row and leaves a chore, which `duties` does in slices. `duties` also handles the timers.
 """

@@ -58,10 +58,20 @@ def remove_archived(state: State, job_id: str, uid: int, action: Literal["expire
     """Remove a job that the leader has found in the archive, unless the job has returned to the state since."""
     if uid in state.calls:
         return
+    if uid in state.unarchivings:
+        abandon_unarchiving(state, uid)
     _add_change(state, uid, action)
     known = state.taken_ids.get(job_id)
     if known is not None and known.uid == uid:
         state.taken_ids.delete(job_id)
+
+
+def abandon_unarchiving(state: State, uid: int) -> None:
+    """Delete the rows of an archived job that has only partly returned; see `recovery.unarchiving`."""
+    state.unarchivings.delete(uid)
+    if uid in state.workflows:
+        state.workflows.delete(uid)
+    state.chores.put(Chore(uid, Work.PURGE))
 
 
 def _remove(state: State, job: Call, action: Literal["store", "delete"]) -> None:

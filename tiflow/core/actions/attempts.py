@@ -158,7 +158,7 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
     else:
         call = without_lease(state, call, _attempt_of(state, call, lease, report, outcome))
     if report.step and call.kind is Kind.WORKFLOW:
-        state.workflows.put(replace(state.workflows[call.uid], crashed_step=report.step))
+        state.workflows.put(replace(state.workflows[call.uid], crashed_step=report.step, crash=outcome))
 
     if call.kind is Kind.ITEMS and state.maps[call.owner].gang is not None:
         state.calls.put(replace(call, phase=Phase.AWAITING_PEERS, gang_outcome=outcome))

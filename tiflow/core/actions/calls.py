@@ -49,9 +49,8 @@ def wait(state: State, call: Call) -> Call:
         phase = Phase.AWAITING_INPUTS
     elif call.retry_at_ms:
         phase = Phase.BACKING_OFF
-    elif call.kind is Kind.WORKFLOW and state.workflows[call.uid].continues:
+    elif call.kind is Kind.WORKFLOW and state.workflows[call.uid].is_deleting_steps:
         phase = Phase.SUSPENDED
-        state.chores.put(Chore(call.uid, Work.NEXT_ROUND))
     elif is_paused:
         phase = Phase.PAUSED
     elif call.kind in OWNER_KINDS:
@@ -209,4 +208,6 @@ def is_held_by_owner(state: State, call: Call) -> bool:
     owner = state.calls.get(call.owner)
     if owner is None or call.request.id:
         return False
+    if owner.kind is Kind.WORKFLOW and state.workflows[owner.uid].rewind is not None:
+        return True  # an upgrade is replacing the call
     return owner.is_paused or owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.PAUSED)

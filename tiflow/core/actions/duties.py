@@ -42,6 +42,8 @@ def do_chore(state: State, key: ChoreKey) -> None:
             gangs.review(state, chore.uid)
         case Work.NEXT_ROUND:
             workflows.next_round_slice(state, chore.uid)
+        case Work.REWIND:
+            workflows.rewind_slice(state, chore)
         case Work.PURGE:
             archive.purge_slice(state, chore.uid)
         case Work.REVIEW_EXECUTOR:
@@ -84,6 +86,7 @@ TIMER_HANDLERS: dict[Timer, Callable[[State, Any], None]] = {
     Timer.LIMIT: limits.delete_if_unused,
     Timer.STARTS: limits.delete_if_expired,
     Timer.DRAIN: executors.pass_drain_deadline,
+    Timer.UNARCHIVING: archive.abandon_unarchiving,
     Timer.EXCLUSION: faults.end_exclusion,
     Timer.EXECUTOR: lambda state, uid: state.executors.delete(uid),
     Timer.FAULTS: lambda state, name: state.faults.delete(name),

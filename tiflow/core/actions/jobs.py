@@ -172,7 +172,7 @@ def create(
         call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
     if call.kind is Kind.CALL:
         return calls.wait(state, call)
-    return _store_owner(state, call)
+    return store_owner(state, call)
 
 
 def _kind_of(request: Request, template: Template, options: Options) -> Kind:
@@ -245,7 +245,8 @@ def with_inputs(state: State, call: Call, missing: int) -> Call:
     return replace(call, missing_inputs=0, stop=call.stop or inputs.failure_of(state, call.uid))
 
 
-def _store_owner(state: State, call: Call) -> Call:
+def store_owner(state: State, call: Call) -> Call:
+    """Store a new workflow, map or client's submissions with the rows that it needs, and return it."""
     if call.kind is Kind.WORKFLOW:
         state.workflows.put(Workflow(call.uid))
         return calls.wait(state, call)

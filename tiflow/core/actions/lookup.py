@@ -3,6 +3,7 @@
 from tiflow.core.state.calls import Call, Kind, Request
 from tiflow.core.state.cluster import Project, Template
 from tiflow.core.state.options import Options, overridden
+from tiflow.core.state.parts import Step
 from tiflow.core.state.state import State
 from tiflow.errors import NotFound
 from tiflow.spec.keys import derive_key
@@ -44,6 +45,14 @@ def leased_call(state: State, uid: int, fence: int) -> Call | None:
     if call is None or call.lease is None or call.lease.fence != fence:
         return None
     return call
+
+
+def newest_step(state: State, uid: int, below: int = 1 << 62) -> Step | None:
+    """Return the step of a workflow that has the highest number less than `below`; None if there is no such step."""
+    part = state.index.parts.last_below((uid, "steps", (uid, below)))
+    if part is None or part[:2] != (uid, "steps"):
+        return None
+    return state.steps[part[2]]
 
 
 def template_of(state: State, call: Call) -> Template | None:

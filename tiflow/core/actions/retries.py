@@ -1,4 +1,4 @@
-"""Runs a job again after it has ended, because a user has asked for that. Workflows have their own rules."""
+"""Runs a job again after it has ended, because a user has asked for that. `repairs` has the rules for workflows."""
 
 from collections.abc import Sequence
 
@@ -8,6 +8,8 @@ from tiflow.base import bitsets
 from tiflow.core.actions import calls, inputs, jobs, results
 from tiflow.core.actions.lookup import find_job, options_of
 from tiflow.core.actions.quotas import Level, check_quota
+from tiflow.core.actions.repairs import retrying
+from tiflow.core.actions.repairs.retrying import PLAIN_RETRY, WorkflowRetry
 from tiflow.core.state import sizes
 from tiflow.core.state.calls import ENDED, Call, Code, Event, Kind
 from tiflow.core.state.parts import Chore, Work
@@ -17,12 +19,21 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 Ranges = Sequence[tuple[int, int]]  #: items [start, stop)
 
 
-def retry(state: State, job_id: str, uid: int, token: str, ranges: Ranges = (), by: str = "") -> Call:
-    """Run a failed or canceled job again, and return it. The items of a map that have succeeded keep their results.
+def retry(
+    state: State,
+    job_id: str,
+    uid: int,
+    token: str,
+    ranges: Ranges = (),
+    by: str = "",
+    how: WorkflowRetry = PLAIN_RETRY,
+) -> Call:
+    """Run a failed or canceled job again, and return it. Items and steps that have succeeded keep their results.
 
     Args:
         token: Identifies the request, so that a repeat does nothing.
         ranges: The items of a map to retry; by default, all that have not succeeded.
+        how: The options that apply only to a workflow.
 
     Raises:
         FailedPrecondition: The job has not ended, has succeeded, or cannot run now.
@@ -34,8 +45,13 @@ def retry(state: State, job_id: str, uid: int, token: str, ranges: Ranges = (), 
         raise FailedPrecondition(
             f"job {job_id} cannot be retried, because its client is gone; submit the calls again"
         )
+    if job.kind is Kind.WORKFLOW and ranges:
+        raise InvalidArgument(f"tasks: job {job_id} is a workflow; use --from STEP to choose what it repeats")
     if job.kind is Kind.WORKFLOW:
-        raise FailedPrecondition(f"job {job_id} is a workflow, which can only continue as a whole")
+        return reopen(state, retrying.prepare(state, job, how), token, by, how.path_text)
+    if how != PLAIN_RETRY:
+        raise InvalidArgument(f"--from and --same-version apply only to workflows, and job {job_id} is not one")
+    retrying.check_is_root(state, job, "retry")
     jobs.check_settled(state, job, "retry")
     if job.kind is Kind.MAP:
         _requeue(state, job, _selected(state, job, ranges))

@@ -81,7 +81,7 @@ class Code(IntEnum):
     CANNOT_RUN = 46  #: a deploy has removed the function, or has changed it into a workflow, a task or a gang
     NO_LIMIT_KEY = 47  #: the current version needs a key for a limit, and the arguments do not provide one
     TOO_MANY_STEPS = 48
-    DEADLOCK = 49
+    DEADLOCK = 49  #: the message is the id of the limit that the workflow has waited for
 
 
 CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})

@@ -20,6 +20,8 @@ class Cluster(Record, frozen=True):
     origin: str = ""  #: the root of all idempotency keys, which survives a restore
     archive_changes: int = 0  #: how many `ArchiveChange` rows the log has contained
     receipts_from_ms: Millis = 0  #: log time before which receipts may have been dropped to make room
+    restored_from: str = ""  #: the id of the lost cluster whose jobs this cluster has taken over
+    is_restoring: bool = False  #: whether more jobs of that cluster may follow
 
 
 class Parameter(Record, frozen=True):
@@ -203,6 +205,15 @@ class ArchiveChange(Record, frozen=True):
     #: "store" moves the job from the state to the archive. "expire" removes the job from the archive, and "delete"
     #: also removes it from the metadata database.
     action: Literal["store", "expire", "delete"]
+
+
+class Unarchiving(Record, frozen=True):
+    """An archived job whose rows are returning to the state. Its call comes last, so nobody sees a partial job."""
+
+    uid: int
+    ticket: int  #: identifies this row, and thus the copy in the archive from which the rows are read
+    check_at_ms: Millis  #: if no further batch has arrived by then, the rows are deleted again
+    batches: int = 0  #: how many batches of rows have arrived
 
 
 class Bounds(Struct, frozen=True):

@@ -25,6 +25,7 @@ from tiflow.core.state.cluster import (
     Starts,
     TakenId,
     Template,
+    Unarchiving,
 )
 from tiflow.core.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
 from tiflow.core.state.options import Options
@@ -59,6 +60,7 @@ class Timer(IntEnum):
     FAULTS = 13
     TAKEN_ID = 14
     RECEIPT = 15
+    UNARCHIVING = 20
 
 
 Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row
@@ -97,14 +99,17 @@ class Index:
 
         self.owned: SortedSet[tuple[int, int, int]] = SortedSet()  #: owner, position, uid
         self.owned_calls = Counter[int]()  #: by owner, the number of its calls that are not jobs
+        self.open_children = Counter[int]()  #: by owner, the number of its jobs that have not ended
         self.owned_running = Counter[int]()  #: by owner, the number of its items that have a lease
         self.parts: SortedSet[tuple[int, str, Any]] = SortedSet()  #: uid of the call, table, key
         #: source, position, whether it has ended, and the key of the input
         self.dependents: SortedSet[tuple[int, int, bool, tuple[int, int, int]]] = SortedSet()
         self.dependent_counts = Counter[int]()  #: by source, the number of inputs that still wait for it
         self.step_order: SortedSet[tuple[int, int, int]] = SortedSet()  #: workflow, order, number
+        self.open_steps: SortedSet[tuple[int, int]] = SortedSet()  #: workflow, number
         self.listeners: SortedSet[tuple[int, str, int]] = SortedSet()  #: workflow, name of the signal, step
         self.inbox: SortedSet[tuple[int, str, int, str]] = SortedSet()  #: workflow, name, arrival, token
+        self.received: SortedSet[tuple[int, int, str]] = SortedSet()  #: workflow, arrival, token
 
         self.executors: dict[str, str] = {}  #: by name, the uid of the executor that is alive
         self.loads: dict[str, Load] = {}  #: by the uid of the executor
@@ -114,6 +119,7 @@ class Index:
 
         self.held = Counter[Bucket]()  #: what counts against the concurrency
         self.held_by_limit = Counter[str]()
+        self.suspended_holders: SortedSet[tuple[Bucket, int]] = SortedSet()  #: with the uid of the workflow
         self.unbegun = Counter[Bucket]()  #: grants whose start is not reported yet; they count against the rate
         self.starts: dict[Bucket, list[Millis]] = {}  #: sorted, with one entry for each attempt
 
@@ -178,6 +184,8 @@ class Index:
         usage = self.usage[request.project]
         if request.id and request.cause is None:
             usage.jobs += sign
+        if request.id and call.owner:
+            add_to(self.open_children, call.owner, sign)
         if phase in _WAITING and call.kind not in OWNER_KINDS:
             usage.waiting += sign * items
         if phase is Phase.QUEUED:
@@ -189,6 +197,8 @@ class Index:
         for bucket in call.holds:
             add_to(self.held, bucket, sign)
             add_to(self.held_by_limit, bucket[0], sign)
+            if phase is Phase.SUSPENDED:
+                self.suspended_holders.update((bucket, call.uid), sign)
 
         if call.start_at_ms:
             self.wall_timers.update((call.start_at_ms, Timer.DELAY, call.uid), sign)
@@ -292,6 +302,7 @@ class Index:
         self.step_order.update((step.uid, step.order, step.number), sign)
         if step.outcome is not None:
             return
+        self.open_steps.update(key, sign)
         if step.spec.wait_ms is not None:
             self.wall_timers.update((step.began_at_ms + step.spec.wait_ms, Timer.SLEEP, key), sign)
         if step.spec.kind == SIGNAL:
@@ -300,7 +311,9 @@ class Index:
     def count_signal(self, signal: Signal, sign: int) -> None:
         self.parts.update((signal.uid, "signals", (signal.uid, signal.token)), sign)
         self.charge(signal.project, sign * sizes.signal_bytes(signal))
-        if not signal.is_received:
+        if signal.is_received:
+            self.received.update((signal.uid, signal.arrival, signal.token), sign)
+        else:
             self.inbox.update((signal.uid, signal.name, signal.arrival, signal.token), sign)
 
     def count_chore(self, chore: Chore, sign: int) -> None:
@@ -362,6 +375,9 @@ class Index:
     def count_taken_id(self, row: TakenId, sign: int) -> None:
         self._count_timer(row.check_at_ms, Timer.TAKEN_ID, row.id, sign)
         self.charge(row.project, sign * sizes.ROW_BYTES)
+
+    def count_unarchiving(self, row: Unarchiving, sign: int) -> None:
+        self._count_timer(row.check_at_ms, Timer.UNARCHIVING, row.uid, sign)
 
     def move_receipt(self, old: Receipt | None, new: Receipt | None) -> None:
         if old is not None and new is not None and old.check_at_ms == new.check_at_ms:

@@ -94,6 +94,14 @@ class Input(Record, frozen=True):
     project: str = DEFAULT_PROJECT
 
 
+class Rewind(Record, frozen=True):
+    """Which steps a retry or an upgrade deletes, so that the next replay begins them again."""
+
+    from_step: int = 0  #: this step and all later steps are repeated, whatever their outcomes are; 0 for none
+    child_step: int = 0  #: the step of a child that continues, even if the function has reacted to its failure
+    is_upgrade: bool = False  #: whether only the calls that still wait are repeated
+
+
 class Workflow(Record, frozen=True):
     """What a workflow has in addition to its call and its steps."""
 
@@ -106,7 +114,16 @@ class Workflow(Record, frozen=True):
     cancel_order: int = 0  #: the first order after a cancellation, at which a replay raises `Canceled`
     continues: int = 0  #: the step that begins the next round, until the steps of the old round are deleted
     crashed_step: int = 0  #: the step that the workflow's process was running when it died
+    crash: Outcome | None = None  #: how that process has died
     renewals: tuple[Renewal, ...] = ()  #: the steps to which retries have given new keys
+    #: Set while a chore deletes steps, and the function must not run. In a child that has ended, this is how the
+    #: child will continue when its parent adopts it.
+    rewind: Rewind | None = None
+
+    @property
+    def is_deleting_steps(self) -> bool:
+        """Whether steps are about to be deleted. The workflow is suspended until the chore that does so wakes it."""
+        return bool(self.continues) or self.rewind is not None
 
 
 class Step(Record, frozen=True):
@@ -122,6 +139,10 @@ class Step(Record, frozen=True):
     call: int = 0  #: the uid of the call that runs the step, or of the job that the step has started
     job_id: str = ""
     signal: str = ""  #: the token of the signal that the step has received
+    canceled_by: int = 0  #: the number of the step with which the function has canceled this step
+    #: The highest number that a step had when this step ended. Only steps with higher numbers can be reactions of the
+    #: function to the outcome. 0 if the step was recorded together with its outcome.
+    newest_at_end: int = 0
     attempts: tuple[Attempt, ...] = ()
     project: str = DEFAULT_PROJECT
 
@@ -147,6 +168,7 @@ class Work(IntEnum):
     NEXT_ROUND = 5
     PURGE = 6  #: delete the parts of a call that was deleted or archived
     REVIEW_EXECUTOR = 7  #: end or stop the leases that an executor must no longer have
+    REWIND = 12  #: delete the steps that a retry or an upgrade repeats
 
 
 class Chore(Record, frozen=True):

@@ -22,6 +22,7 @@ from tiflow.core.state.cluster import (
     Starts,
     TakenId,
     Template,
+    Unarchiving,
 )
 from tiflow.core.state.index import ChoreKey, Index
 from tiflow.core.state.parts import Chore, Chunk, Input, Map, Page, Signal, Step, Workflow
@@ -83,6 +84,7 @@ class State:
         self.faults: Table[str, Faults] = self._table("faults", Faults, "name")
         self.receipts: Table[str, Receipt] = self._table("receipts", Receipt, "client")
         self.taken_ids: Table[str, TakenId] = self._table("taken_ids", TakenId, "id")
+        self.unarchivings: Table[int, Unarchiving] = self._table("unarchivings", Unarchiving, "uid")
         self.archive_changes: Table[int, ArchiveChange] = self._table("archive_changes", ArchiveChange, "number")
         self.rebuild_index()
 
@@ -109,6 +111,7 @@ class State:
         self.executors.reindex = _recount(index.count_executor)
         self.drains.reindex = _recount(index.count_drain)
         self.faults.reindex = _recount(index.count_faults)
+        self.unarchivings.reindex = _recount(index.count_unarchiving)
         self.receipts.reindex = index.move_receipt
         self.taken_ids.reindex = _recount(index.count_taken_id)
         for table in self.tables.values():

@@ -1,0 +1,15 @@
+"""Retries and upgrades of workflows, which may move a run to the current version of its app (decision 76).
+
+A repair has three stages:
+
+1. The leader asks for a `Move` of each job (`retrying.plan`, `upgrading.plan`), which changes nothing.
+   `selection.preview` tells it which steps the move keeps, which steps it repeats, and which children continue.
+2. The leader shows that to the user, and lets an executor replay any new code against the steps that are kept.
+3. The action (`retries.retry`, `upgrading.upgrade`) receives the digest of the move that was checked. It is refused
+   if the job or its app has changed since.
+
+A workflow may have 50,000 steps and as many children, so the actions change only a few rows. They store a `Rewind`,
+and a chore then deletes the steps in slices (`workflows.rewinding`). The replay begins these steps again. The
+children of a retry continue only when the replay reaches them (`workflows.children`), and each child of an upgrade
+has its own action.
+"""
