@@ -43,6 +43,8 @@ def do_chore(state: State, key: ChoreKey) -> None:
             gangs.review(state, chore.uid)
         case Work.NEXT_ROUND:
             workflows.next_round_slice(state, chore.uid)
+        case Work.REWIND:
+            workflows.rewind_slice(state, chore)
         case Work.PURGE:
             archive.purge_slice(state, chore.uid)
         case Work.REVIEW_EXECUTOR:
@@ -89,6 +91,7 @@ TIMER_HANDLERS: dict[Timer, Callable[[State, Any], None]] = {
     Timer.LIMIT: limits.delete_if_unused,
     Timer.STARTS: limits.delete_if_expired,
     Timer.DRAIN: executors.pass_drain_deadline,
+    Timer.UNARCHIVING: archive.abandon_unarchiving,
     Timer.EXCLUSION: faults.end_exclusion,
     Timer.SCHEDULE: firing.fire,
     Timer.BACKFILL: backfills.start_next_run,

@@ -25,6 +25,7 @@ from tiflow.core.state.cluster import (
     Subject,
     TakenId,
     Template,
+    Unarchiving,
 )
 from tiflow.core.state.index import ChoreKey, Index
 from tiflow.core.state.parts import Chore, Chunk, Input, Map, Page, Signal, Step, Workflow
@@ -88,6 +89,7 @@ class State:
         self.faults: Table[str, Faults] = self._table("faults", Faults, "name")
         self.receipts: Table[str, Receipt] = self._table("receipts", Receipt, "client")
         self.taken_ids: Table[str, TakenId] = self._table("taken_ids", TakenId, "id")
+        self.unarchivings: Table[int, Unarchiving] = self._table("unarchivings", Unarchiving, "uid")
         self.archive_changes: Table[int, ArchiveChange] = self._table("archive_changes", ArchiveChange, "number")
         self.acknowledgements: Table[Subject, Acknowledgement] = self._table(
             "acknowledgements", Acknowledgement, "subject"
@@ -129,6 +131,7 @@ class State:
         self.executors.reindex = _recount(index.count_executor)
         self.drains.reindex = _recount(index.count_drain)
         self.faults.reindex = _recount(index.count_faults)
+        self.unarchivings.reindex = _recount(index.count_unarchiving)
         self.receipts.reindex = index.move_receipt
         self.taken_ids.reindex = _recount(index.count_taken_id)
         self.schedules.reindex = _recount(index.count_schedule)
