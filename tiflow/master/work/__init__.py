@@ -1,0 +1,10 @@
+"""Translates between the rows of the scheduler and what clients and executors send and receive.
+
+The scheduler treats code, arguments and results as bytes, and describes the end of a call with a code. This package
+is the only place that knows more. Nothing here does I/O.
+
+    admission.py   checks the description of a job or an app, and turns it into templates and a request
+    payloads.py    decodes the code and the options of a template, and merges the caller's options into them
+    locations.py   the job, the index and the key under which executors and users know a call
+    outcomes.py    encodes and decodes results, and puts the code of an outcome into words
+"""

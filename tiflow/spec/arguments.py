@@ -1,0 +1,23 @@
+"""The encoding of a call's arguments. Masters read the envelope, and only clients and workers read the items."""
+
+from msgspec import msgpack
+
+from tiflow.spec.model import Attachment
+from tiflow.spec.record import Record
+
+
+class Arguments(Record, frozen=True):
+    """The arguments of a call, or of all items of a map."""
+
+    #: msgpack arrays of ITEMS_PER_BLOCK items (the last may be shorter). Without items, tasks receive their index.
+    items: tuple[bytes, ...] = ()
+    attachments: tuple[Attachment, ...] = ()  #: the large values in the items; their ranges count from the first item
+    #: The next two fields are set in a call of a deployed function, so that a later version can refuse the call.
+    positional: int = 0
+    keywords: tuple[str, ...] = ()
+    #: for a map, the names of the function's first positional parameters, for the previews of its items
+    parameters: tuple[str, ...] = ()
+
+
+encode_arguments = msgpack.Encoder().encode
+decode_arguments = msgpack.Decoder(Arguments).decode  #: raises ValueError
