@@ -6,10 +6,12 @@ from typing import Any
 
 from msgspec import MsgspecError, Raw, msgpack
 
+from tiflow.core.state.sharing import share_values
 from tiflow.core.state.state import Clock, State
 from tiflow.core.state.table import Change
 from tiflow.spec.record import Record
 
+ENTRY_BYTES_MAX = 7_500 << 10  #: Raft refuses an entry of more than 8 MiB
 SLICE_BYTES = 256 << 10  #: the approximate size of a slice of a snapshot, which takes about 1 ms to encode
 _SLICE_ROWS = 50  #: rows that are encoded at once
 _LENGTH = Struct(">I")
@@ -24,8 +26,8 @@ class Entry(Record, frozen=True):
     tables: tuple[tuple[str, Raw], ...] = ()  #: the names of tables, with the results of `Table.encode`
 
 
-class UnencodableRow(Exception):
-    """A row has a value of the wrong type or size."""
+class UnfitForLog(Exception):
+    """A row has a value of the wrong type or size, or the rows together are too large for one entry."""
 
 
 class UnreadableEntry(Exception):
@@ -38,8 +40,11 @@ _decode = msgpack.Decoder(Entry).decode
 
 
 def encode_entry(state: State, changes: dict[str, list[Change]]) -> bytes:
-    """Return the entry of the open transaction. Raises UnencodableRow."""
-    return _encode(Entry(state.revision + 1, state.next_uid, state.clock, encode_changes(state, changes)))
+    """Return the entry of the open transaction. Raises UnfitForLog."""
+    data = _encode(Entry(state.revision + 1, state.next_uid, state.clock, encode_changes(state, changes)))
+    if len(data) > ENTRY_BYTES_MAX:
+        raise UnfitForLog(f"the entry has {len(data)} bytes")
+    return data
 
 
 def encode_changes(state: State, changes: dict[str, list[Change]]) -> tuple[tuple[str, Raw], ...]:
@@ -51,7 +56,7 @@ def encode_changes(state: State, changes: dict[str, list[Change]]) -> tuple[tupl
             data = table.encode(rows)
             table.check(data)
         except (MsgspecError, OverflowError, TypeError, ValueError) as error:
-            raise UnencodableRow(f"table {name}: {error}") from error
+            raise UnfitForLog(f"table {name}: {error}") from error
         tables.append((name, data))
     return tuple(tables)
 
@@ -71,15 +76,16 @@ def changes_of(state: State, entry: Entry) -> dict[str, list[Change]]:
             changes.setdefault(name, []).extend(state.tables[name].decode(data))
     except (MsgspecError, KeyError) as error:
         raise UnreadableEntry(f"this log is damaged or needs a newer tiflow: {error!r}") from error
+    share_values(changes.get("calls", []))
     return changes
 
 
 def encode_snapshot(state: State) -> Iterator[bytes]:
     """Capture the state now, and encode it in slices while the result is iterated.
 
-    Rows are frozen, so capturing them only copies references, at about 10 ns for each row.
+    Rows are frozen, so capturing them only copies references, in less than 0.1 microseconds for each row.
     """
-    rows = [(table, list(table.values())) for table in state.tables.values()]
+    rows = [(table, list(reversed(table.values()))) for table in state.tables.values()]
     return _slices(Entry(state.revision, state.next_uid, state.clock), rows)
 
 
@@ -88,7 +94,7 @@ def _slices(header: Entry, rows: list[tuple[Any, list[Any]]]) -> Iterator[bytes]
     size_bytes = 0
     for table, remaining in rows:
         while remaining:
-            data = table.encode_rows(remaining[-_SLICE_ROWS:])
+            data = table.encode_rows(remaining[-_SLICE_ROWS:][::-1])  # a restored table has the same order
             del remaining[-_SLICE_ROWS:]  # dropping a million references at once would take too long
             tables.append((table.name, data))
             size_bytes += len(data)

@@ -8,12 +8,14 @@ from typing import Any, TypeAlias
 from msgspec import Struct
 
 from tiflow.core.actions import archive, duties
-from tiflow.core.entries import UnencodableRow
+from tiflow.core.actions.quotas import QuotaExceeded
+from tiflow.core.entries import UnfitForLog
 from tiflow.core.plan.fit import Conditions
 from tiflow.core.plan.planner import Planner
 from tiflow.core.state.index import Alarm
 from tiflow.core.state.state import Clock, State
-from tiflow.core.transaction import Reply, Transaction
+from tiflow.core.transaction import EntryFull, Reply, Transaction
+from tiflow.errors import Internal
 from tiflow.spec.model import Millis
 
 Action: TypeAlias = Callable[[State], Any]
@@ -27,7 +29,8 @@ CHORE_WRITES_MIN, CHORE_WRITES_PER_WRITE = 300, 4
 ARCHIVE_EVERY_MS = 1_000
 #: A new leader counts only the time that the log has recorded against a rate, so an idle log must still advance.
 IDLE_MS_MAX = 10_000
-BUG_PAUSE_MS = 10_000  #: how long a timer or a chore is skipped after it has raised an exception
+BUG_PAUSE_MS = 10_000  #: how long a timer, a chore or the planner is skipped after a bug, or a chore after a quota
+_PLANNER = "planner"
 
 
 class Proposal(Struct, frozen=True):
@@ -50,7 +53,7 @@ class Leader:
         self._conditions = conditions
         self.planner = Planner(state, conditions)
         self._next_archive_ms: Millis = 0
-        self._paused_until_ms: dict[Hashable, Millis] = {}  #: by timer or chore
+        self._paused_until_ms: dict[Hashable, Millis] = {}  #: by timer, by chore, or for `_PLANNER`
 
     def next_entry(self, clock: Clock, requests: deque[Action]) -> Proposal:
         """Run the oldest requests, the timers that are due, the chores and the planner, and return their entry.
@@ -58,14 +61,25 @@ class Leader:
         The requests that were run are removed from `requests`. Even a rejection must wait for the commit, because it
         may follow from an earlier request of the same entry, or from the state of a leader that was already deposed.
         """
+        if self._paused_until_ms:
+            self._end_pauses(clock)
+        paused_until_ms = self._paused_until_ms.copy()
         try:
             proposal = self._run(Transaction(self._state, clock), requests)
-        except UnencodableRow:  # find the action that has written the row, and leave that action out
+        except UnfitForLog:  # begin again, find the actions that are to blame, and leave them out
+            self._paused_until_ms = paused_until_ms
             self.planner = Planner(self._state, self._conditions)
             proposal = self._run(Transaction(self._state, clock, checks_each_action=True), requests)
         for _ in proposal.replies:
             requests.popleft()
         return proposal
+
+    def _end_pauses(self, clock: Clock) -> None:
+        ended = [key for key, until_ms in self._paused_until_ms.items() if until_ms <= clock.now_ms]
+        for key in ended:
+            del self._paused_until_ms[key]
+        if _PLANNER in ended:
+            self.planner = Planner(self._state, self._conditions)
 
     def _run(self, transaction: Transaction, requests: Iterable[Action]) -> Proposal:
         state = self._state
@@ -76,8 +90,11 @@ class Leader:
             before = len(state.journal)
             replies = self._run_requests(transaction, requests)
             self._run_timers(transaction)
-            self._run_chores(transaction, CHORE_WRITES_MIN + CHORE_WRITES_PER_WRITE * (len(state.journal) - before))
-            self.planner.plan(transaction)
+            if state.chores:
+                writes = len(state.journal) - before
+                self._run_chores(transaction, CHORE_WRITES_MIN + CHORE_WRITES_PER_WRITE * writes)
+            if _PLANNER not in self._paused_until_ms:
+                self._plan(transaction)
             is_needed = bool(replies or state.journal or (state.starts and idle_ms >= IDLE_MS_MAX))
         finally:
             entry = transaction.finish()
@@ -93,22 +110,35 @@ class Leader:
         bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
         replies = []
         for request in islice(requests, REQUEST_WRITES_MAX):
-            replies.append(transaction.run(request))
+            reply = transaction.run(request)
+            if isinstance(reply.error, EntryFull):
+                break
+            replies.append(reply)
             if len(state.journal) >= writes_max or state.index.grown_bytes >= bytes_max:
                 break
         return replies
 
     def _run_timers(self, transaction: Transaction) -> None:
         state = self._state
-        if self._paused_until_ms:
-            self._paused_until_ms = {key: at for key, at in self._paused_until_ms.items() if at > state.clock.now_ms}
         for _ in range(TIMERS_MAX):
             alarm, wait_ms = self._next_alarm(state.clock)
             if alarm is None or wait_ms > 0:
                 return
             _, timer, key = alarm
-            if transaction.run(duties.TIMER_HANDLERS[timer], key).error is not None:
-                self._paused_until_ms[alarm] = state.clock.now_ms + BUG_PAUSE_MS
+            if not self._run_duty(transaction, alarm, duties.TIMER_HANDLERS[timer], key):
+                return
+
+    def _run_duty(self, transaction: Transaction, name: Hashable, action: Callable[..., object], key: Any) -> bool:
+        """Handle a timer or do a chore, and pause it if it fails. Return whether it has succeeded."""
+        error = transaction.run(action, key).error
+        if error is None:
+            return True
+        if isinstance(error, EntryFull):
+            return False
+        self._paused_until_ms[name] = self._state.clock.now_ms + BUG_PAUSE_MS
+        if not isinstance(error, Internal | QuotaExceeded):  # the first is listed already, and the second is no bug
+            transaction.bugs.append(error)
+        return False
 
     def _next_alarm(self, clock: Clock) -> tuple[Alarm | None, Millis]:
         """Return the timer that is due first, and the time until then."""
@@ -134,10 +164,8 @@ class Leader:
         bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
         while state.chores and len(state.journal) < writes_max and state.index.grown_bytes < bytes_max:
             key = self._next_chore()
-            if key is None:
+            if key is None or not self._run_duty(transaction, key, duties.do_chore, key):
                 return
-            if transaction.run(duties.do_chore, key).error is not None:
-                self._paused_until_ms[key] = state.clock.now_ms + BUG_PAUSE_MS
 
     def _next_chore(self) -> Any:
         for key in self._state.index.chores:
@@ -145,16 +173,24 @@ class Leader:
                 return key
         return None
 
+    def _plan(self, transaction: Transaction) -> None:
+        try:
+            self.planner.plan(transaction)
+        except Exception as bug:  # noqa: BLE001  users must still be able to cancel the call that causes the bug
+            transaction.bugs.append(bug)
+            self._paused_until_ms[_PLANNER] = self._state.clock.now_ms + BUG_PAUSE_MS
+
     def idle_ms(self, clock: Clock) -> Millis | None:
         """Return how long the leader may wait for a request before it calls `next_entry`; None means forever."""
         state = self._state
-        if self.planner.is_behind or (state.chores and self._next_chore() is not None):
+        is_planning = _PLANNER not in self._paused_until_ms
+        if (is_planning and self.planner.is_behind) or (state.chores and self._next_chore() is not None):
             return 0
         times_ms = list(self._paused_until_ms.values())
         alarm, wait_ms = self._next_alarm(clock)
         if alarm is not None:
             times_ms.append(clock.now_ms + wait_ms)
-        if self.planner.next_alarm_ms is not None:
+        if is_planning and self.planner.next_alarm_ms is not None:
             times_ms.append(self.planner.next_alarm_ms)
         if state.index.ended.size:
             times_ms.append(self._next_archive_ms)

@@ -24,6 +24,7 @@ class Applied(Struct, frozen=True):
 
     changes: dict[str, list[Change]]  #: by table
     archive: list[ArchiveUpdate]
+    bugs: list[Exception]  #: of the indexes, for the master's log
 
 
 class Machine:
@@ -51,9 +52,9 @@ class Machine:
         for _, _, change in changes.pop("archive_changes", ()):
             rows = rows_of_job(state, change.uid) if change.action == "store" else {}
             archive.append(ArchiveUpdate(change, rows))
-        state.store(changes)
+        bugs = state.store(changes)
         state.revision, state.next_uid, state.clock = entry.revision, entry.next_uid, entry.clock
-        return Applied(changes, archive)
+        return Applied(changes, archive, bugs)
 
     def snapshot(self) -> Iterator[bytes]:
         """Capture the state now, and encode it in slices while the result is iterated."""
@@ -67,8 +68,10 @@ class Machine:
         """
         state = State(self.state.bounds)
         for entry in entries.decode_snapshot(data):
-            state.store(entries.changes_of(state, entry))
+            for name, changes in entries.changes_of(state, entry).items():
+                state.tables[name].load(changes)
             state.revision, state.next_uid, state.clock = entry.revision, entry.next_uid, entry.clock
+        state.rebuild_index()
         self.state = state
 
 

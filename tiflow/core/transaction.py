@@ -8,7 +8,14 @@ from msgspec import Struct
 from tiflow.core import entries
 from tiflow.core.state.state import Clock, State
 from tiflow.core.state.table import BrokenIndex
-from tiflow.errors import Internal, Rejected, TiflowError, Unavailable
+from tiflow.errors import Internal, Rejected, ResourceExhausted, TiflowError, Unavailable
+
+ACTION_BYTES_MAX = 7 << 20  #: an action of this size still fits into an entry if it is the first request
+_OVERHEAD_BYTES = 4 << 10  #: the counters of an entry, and the names of its tables
+
+
+class EntryFull(Unavailable):
+    """An action was undone because the entry has no room for it. The leader runs it again for the next entry."""
 
 
 class Reply(Struct, frozen=True):
@@ -24,6 +31,9 @@ class Transaction:
     The leader's state thus contains only committed rows whenever other code runs. A transaction must be finished in
     the turn of the event loop in which it was created.
 
+    Encoding the rows of each action separately is slow. The leader asks for that with `checks_each_action` only after
+    it has found that a whole entry is unfit for the log.
+
     Attributes:
         bugs: The unexpected exceptions of actions, for the leader's log.
     """
@@ -34,6 +44,7 @@ class Transaction:
         self.previous_clock = state.clock
         self._previous_uid = state.next_uid
         self._checks_each_action = checks_each_action
+        self._checked_bytes = _OVERHEAD_BYTES
         state.set_clock(clock)
 
     def run(self, action: Callable[..., Any], *arguments: Any) -> Reply:
@@ -43,7 +54,7 @@ class Transaction:
         try:
             value = action(state, *arguments)
             if self._checks_each_action:
-                entries.encode_changes(state, state.changes(since))
+                self._check(since)
         except (Rejected, Unavailable) as error:
             state.undo(since)
             return Reply(error=error)
@@ -53,17 +64,30 @@ class Transaction:
             return Reply(error=Internal(f"{type(bug).__name__}: {bug}"))
         return Reply(value)
 
+    def _check(self, since: int) -> None:
+        """Raise an error unless the log can take the writes from position `since` of the journal."""
+        tables = entries.encode_changes(self.state, self.state.changes(since))
+        size_bytes = sum(len(data) for _, data in tables)
+        if size_bytes > ACTION_BYTES_MAX:
+            raise ResourceExhausted(
+                f"this request would write {size_bytes} bytes to the masters' log, and at most {ACTION_BYTES_MAX} "
+                "are allowed; divide it into smaller requests"
+            )
+        if self._checked_bytes + size_bytes > entries.ENTRY_BYTES_MAX:
+            raise EntryFull("the log entry is full; try again")
+        self._checked_bytes += size_bytes
+
     def finish(self) -> bytes:
         """Return the log entry, and restore the committed state.
 
         Raises:
-            UnencodableRow: An action has written a row that the masters could not read. The state is restored too.
+            UnfitForLog: The masters could not read a row, or the entry is too large. The state is restored too.
         """
         state = self.state
         changes = state.changes()
         try:
             return entries.encode_entry(state, changes)
         finally:
-            state.store(changes, backwards=True)
+            self.bugs += state.store(changes, backwards=True)
             state.journal.clear()
             state.next_uid, state.clock = self._previous_uid, self.previous_clock

@@ -99,7 +99,13 @@ def _check_maps(state: State) -> None:
         assert progress.unfinished >= 0, progress
         assert owner.phase not in ENDED or not progress.unfinished, progress
         if owner.kind is not Kind.MAP:
+            _check_submissions(state, uid)
             continue
+        if progress.count <= 10_000:
+            chunks = [state.chunks[key] for _, _, key in state.index.parts.with_prefix((uid, "chunks"))]
+            assert progress.succeeded == sum(int.from_bytes(chunk.succeeded).bit_count() for chunk in chunks)
+            failed = sum(int.from_bytes(chunk.failed).bit_count() for chunk in chunks)
+            assert progress.failed == failed or progress.unqueued
         items = Counter[int]()
         for _, position, row_uid in state.index.owned.with_prefix((uid,)):
             call = state.calls[row_uid]
@@ -110,6 +116,16 @@ def _check_maps(state: State) -> None:
         assert bool(progress.unqueued) == _has_chore(state, uid, Work.REQUEUE_ITEMS)
         if progress.count <= 10_000 and not progress.unqueued:
             assert len(items) == progress.unfinished, progress
+
+
+def _check_submissions(state: State, uid: int) -> None:
+    unfinished = 0
+    for _, _, call_uid in state.index.owned.with_prefix((uid,)):
+        if call_uid in state.maps:
+            unfinished += state.maps[call_uid].unfinished
+        elif state.calls[call_uid].outcome is None or _has_chore(state, call_uid, Work.SETTLE):
+            unfinished += 1
+    assert state.maps[uid].unfinished == unfinished
 
 
 def _check_workflows(state: State) -> None:

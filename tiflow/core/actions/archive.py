@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from tiflow.core.actions import calls, jobs
 from tiflow.core.actions.lookup import find_job
-from tiflow.core.actions.quotas import memory_quota
+from tiflow.core.actions.quotas import is_short_of_memory
 from tiflow.core.state.calls import Call
-from tiflow.core.state.cluster import ArchiveChange, Project, TakenId
+from tiflow.core.state.cluster import ArchiveChange, TakenId
 from tiflow.core.state.parts import Chore, Work
 from tiflow.core.state.state import State
 from tiflow.spec.rules import is_generated_id
@@ -27,7 +27,7 @@ def archive_batch(state: State) -> bool:
     assert not state.journal
     ended = state.index.ended
     excess = ended.size - state.bounds.ended_jobs_max
-    if _is_short_of_memory(state):
+    if any(is_short_of_memory(state, project) for project in state.index.usage):
         excess = ended.size
     archived = 0
     for number, (archive_at_ms, uid) in enumerate(ended.starting_at((0, 0), 2 * BATCH_JOBS)):
@@ -37,14 +37,6 @@ def archive_batch(state: State) -> bool:
             _remove(state, state.calls[uid], "store")
             archived += 1
     return archived == BATCH_JOBS
-
-
-def _is_short_of_memory(state: State) -> bool:
-    for name, usage in state.index.usage.items():
-        project = state.projects.get(name) or Project(name)
-        if usage.memory_bytes > memory_quota(state, project) // 2:
-            return True
-    return False
 
 
 def delete_job(state: State, job_id: str, uid: int = 0) -> None:

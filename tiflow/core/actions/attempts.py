@@ -7,7 +7,9 @@ from msgspec.structs import replace
 from tiflow.base import bitsets
 from tiflow.core.actions import calls, faults, limits
 from tiflow.core.actions.lookup import leased_call, options_of
-from tiflow.core.state.calls import Attempt, Call, Code, Kind, Lease, Outcome, Phase
+from tiflow.core.actions.quotas import is_short_of_memory
+from tiflow.core.state import sizes
+from tiflow.core.state.calls import LEASE_ITEMS_MAX, Attempt, Call, Code, Kind, Lease, Outcome, Phase
 from tiflow.core.state.cluster import RunTime
 from tiflow.core.state.options import UNLIMITED_RETRIES, Options
 from tiflow.core.state.parts import Chore, Work
@@ -53,11 +55,13 @@ def record(state: State, executor: str, report: Report) -> bool:
     call = leased_call(state, report.uid, report.fence)
     if call is None or call.lease is None or call.lease.seat.executor != executor:
         return False
-    if not report.items or report.items & ~call.lease.left:
+    if not 0 < report.items < 1 << call.count:
+        raise InvalidArgument(f"items = {report.items:#b}: must be some of the {call.count} items of the lease")
+    if not report.items & call.lease.left:
         return False
     outcome = report.outcome
     if outcome is None:
-        _record_beginning(state, call, call.lease, report.items)
+        _record_beginning(state, call, call.lease, report.items & call.lease.left)
         return True
 
     if outcome.code not in _REPORTABLE:
@@ -120,7 +124,7 @@ def _update_run_time(state: State, call: Call, lease: Lease, report: Report, cod
 
 
 def end_items(state: State, call: Call, report: Report) -> None:
-    """End the attempt of the items in a report, which must be a part of the call's lease."""
+    """End the attempt of the items in a report, except for items that have ended earlier."""
     lease, outcome = call.lease, report.outcome
     assert lease is not None
     assert outcome is not None
@@ -130,11 +134,13 @@ def end_items(state: State, call: Call, report: Report) -> None:
 
     left = lease.left & ~report.items
     if left:
-        rest = replace(lease, left=left, begun=lease.begun & left, blocked=lease.blocked & left)
-        state.calls.put(replace(call, lease=replace(rest, canceled=lease.canceled & left)))
+        begun, blocked, canceled = lease.begun & left, lease.blocked & left, lease.canceled & left
+        rest = replace(lease, left=left, begun=begun, blocked=blocked, canceled=canceled)
+        state.calls.put(replace(call, lease=rest))
     else:
         state.calls.delete(call.uid)
-    for items in (report.items & lease.canceled, report.items & ~lease.canceled):
+    ended = report.items & lease.left
+    for items in (ended & lease.canceled, ended & ~lease.canceled):
         for start, stop in bitsets.runs(items, 0):
             part = replace(call, uid=state.new_uid(), position=call.position + start, count=stop - start)
             if items & lease.canceled:
@@ -235,9 +241,9 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         if outcome.is_final or (is_limited and call.failures > options.retries):
             calls.close(state, call, outcome)
         else:
-            calls.wait(state, _after(state, call, backoff_ms(call, options, call.failures)))
+            _wait_again(state, call, backoff_ms(call, options, call.failures))
     else:
-        calls.wait(state, replace(call, is_alone=call.is_alone or code is Code.RUN_ALONE))
+        _wait_again(state, replace(call, is_alone=call.is_alone or code is Code.RUN_ALONE), 0)
 
 
 def _retry_lost(state: State, call: Call, outcome: Outcome, options: Options) -> None:
@@ -254,13 +260,21 @@ def _retry_lost(state: State, call: Call, outcome: Outcome, options: Options) ->
 def _retry_elsewhere(state: State, call: Call, wait_ms: Millis) -> None:
     lost_on = (*call.lost_on, call.attempts[-1].executor)
     call = replace(call, lost_on=lost_on, avoid_until_ms=state.clock.now_ms + wait_ms + AVOID_MS)
-    calls.wait(state, _after(state, call, wait_ms))
+    _wait_again(state, call, wait_ms)
 
 
-def _after(state: State, call: Call, wait_ms: Millis) -> Call:
-    if not wait_ms:
-        return call
-    return replace(call, retry_at_ms=state.clock.now_ms + wait_ms)
+def _wait_again(state: State, call: Call, wait_ms: Millis) -> None:
+    """Let a call wait for its next attempt.
+
+    Histories must not fill a project, because its calls could then never run again. So a call keeps only its newest
+    attempt if its project is short of memory. A large gang does the same, because each member copies the history.
+    """
+    if call.attempts and (call.count > LEASE_ITEMS_MAX or is_short_of_memory(state, call.request.project)):
+        newest = call.attempts[-1]
+        call = replace(call, attempts=(replace(newest, message=newest.message[: sizes.INCLUDED_MESSAGE_CHARS]),))
+    if wait_ms:
+        call = replace(call, retry_at_ms=state.clock.now_ms + wait_ms)
+    calls.wait(state, call)
 
 
 def backoff_ms(call: Call, options: Options, failures: int) -> Millis:

@@ -16,7 +16,7 @@ from tiflow.core.actions import limits
 from tiflow.core.actions.lookup import options_of, template_of
 from tiflow.core.state.calls import CANCELLATIONS, ENDED, Call, Code, Event, Kind, Note, Outcome, Phase
 from tiflow.core.state.index import OWNER_KINDS
-from tiflow.core.state.parts import Chore, Work
+from tiflow.core.state.parts import WHOLE, Chore, Work
 from tiflow.core.state.state import State
 
 NOTES_KEPT = 20
@@ -107,6 +107,18 @@ def stop(state: State, call: Call, outcome: Outcome) -> None:
         review_owned(state, call.uid)
 
 
+def stop_if_overdue(state: State, uid: int) -> bool:
+    """Stop a job that has expired or has passed its deadline. Return whether the job was overdue."""
+    job, now_ms = state.calls[uid], state.clock.now_ms
+    if 0 < job.expires_at_ms <= now_ms:
+        stop(state, job, Outcome(Code.EXPIRED))
+    elif 0 < job.deadline_at_ms <= now_ms:
+        stop(state, job, Outcome(Code.DEADLINE_PASSED))
+    else:
+        return False
+    return True
+
+
 def close(state: State, call: Call, outcome: Outcome) -> Call:
     """End a call that has no lease, and return it. An owner first waits until the calls that it owns have stopped."""
     if call.kind is Kind.CALL or call.kind is Kind.ITEMS:
@@ -169,6 +181,11 @@ def discard(state: State, call: Call) -> None:
         state.workflows.delete(call.uid)
     if state.index.parts.with_prefix((call.uid,), 1):
         state.chores.put(Chore(call.uid, Work.PURGE))
+
+
+def is_unsettled(state: State, call: Call) -> bool:
+    """Whether a call has ended, but its owner and its dependents do not know that yet."""
+    return (call.uid, Work.SETTLE, WHOLE, "") in state.chores
 
 
 def has_job_options(call: Call) -> bool:

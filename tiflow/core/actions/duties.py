@@ -19,7 +19,6 @@ from tiflow.core.actions import (
     workflows,
 )
 from tiflow.core.actions.lookup import options_of
-from tiflow.core.state.calls import Code, Outcome
 from tiflow.core.state.index import ChoreKey, Timer
 from tiflow.core.state.parts import Work
 from tiflow.core.state.state import State
@@ -63,21 +62,13 @@ def _end_avoidance(state: State, uid: int) -> None:
     state.calls.put(replace(state.calls[uid], avoid_until_ms=0))
 
 
-def _pass_deadline(state: State, uid: int) -> None:
-    calls.stop(state, state.calls[uid], Outcome(Code.DEADLINE_PASSED))
-
-
-def _expire(state: State, uid: int) -> None:
-    calls.stop(state, state.calls[uid], Outcome(Code.EXPIRED))
-
-
 #: Each handler receives the key of a row, and must change or delete the row so that its timer is no longer due.
-TIMER_HANDLERS: dict[Timer, Callable[[State, Any], None]] = {
+TIMER_HANDLERS: dict[Timer, Callable[[State, Any], object]] = {
     Timer.DELAY: _end_delay,
     Timer.RETRY: _end_backoff,
     Timer.AVOIDANCE: _end_avoidance,
-    Timer.DEADLINE: _pass_deadline,
-    Timer.EXPIRY: _expire,
+    Timer.DEADLINE: calls.stop_if_overdue,
+    Timer.EXPIRY: calls.stop_if_overdue,
     Timer.SLEEP: workflows.end_sleep,
     Timer.TEMPLATE: templates.delete_template_if_unused,
     Timer.RELEASE: templates.delete_release_if_unused,

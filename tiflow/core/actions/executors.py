@@ -110,11 +110,13 @@ def review_leases(state: State, uid: str) -> None:
 
 def review_slice(state: State, chore: Chore) -> None:
     most = state.bounds.slice_rows
-    keys = state.index.leased.with_prefix((chore.executor,), most, chore.cursor)
-    for _, uid in keys:
+    writes_max = len(state.journal) + most  # the items of one lost lease may need many rows
+    keys = state.index.leased.with_prefix((chore.executor,), most + 1, chore.cursor)
+    for number, (_, uid) in enumerate(keys):
+        if number == most or len(state.journal) >= writes_max:
+            state.chores.put(replace(chore, cursor=(uid,)))
+            return
         _review_lease(state, state.calls[uid], state.executors.get(chore.executor))
-    if len(keys) == most:
-        state.chores.put(replace(chore, cursor=(keys[-1][1] + 1,)))
 
 
 def _review_lease(state: State, call: Call, executor: Executor | None) -> None:

@@ -58,7 +58,7 @@ def review(state: State, uid: int) -> None:
             calls.close(state, replace(member, gang_outcome=None), _outcome_of(member))
         return
     breaker = progress.gang.breaker
-    cause = min(members, key=lambda member: (_precedence(_outcome_of(member).code), member.position != breaker))
+    cause = min(members, key=lambda member: _precedence(member, breaker))
     for member in members:
         state.calls.delete(member.uid)
     whole = replace(
@@ -76,18 +76,22 @@ def _outcome_of(member: Call) -> Outcome:
     return member.gang_outcome
 
 
-def _precedence(code: Code) -> int:
-    """Return a sort key that is lowest for the end that best explains why the other members have ended."""
-    if code is Code.LOST:
-        return 0
-    if code in (Code.NOT_STARTED, Code.EXECUTOR_FAULT):
-        return 2
-    if code in (Code.RAISED, Code.CRASHED, Code.TIMED_OUT):
-        return 3
-    if code is Code.GANG_BROKEN:
-        return 5
-    if code is Code.SUCCEEDED:
-        return 6
-    if code is Code.GIVEN_BACK:  # a member that had not begun is given back when its gang breaks
-        return 4
-    return 1  # for example, the member was drained or preempted
+def _precedence(member: Call, breaker: int) -> tuple[int, bool]:
+    """Return a sort key that is lowest for the member whose end best explains why the other members have ended."""
+    is_breaker = member.position == breaker
+    match _outcome_of(member).code:
+        case Code.LOST:
+            order = 0
+        case Code.NOT_STARTED | Code.EXECUTOR_FAULT:
+            order = 2
+        case Code.RAISED | Code.CRASHED | Code.TIMED_OUT:
+            order = 3
+        case Code.GIVEN_BACK if not is_breaker:  # a member that had not begun is given back when its gang breaks
+            order = 4
+        case Code.GANG_BROKEN:
+            order = 5
+        case Code.SUCCEEDED:
+            order = 6
+        case _:  # for example, the member was drained, preempted, or given back because of a deploy
+            order = 1
+    return order, not is_breaker

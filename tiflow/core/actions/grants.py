@@ -15,12 +15,14 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
 
     A deploy, or the cancellation of an owner, may concern a million queued calls. Such an action therefore leaves
     them where they are, and the planner calls this function for each call that reaches the head of its queue.
+    Likewise, a million timers may be due after an outage, and the planner must not overtake them.
     """
-    if (
-        call.owner
-        and not call.request.id
-        and (calls.stop_by_owner(state, call) or calls.is_held_by_owner(state, call))
-    ):
+    if call.kind is Kind.ITEMS:
+        calls.stop_if_overdue(state, call.owner)
+    elif (call.expires_at_ms or call.deadline_at_ms) and calls.stop_if_overdue(state, call.uid):
+        return True
+    follows_owner = call.owner and not call.request.id
+    if follows_owner and (calls.stop_by_owner(state, call) or calls.is_held_by_owner(state, call)):
         calls.wait(state, call)
         return True
     if template is None or (options.gang and not _can_be_gang(state, call, options)):

@@ -7,10 +7,13 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.core.actions import results
+from tiflow.core.actions.lookup import rows_of_items
 from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.core.state.parts import WHOLE, Chore, Input, Work
 from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, NotFound, ResourceExhausted
+
+COPIED_BYTES_MAX = 4 << 20  #: of the outcomes that a new call copies at once, which must fit into a log entry
 
 
 class Source(Struct, frozen=True):
@@ -36,7 +39,7 @@ def link(state: State, uid: int, project: str, sources: Sequence[Source], step: 
     Raises:
         SourceNotFound: A source does not exist, or belongs to another project.
         InvalidArgument: There are too many sources, or a source cannot be an input.
-        ResourceExhausted: Too many calls wait for one of the sources.
+        ResourceExhausted: Too many calls wait for one of the sources, or the outcomes of the sources are too large.
     """
     bounds = state.bounds
     if len(sources) > bounds.inputs_max:
@@ -44,18 +47,32 @@ def link(state: State, uid: int, project: str, sources: Sequence[Source], step: 
             f"a call can have at most {bounds.inputs_max} futures among its arguments, and this call has "
             f"{len(sources)}; combine their results in several stages"
         )
-    missing = 0
+    missing = copied_bytes = 0
     for number, source in enumerate(sources):
         outcome = source.outcome or _outcome_of(state, project, source)
         if outcome is None and state.index.dependent_counts[source.uid] >= bounds.dependents_max:
             raise ResourceExhausted(
                 f"at most {bounds.dependents_max} calls can wait for one job; wait for the job, and pass its result"
             )
-        state.inputs.put(
-            Input(uid, step, number, source.uid, source.position, outcome, source.is_only_awaited, project)
-        )
-        missing += outcome is None
+        row = Input(uid, step, number, source.uid, source.position, None, source.is_only_awaited, project)
+        row = state.inputs.put(with_outcome(row, outcome))
+        if row.outcome is None:
+            missing += 1
+            continue
+        copied_bytes += sum(map(len, row.outcome.values)) + len(row.outcome.message)
+        if copied_bytes > COPIED_BYTES_MAX:
+            raise ResourceExhausted(
+                f"the futures among the arguments have results of more than {COPIED_BYTES_MAX} bytes; pass their "
+                "values instead, or combine them in several stages"
+            )
     return missing
+
+
+def with_outcome(row: Input, outcome: Outcome | None) -> Input:
+    """Return an input with as much of its source's outcome as its call needs."""
+    if outcome is not None and row.is_only_awaited:
+        outcome = Outcome(outcome.code)
+    return replace(row, outcome=outcome)
 
 
 def relink_failures(state: State, call: Call) -> int:
@@ -69,7 +86,8 @@ def relink_failures(state: State, call: Call) -> int:
             outcome = _outcome_of(state, row.project, Source(row.source, row.position))
         elif outcome is None and row.source not in state.calls:
             outcome = Outcome(Code.CANCELED)
-        state.inputs.put(replace(row, outcome=outcome))
+        if outcome is not row.outcome:
+            state.inputs.put(replace(row, outcome=outcome))
         missing += outcome is None
     return missing
 
@@ -102,21 +120,19 @@ def announce(state: State, uid: int, position: int, outcome: Outcome) -> None:
     """Pass the outcome of a call, an item or a step to the inputs that wait for it, if there are any."""
     if uid not in state.index.dependent_counts or (uid, Work.RELEASE, position, "") in state.chores:
         return
-    if state.index.dependents.with_prefix((uid, position, False), 1):
+    if state.index.dependents.with_prefix((uid, position), 1):
         state.chores.put(Chore(uid, Work.RELEASE, position, outcome=outcome))
 
 
-def awaited_positions(state: State, uid: int, start: int, stop: int) -> list[int]:
-    """Return the items or steps in [start, stop) of a call for which inputs wait."""
+def awaited_positions(state: State, uid: int, start: int, stop: int, most: int = 1 << 62) -> list[int]:
+    """Return the first `most` items or steps in [start, stop) of a call for which inputs wait."""
     positions: list[int] = []
-    while uid in state.index.dependent_counts:
+    while uid in state.index.dependent_counts and len(positions) < most:
         found = state.index.dependents.with_prefix((uid,), 1, (start,))
         if not found or found[0][1] >= stop:
             break
-        _, position, has_ended, _ = found[0]
-        if not has_ended:
-            positions.append(position)
-        start = position + 1
+        positions.append(found[0][1])
+        start = positions[-1] + 1
     return positions
 
 
@@ -139,19 +155,13 @@ def _outcome_of(state: State, project: str, source: Source) -> Outcome | None:
 
 
 def _outcome_of_item(state: State, owner: Call, position: int) -> Outcome | None:
+    (marks,) = results.marks(state, owner.uid, position, position + 1)
     is_unqueued = any(start <= position < stop for start, stop in state.maps[owner.uid].unqueued)
-    ((_, _, succeeded, _),) = results.marks(state, owner.uid, position, position + 1)
-    if (is_unqueued and not succeeded) or _is_owned(state, owner, position):
+    if marks.succeeded or (marks.failed and not is_unqueued):
+        return results.outcome_of_item(results.newest_result(state, owner.uid, position), position)
+    if is_unqueued:
         return None
-    result = results.newest_result(state, owner.uid, position)
-    assert result is not None, "an item that no call contains has ended"
-    return results.outcome_of_item(result, position)
-
-
-def _is_owned(state: State, owner: Call, position: int) -> bool:
-    for _, first, uid in state.index.owned.with_prefix((owner.uid,)):
-        call = state.calls[uid]
-        is_within = first <= position < first + call.count
-        if is_within and (call.lease is None or bitsets.has_bit(call.lease.left, position - first)):
-            return True
-    return False
+    for call in rows_of_items(state, owner.uid, position, position + 1, 0):
+        if call.lease is None or bitsets.has_bit(call.lease.left, position - call.position):
+            return None
+    return Outcome(Code.CANCELED)

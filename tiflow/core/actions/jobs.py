@@ -12,10 +12,11 @@ from tiflow.core.actions.quotas import Level, check_quota
 from tiflow.core.state import sizes
 from tiflow.core.state.calls import ENDED, Call, Code, Event, Kind, Outcome, Phase, Request
 from tiflow.core.state.cluster import Receipt, TakenId, Template
-from tiflow.core.state.options import Options, overridden
+from tiflow.core.state.options import Options, Overrides, overridden
 from tiflow.core.state.parts import Map, Workflow
 from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
+from tiflow.spec.gangs import GANG_TASKS_MAX
 from tiflow.spec.keys import derive_key, holder_is_stopping, id_is_taken, key_was_reused
 from tiflow.spec.model import Millis
 from tiflow.spec.rules import is_generated_id
@@ -46,6 +47,8 @@ def start(state: State, request: Request, token: Token, sources: Sequence[Source
         NotFound: The function, the project, a limit or an input does not exist.
         QuotaExceeded: The project has no room for the job.
     """
+    if not request.id:
+        raise InvalidArgument("id: must not be empty, because a job is found by its id")
     receipt = state.receipts.get(token.client)
     if receipt is not None and receipt.number == token.number:
         return receipt
@@ -95,7 +98,7 @@ def _take_id(state: State, request: Request, joined: Call) -> None:
 def _drop_oldest_receipt(state: State) -> None:
     check_at_ms, _, client = state.index.receipts.first()
     state.receipts.delete(client)
-    written_before_ms = min(check_at_ms - state.bounds.repeat_window_ms, state.clock.now_ms)
+    written_before_ms = min(check_at_ms - state.bounds.repeat_window_ms, state.clock.now_ms + 1)
     if written_before_ms > state.cluster_row.receipts_from_ms:
         state.cluster.put(replace(state.cluster_row, receipts_from_ms=written_before_ms))
 
@@ -159,17 +162,20 @@ def create(
     if options.limits:
         _check_keys(state, call, template, options, owner)
 
-    size_bytes = sizes.CALL_BYTES + call.request_bytes + sizes.ROW_BYTES * len(sources)
-    if level is Level.DONE or request.client:
-        check_quota(state, request.project, level, size_bytes)
-    else:
-        check_quota(state, request.project, level, size_bytes, jobs=bool(request.id), items=call.count)
-
+    if options.gang and call.kind is Kind.MAP:
+        _check_gang(call, options)
     has_times = request.delay_ms or request.start_at_ms or options.deadline_ms or options.expires_ms
     if has_times and calls.has_job_options(call):
         call = _with_times(state, call, options)
     if sources:
         call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
+
+    jobs = items = 0
+    if level is not Level.DONE and request.id:
+        jobs = 1
+    if level is not Level.DONE and call.kind is not Kind.SUBMISSIONS:
+        items = call.count
+    check_quota(state, request.project, level, sizes.CALL_BYTES + call.request_bytes, jobs, items)
     if call.kind is Kind.CALL:
         return calls.wait(state, call)
     return _store_owner(state, call)
@@ -215,6 +221,13 @@ def _check_keys(state: State, call: Call, template: Template, options: Options, 
         limits.check_not_held(state, owner, limits.buckets_of(options, keys))
 
 
+def _check_gang(call: Call, options: Options) -> None:
+    if call.count > GANG_TASKS_MAX:
+        raise InvalidArgument(f"gang: can have at most {GANG_TASKS_MAX} tasks, and this map has {call.count} items")
+    if options.limits:
+        raise InvalidArgument("gang: cannot have limits, because its tasks start together; remove the limits")
+
+
 def end_of_delay(job: Call) -> Millis:
     """Return the time on the wall clock before which a job must not start; 0 if it has no delay."""
     if job.request.delay_ms:
@@ -258,9 +271,15 @@ def _store_owner(state: State, call: Call) -> Call:
 
 
 def new_items(state: State, owner: Call, start: int, stop: int) -> Call:
-    """Return a row for the items [start, stop) of a map. The arguments stay in the request of the map."""
-    request = owner.request
-    shared = Request(request.function, project=request.project, overrides=request.overrides)
+    """Return a row for the items [start, stop) of a map.
+
+    Each lease puts such a row into the log. So the row has only what the scheduler needs, and an executor receives
+    the arguments and the payload of the overrides from the request of the map.
+    """
+    request, overrides = owner.request, owner.request.overrides
+    if overrides is not None:
+        overrides = Overrides(overrides.names, replace(overrides.values, labels=(), on_failure=None, on_success=None))
+    shared = Request(request.function, project=request.project, overrides=overrides)
     return Call(
         state.new_uid(),
         shared,

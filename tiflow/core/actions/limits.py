@@ -9,9 +9,10 @@ lies between the two, so the real starts never exceed the rate, however long an 
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import lru_cache
+from itertools import accumulate
+from struct import pack, unpack_from
 
-from msgspec import msgpack
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.core.actions.lookup import find_project
@@ -89,6 +90,8 @@ def set_limit(
         if not concurrency and (rate is None or not rate.count):
             raise _not_found(limit_id)
         limit = _new_limit(state, project, LimitSpec(limit_id))
+    if limit.project != project:
+        raise _not_found(limit_id)
     if reset:
         limit = replace(limit, set_concurrency=None, set_rate=None)
     if concurrency is not None:
@@ -149,6 +152,34 @@ def _not_found(limit_id: str) -> NotFound:
 # ---- keys
 
 
+class _Column(Struct, array_like=True):
+    """The keys of one argument. A map may have 50,000 keys, so one key can be read without decoding the others."""
+
+    text: memoryview  #: all keys in UTF-8, one after another
+    starts: memoryview  #: for each key except the first, its position in `text` as a 32-bit number
+
+    @property
+    def count(self) -> int:
+        return len(self.starts) // 4 + 1
+
+    def key(self, index: int) -> str:
+        start, stop = 0, len(self.text)
+        if index > 0:
+            (start,) = unpack_from("<I", self.starts, 4 * (index - 1))
+        if 4 * index < len(self.starts):
+            (stop,) = unpack_from("<I", self.starts, 4 * index)
+        return str(self.text[start:stop], "utf-8")
+
+
+_decode_columns = msgpack.Decoder(list[tuple[int | str, _Column]]).decode
+
+
+def _column_of(keys: Sequence[str]) -> _Column:
+    encoded = [key.encode() for key in keys]
+    starts = list(accumulate(map(len, encoded[:-1])))
+    return _Column(memoryview(b"".join(encoded)), memoryview(pack(f"<{len(starts)}I", *starts)))
+
+
 def encode_keys(keys: Mapping[int | str, Sequence[str]]) -> bytes:
     """Return `Request.limit_keys`.
 
@@ -158,14 +189,7 @@ def encode_keys(keys: Mapping[int | str, Sequence[str]]) -> bytes:
     Args:
         keys: By the position or the name of an argument: one key for all items, or the key of each item.
     """
-    return msgpack.encode(list(keys.items()))
-
-
-@lru_cache(maxsize=16)  # a map is divided many times, and may have 50,000 keys
-def _decode_keys(data: bytes) -> dict[int | str, tuple[str, ...]]:
-    if not data:
-        return {}
-    return dict(msgpack.decode(data, type=list[tuple[int | str, tuple[str, ...]]]))
+    return msgpack.encode([(argument, _column_of(values)) for argument, values in keys.items() if values])
 
 
 def keys_of(state: State, call: Call, template: Template, options: Options) -> tuple[str, ...] | None:
@@ -179,28 +203,36 @@ def keys_of(state: State, call: Call, template: Template, options: Options) -> t
     request, index = call.request, 0
     if call.kind is Kind.ITEMS:
         request, index = state.calls[call.owner].request, call.position
-    arguments = _decode_keys(request.limit_keys)
-    columns = [_keys_of_argument(arguments, template, limit.key) for limit in options.limits]
-    if not all(columns):
-        return None
-    if call.count > 1 and max(map(len, columns)) > 1:
+    columns = {}
+    if request.limit_keys:
+        columns = dict(_decode_columns(request.limit_keys))
+    keys = []
+    is_mixed = False
+    for limit in options.limits:
+        if not limit.key:
+            keys.append("")
+            continue
+        column = _find_column(columns, template, limit.key)
+        if column is None:
+            return None
+        keys.append(column.key(index % column.count))
+        is_mixed = is_mixed or (call.count > 1 and column.count > 1)
+    if is_mixed:
         return ()
-    return tuple(column[index % len(column)] for column in columns)
+    return tuple(keys)
 
 
-def _keys_of_argument(arguments: dict[int | str, tuple[str, ...]], template: Template, name: str) -> tuple[str, ...]:
-    if not name:
-        return ("",)
-    if name in arguments:
-        return arguments[name]
+def _find_column(columns: dict[int | str, _Column], template: Template, name: str) -> _Column | None:
+    if name in columns:
+        return columns[name]
     for parameter in template.parameters:
         if parameter.name != name:
             continue
-        if parameter.position is not None and parameter.position in arguments:
-            return arguments[parameter.position]
+        if parameter.position is not None and parameter.position in columns:
+            return columns[parameter.position]
         if parameter.default_key is not None:
-            return (parameter.default_key,)
-    return ()
+            return _column_of([parameter.default_key])
+    return None
 
 
 def buckets_of(options: Options, keys: tuple[str, ...]) -> tuple[Bucket, ...]:

@@ -1,6 +1,6 @@
 """Finds rows, and the template and the options that apply to a call. Nothing here writes."""
 
-from tiflow.core.state.calls import Call, Kind, Request
+from tiflow.core.state.calls import LEASE_ITEMS_MAX, Call, Kind, Request
 from tiflow.core.state.cluster import Project, Template
 from tiflow.core.state.options import Options, overridden
 from tiflow.core.state.state import State
@@ -44,6 +44,26 @@ def leased_call(state: State, uid: int, fence: int) -> Call | None:
     if call is None or call.lease is None or call.lease.fence != fence:
         return None
     return call
+
+
+def rows_of_items(state: State, uid: int, start: int, stop: int, most: int) -> list[Call]:
+    """Return the rows of a map whose range overlaps the items [start, stop), ordered by their positions.
+
+    All rows that contain `start` are returned, and up to `most` rows that begin later. The ranges of rows overlap
+    only where a lease has lost some of its items, so at most one row reaches `start` from further away than a lease.
+    """
+    owned = state.index.owned
+    keys = []
+    key = owned.last_before((uid, start + 1, 0))
+    while key is not None and key[0] == uid:
+        keys.append(key)
+        if key[1] <= start - LEASE_ITEMS_MAX:
+            break
+        key = owned.last_before(key)
+    keys.reverse()
+    keys += owned.with_prefix((uid,), most, (start + 1,))
+    rows = [state.calls[row_uid] for _, _, row_uid in keys]
+    return [row for row in rows if row.position < stop and start < row.position + row.count]
 
 
 def template_of(state: State, call: Call) -> Template | None:

@@ -18,7 +18,7 @@ class Level(IntEnum):
 
     NEW = 6  #: jobs and calls from clients
     ADDED = 7  #: the steps and the children that a running workflow begins
-    RUNNING = 8  #: signals and deploys. Beyond this level, no call is granted
+    RUNNING = 8  #: signals and the results that inputs receive. Beyond this level, no call is granted
     DONE = 9  #: what has already happened, such as the outcome of a step
 
 
@@ -55,6 +55,19 @@ def check_quota(state: State, name: str, level: Level, memory_bytes: int, jobs: 
             f"{size(memory_bytes)} more, and such work may fill {size(allowed_bytes)} of its quota of "
             f"{size(quota_bytes)}; cancel some of its jobs or wait for them to end, or {remedy}"
         )
+
+
+def check_code_quota(state: State, name: str, memory_bytes: int) -> None:
+    """Raise QuotaExceeded unless a project may deploy more code. A project that is full of calls can deploy a fix."""
+    quota_bytes = memory_quota(state, find_project(state, name))
+    if state.index.usage[name].code_bytes + memory_bytes > quota_bytes // 2:
+        check_quota(state, name, Level.DONE, memory_bytes)
+
+
+def is_short_of_memory(state: State, name: str) -> bool:
+    """Whether a project uses more than half of its quota, and so should keep nothing that it does not need."""
+    project = state.projects.get(name) or Project(name)
+    return state.index.usage[name].memory_bytes > memory_quota(state, project) // 2
 
 
 def memory_quota(state: State, project: Project) -> int:

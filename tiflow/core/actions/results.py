@@ -1,6 +1,7 @@
 """The results of the items of a map: a list in the order of their arrival, and bit sets by position."""
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -16,43 +17,69 @@ _encode = msgpack.Encoder().encode
 decode_result = msgpack.Decoder(Result).decode
 
 
-def append(state: State, owner: Call, result: Result) -> None:
-    """Add a result to the list of a map."""
+class Marks(NamedTuple):
+    """Bit sets of the items of one chunk, in which bit 0 is the item at position `first`."""
+
+    first: int
+    items: int  #: the items that were asked for; the next two fields are subsets
+    succeeded: int
+    failed: int
+
+
+def append(state: State, owner: Call, result: Result) -> int:
+    """Add a result to the list of a map. Return the number of its page."""
     progress = state.maps[owner.uid]
+    start, stop = result.position, result.position + result.count
     page = state.pages.get((owner.uid, progress.pages - 1))
     if page is None or sum(map(len, page.results)) >= PAGE_BYTES:
-        page = Page(owner.uid, progress.pages, (), project=owner.request.project)
+        page = Page(owner.uid, progress.pages, (), start=start, stop=stop, project=owner.request.project)
         state.maps.put(replace(progress, pages=progress.pages + 1))
-    blobs = page.blobs + result.outcome.blobs
-    state.pages.put(replace(page, results=(*page.results, _encode(result)), blobs=blobs))
+    page = replace(page, start=min(start, page.start), stop=max(stop, page.stop))
+    state.pages.put(replace(page, results=(*page.results, _encode(result)), blobs=page.blobs + result.outcome.blobs))
+    return page.number
 
 
-def mark(state: State, owner: Call, start: int, stop: int, *, succeeded: bool = False, failed: bool = False) -> None:
-    """Set the bits of the items [start, stop) of a map. An item with neither bit has not ended, or was canceled."""
+def mark(state: State, owner: Call, result: Result, page: int) -> None:
+    """Mark the items of a result as succeeded or failed. An item without a mark has not ended, or was canceled."""
+    for chunk, items in _chunks(state, owner.uid, result.position, result.position + result.count):
+        chunk = replace(chunk, project=owner.request.project)
+        if page not in chunk.pages[-1:]:
+            chunk = replace(chunk, pages=(*chunk.pages, page))
+        if result.outcome.code is Code.SUCCEEDED:
+            state.chunks.put(replace(chunk, succeeded=_with_bits(chunk.succeeded, items)))
+        else:
+            state.chunks.put(replace(chunk, failed=_with_bits(chunk.failed, items)))
+
+
+def unmark(state: State, uid: int, start: int, stop: int) -> None:
+    """Remove the marks of the items [start, stop), because they will run again."""
+    for chunk, items in _chunks(state, uid, start, stop):
+        if chunk.pages:
+            succeeded, failed = _without_bits(chunk.succeeded, items), _without_bits(chunk.failed, items)
+            state.chunks.put(replace(chunk, succeeded=succeeded, failed=failed))
+
+
+def marks(state: State, uid: int, start: int, stop: int) -> Iterator[Marks]:
+    """Yield the marks of the items [start, stop), one chunk at a time."""
+    for chunk, items in _chunks(state, uid, start, stop):
+        succeeded, failed = bitsets.from_bytes(chunk.succeeded), bitsets.from_bytes(chunk.failed)
+        yield Marks(chunk.number * CHUNK_ITEMS, items, items & succeeded, items & failed)
+
+
+def _chunks(state: State, uid: int, start: int, stop: int) -> Iterator[tuple[Chunk, int]]:
+    """Yield each chunk that overlaps [start, stop), even if it has no row yet, with its items in that range."""
     for number in range(start // CHUNK_ITEMS, (stop - 1) // CHUNK_ITEMS + 1):
         first = number * CHUNK_ITEMS
         items = bitsets.mask(max(start, first), min(stop, first + CHUNK_ITEMS), first)
-        chunk = state.chunks.get((owner.uid, number)) or Chunk(owner.uid, number, project=owner.request.project)
-        succeeded_bits = _with_bits(chunk.succeeded, items, succeeded)
-        failed_bits = _with_bits(chunk.failed, items, failed)
-        state.chunks.put(replace(chunk, succeeded=succeeded_bits, failed=failed_bits))
+        yield state.chunks.get((uid, number)) or Chunk(uid, number), items
 
 
-def _with_bits(data: bytes, items: int, is_set: bool) -> bytes:
-    bits = bitsets.from_bytes(data) & ~items
-    if is_set:
-        bits |= items
-    return bitsets.to_bytes(bits)
+def _with_bits(data: bytes, items: int) -> bytes:
+    return bitsets.to_bytes(bitsets.from_bytes(data) | items)
 
 
-def marks(state: State, uid: int, start: int, stop: int) -> Iterator[tuple[int, int, int, int]]:
-    """Yield four values for each chunk that overlaps [start, stop): the position of its first item, and the bit sets
-    of its items in that range, of those that have succeeded, and of those that have failed."""
-    for number in range(start // CHUNK_ITEMS, (stop - 1) // CHUNK_ITEMS + 1):
-        first = number * CHUNK_ITEMS
-        items = bitsets.mask(max(start, first), min(stop, first + CHUNK_ITEMS), first)
-        chunk = state.chunks.get((uid, number)) or Chunk(uid, number)
-        yield first, items, items & bitsets.from_bytes(chunk.succeeded), items & bitsets.from_bytes(chunk.failed)
+def _without_bits(data: bytes, items: int) -> bytes:
+    return bitsets.to_bytes(bitsets.from_bytes(data) & ~items)
 
 
 def counted(progress: Map, outcome: Outcome, count: int) -> Map:
@@ -72,11 +99,13 @@ def outcome_of_item(result: Result, position: int) -> Outcome:
     return replace(outcome, values=(outcome.values[position - result.position],))
 
 
-def newest_result(state: State, uid: int, position: int) -> Result | None:
-    """Return the newest result that includes an item. This reads the list from its end, and may read all of it."""
-    for number in reversed(range(state.maps[uid].pages)):
-        for data in reversed(state.pages[uid, number].results):
-            result = decode_result(data)
+def newest_result(state: State, uid: int, position: int) -> Result:
+    """Return the result of an item that is marked as succeeded or failed."""
+    for number in reversed(state.chunks[uid, position // CHUNK_ITEMS].pages):
+        page = state.pages[uid, number]
+        if not page.start <= position < page.stop:
+            continue
+        for result in map(decode_result, reversed(page.results)):
             if result.position <= position < result.position + result.count:
                 return result
-    return None
+    raise AssertionError(f"item {position} of map {uid} has no result")

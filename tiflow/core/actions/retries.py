@@ -9,12 +9,13 @@ from tiflow.core.actions import calls, inputs, jobs, results
 from tiflow.core.actions.lookup import find_job, options_of
 from tiflow.core.actions.quotas import Level, check_quota
 from tiflow.core.state import sizes
-from tiflow.core.state.calls import ENDED, Call, Code, Event, Kind
+from tiflow.core.state.calls import ENDED, Call, Event, Kind, Phase
 from tiflow.core.state.parts import Chore, Work
 from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 
 Ranges = Sequence[tuple[int, int]]  #: items [start, stop)
+RANGES_MAX = 1_000  #: of one request
 
 
 def retry(state: State, job_id: str, uid: int, token: str, ranges: Ranges = (), by: str = "") -> Call:
@@ -37,50 +38,85 @@ def retry(state: State, job_id: str, uid: int, token: str, ranges: Ranges = (), 
     if job.kind is Kind.WORKFLOW:
         raise FailedPrecondition(f"job {job_id} is a workflow, which can only continue as a whole")
     jobs.check_settled(state, job, "retry")
+    ranges = _selected(state, job, ranges)
     if job.kind is Kind.MAP:
-        _requeue(state, job, _selected(state, job, ranges))
-    elif job.outcome is not None and job.outcome.code is Code.SUCCEEDED:
+        _requeue(state, job, ranges)
+    elif job.phase is Phase.SUCCEEDED:
         raise FailedPrecondition(f"job {job_id} has succeeded, so there is nothing to retry")
+    else:
+        check_quota(state, job.request.project, Level.NEW, 0, items=1)
     return reopen(state, job, token, by)
 
 
 def recompute(state: State, uid: int, ranges: Ranges, token: str = "", by: str = "") -> None:
-    """Run items of a map again although they have succeeded, because their results were lost with an executor.
+    """Run items of a map, or a submitted call, again, because their results were lost with an executor.
 
-    A map that has ended runs again only for a user's request, which has a `token`. Merely reading its results never
-    changes its outcome.
+    A job that has ended runs again only for a user's request, which has a `token`. Merely reading its results never
+    changes its outcome. For a submitted call or map, the job is the client's submissions, which cannot be reopened.
+
+    Raises:
+        Unavailable: The call has only just ended, or an earlier request is still being processed.
     """
-    job = state.calls.get(uid)
-    if job is None or job.kind is not Kind.MAP or job.stop is not None or (token and job.retry_token == token):
+    call = state.calls.get(uid)
+    if call is None or call.stop is not None or (token and call.retry_token == token):
         return
-    has_ended = job.phase in ENDED
-    if has_ended and not token:
+    owner = state.calls.get(call.owner)
+    if owner is not None and owner.kind is Kind.SUBMISSIONS:
+        _recompute_submitted(state, owner, replace(call, retry_token=token), ranges)
         return
-    if has_ended:
-        jobs.check_settled(state, job, "retry")
-    progress = state.maps[uid]
-    if progress.unqueued or progress.gang is not None:
-        raise Unavailable(f"job {job.request.id} is being retried; try again")
-
-    for start, stop in _selected(state, job, ranges):
-        for first, _, succeeded, _ in list(results.marks(state, uid, start, stop)):
-            for lost_start, lost_stop in bitsets.runs(succeeded, first):
-                _forget_success(state, job, lost_start, lost_stop)
-    if not state.maps[uid].unqueued:
+    if call.kind is not Kind.MAP or not call.request.id or (call.phase in ENDED and not token):
         return
-    state.chores.put(Chore(uid, Work.REQUEUE_ITEMS))
-    if has_ended:
-        reopen(state, job, token, by)
+    if call.phase not in ENDED:
+        _forget_successes(state, call, ranges)
+        state.calls.put(replace(call, retry_token=token or call.retry_token))
+        return
+    jobs.check_settled(state, call, "retry")
+    if _forget_successes(state, call, ranges):
+        progress = state.maps[uid]
+        state.maps.put(replace(progress, failed_before=progress.failed))
+        reopen(state, call, token, by)
 
 
-def _forget_success(state: State, job: Call, start: int, stop: int) -> None:
-    results.mark(state, job, start, stop)
-    progress = state.maps[job.uid]
-    unqueued = tuple(bitsets.merged([*progress.unqueued, (start, stop)]))
-    state.maps.put(replace(progress, succeeded=progress.succeeded - (stop - start), unqueued=unqueued))
+def _recompute_submitted(state: State, owner: Call, call: Call, ranges: Ranges) -> None:
+    if owner.stop is not None or owner.outcome is not None:
+        return
+    if calls.is_unsettled(state, call):
+        raise Unavailable("the call has only just ended; try again")
+    if call.kind is Kind.MAP:
+        count = _forget_successes(state, call, ranges)
+    else:
+        count = int(call.kind is Kind.CALL and call.phase is Phase.SUCCEEDED)
+    if not count:
+        return
+    progress = state.maps[owner.uid]
+    state.maps.put(replace(progress, succeeded=progress.succeeded - count))
+    calls.wait(state, replace(call, outcome=None, ended_at_ms=0))
+
+
+def _forget_successes(state: State, owner: Call, ranges: Ranges) -> int:
+    """Uncount the items in these ranges that have succeeded, and let a chore queue them. Return their number."""
+    progress = state.maps[owner.uid]
+    if progress.unqueued or (options_of(state, owner).gang and owner.phase not in ENDED):
+        raise Unavailable("the map is already running again; try again later")
+    lost: list[tuple[int, int]] = []
+    for start, stop in _selected(state, owner, ranges):
+        for marks in results.marks(state, owner.uid, start, stop):
+            lost += bitsets.runs(marks.succeeded, marks.first)
+            if len(lost) > 10 * RANGES_MAX:
+                raise InvalidArgument("tasks: are too scattered to be computed again at once; select fewer tasks")
+    if not lost:
+        return 0
+    for start, stop in lost:
+        results.unmark(state, owner.uid, start, stop)
+    count = sum(stop - start for start, stop in lost)
+    state.maps.put(replace(progress, succeeded=progress.succeeded - count, unqueued=tuple(bitsets.merged(lost))))
+    state.chores.put(Chore(owner.uid, Work.REQUEUE_ITEMS))
+    return count
 
 
 def _selected(state: State, job: Call, ranges: Ranges) -> Ranges:
+    if len(ranges) > RANGES_MAX:
+        raise InvalidArgument(f"tasks: can have at most {RANGES_MAX} ranges, and has {len(ranges)}; select fewer")
     for start, stop in ranges:
         if not 0 <= start < stop <= job.count:
             raise InvalidArgument(f"tasks = {start} to {stop - 1}: must be between 0 and {job.count - 1}")
@@ -93,10 +129,10 @@ def _requeue(state: State, job: Call, ranges: Ranges) -> None:
     """Uncount the unsuccessful items in these ranges. A chore then queues them, because they may be scattered."""
     failed = canceled = rows = 0
     for start, stop in ranges:
-        for _, items, succeeded, failed_items in results.marks(state, job.uid, start, stop):
-            again = items & ~succeeded
-            failed += failed_items.bit_count()
-            canceled += (again & ~failed_items).bit_count()
+        for marks in results.marks(state, job.uid, start, stop):
+            again = marks.items & ~marks.succeeded
+            failed += marks.failed.bit_count()
+            canceled += (again & ~marks.failed).bit_count()
             rows += (again & ~(again << 1)).bit_count()  # one row for each run of consecutive items
     if not rows:
         raise FailedPrecondition(f"job {job.request.id}: no task to retry, because all selected tasks have succeeded")

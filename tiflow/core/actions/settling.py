@@ -2,10 +2,14 @@
 
 from msgspec.structs import replace
 
-from tiflow.core.actions import calls, follow_ups, inputs, jobs, maps, submissions, workflows
+from tiflow.core.actions import calls, follow_ups, inputs, jobs, maps, workflows
+from tiflow.core.actions.quotas import Level, check_quota
+from tiflow.core.state import sizes
 from tiflow.core.state.calls import Call, Code, Kind, Outcome
 from tiflow.core.state.parts import WHOLE, Chore, Input, Work
 from tiflow.core.state.state import State
+
+RELEASE_BYTES = 256 << 10  #: of the copies of an outcome in one slice
 
 
 def settle(state: State, uid: int) -> None:
@@ -62,15 +66,22 @@ def _follow_owner(state: State, call: Call) -> None:
         jobs.cancel_call(state, call, stop)
     elif call.outcome is None:
         calls.stop(state, call, stop)
-    elif not submissions.is_unsettled(state, call):
+    elif not calls.is_unsettled(state, call):
         calls.discard(state, call)  # a submitted call whose outcome the client will never read
 
 
 def release_slice(state: State, chore: Chore) -> None:
-    """Copy an outcome to some of the inputs that wait for it."""
+    """Copy an outcome to some of the inputs that wait for it.
+
+    Raises:
+        QuotaExceeded: The copies must wait until other calls of the project have ended.
+    """
     assert chore.outcome is not None
-    most = state.bounds.slice_rows
-    keys = state.index.dependents.with_prefix((chore.uid, chore.position, False), most)
+    copy_bytes = sizes.outcome_bytes(chore.outcome)
+    most = min(state.bounds.slice_rows, RELEASE_BYTES // copy_bytes + 2)
+    keys = state.index.dependents.with_prefix((chore.uid, chore.position), most)
+    if len(keys) == most and chore.outcome.values:  # a few copies are made even in a project that is full
+        check_quota(state, state.inputs[keys[0][2]].project, Level.RUNNING, copy_bytes * len(keys))
     for *_, key in keys:
         _release(state, state.inputs[key], chore.outcome)
     if len(keys) == most:
@@ -81,9 +92,7 @@ def _release(state: State, row: Input, outcome: Outcome) -> None:
     if row.step:
         workflows.end_awaiting_step(state, row.uid, row.step, outcome)
         return
-    if row.is_only_awaited:
-        outcome = Outcome(outcome.code)
-    state.inputs.put(replace(row, outcome=outcome))
+    state.inputs.put(inputs.with_outcome(row, outcome))
     call = state.calls.get(row.uid)
     if call is None or call.outcome is not None or call.stop is not None:
         return

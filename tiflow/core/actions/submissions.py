@@ -13,8 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.core.actions import calls, jobs
 from tiflow.core.actions.inputs import Source
-from tiflow.core.state.calls import Call, Code, Kind, Outcome, Request
-from tiflow.core.state.parts import WHOLE, Work
+from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Request
 from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
@@ -29,6 +28,8 @@ def submit(state: State, uid: int, position: int, request: Request, sources: Seq
     owner = _find(state, uid)
     if request.id or request.unique or request.client or request.project != owner.request.project:
         raise InvalidArgument("a submitted call cannot have an id, a unique key or a project of its own; use start")
+    if request.items == 0:
+        raise InvalidArgument("a map without items would share its position with the next call; do not submit it")
     known = find_submitted(state, uid, position)
     if known is not None:
         return known.uid
@@ -68,35 +69,30 @@ def release(state: State, uid: int, acknowledged: int, positions: Sequence[int])
         call = find_submitted(state, uid, position)
         if call is None or call.outcome is None or position >= progress.acknowledged:
             continue
-        if is_unsettled(state, call):
+        if calls.is_unsettled(state, call):
             raise Unavailable("a call has only just ended; try again")
         calls.discard(state, call)
-
-
-def is_unsettled(state: State, call: Call) -> bool:
-    return (call.uid, Work.SETTLE, WHOLE, "") in state.chores
 
 
 def cancel(state: State, uid: int, position: int, *, stops_running: bool) -> bool:
     """Cancel a submitted call or map. Return whether the call is certain never to begin."""
     call = find_submitted(state, uid, position)
-    if call is None or call.outcome is not None:
+    if call is None:
         return False
-    has_begun = bool(call.started_at_ms)
-    if stops_running or call.lease is None:
+    if call.outcome is not None:
+        return call.outcome.code in CANCELLATIONS and not call.started_at_ms  # this answers a repeat
+    is_running = call.lease is not None or call.uid in state.index.owned_running
+    if stops_running or not is_running:
         jobs.cancel_call(state, call, Outcome(Code.CANCELED))
-    return not has_begun
+    return not call.started_at_ms
 
 
 def close(state: State, uid: int) -> None:
     """End a client's submissions, because the client needs no more outcomes. Unfinished calls are canceled."""
     owner, progress = _find(state, uid), state.maps[uid]
-    if progress.unfinished:
-        outcome = Outcome(Code.CANCELED)
-    elif progress.failed:
+    outcome = Outcome()  # unfinished calls may still succeed, so `maps.end_if_done` decides after the last one
+    if progress.failed:
         outcome = Outcome(Code.ITEMS_FAILED, message=progress.first_error)
-    else:
-        outcome = Outcome()
     calls.stop(state, owner, outcome)
 
 

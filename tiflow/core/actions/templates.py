@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.core.actions import executors, limits
 from tiflow.core.actions.lookup import find_project
-from tiflow.core.actions.quotas import Level, check_quota
+from tiflow.core.actions.quotas import Level, check_code_quota, check_quota
 from tiflow.core.state import sizes
 from tiflow.core.state.calls import ENDED, Phase
 from tiflow.core.state.cluster import App, Release, Template
@@ -88,6 +88,8 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
     state.releases.put(replace(stored, token=release.token, by=release.by, at_ms=state.clock.wall_ms, check_at_ms=0))
     templates = _templates_of(state, stored)
     for template in templates:
+        if template.name in state.index.current:
+            raise FailedPrecondition(f"function {bare(template.name)} already exists; give it another name")
         state.templates.put(replace(template, is_current=True))
     used = [limit for template in templates for limit in template.options.limits]
     limits.define(state, release.project, sorted(used, key=lambda limit: limit.is_reference), release.app)
@@ -157,7 +159,7 @@ def _store_version(state: State, release: Release, templates: Sequence[Template]
         row = replace(template, version=release.version, project=release.project, is_current=False, check_at_ms=0)
         rows.append(replace(row, size_bytes=len(_encode(row))))
         total_bytes += sizes.CALL_BYTES + rows[-1].size_bytes
-    check_quota(state, release.project, Level.DONE, total_bytes)  # a project that is full can still deploy a fix
+    check_code_quota(state, release.project, total_bytes)
     for row in rows:
         state.templates.put(row)
     return replace(release, functions=tuple(row.name for row in rows))

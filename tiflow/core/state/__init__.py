@@ -10,6 +10,7 @@ The rows are defined in three modules:
 `state.State` holds one `table.Table` for each type of row. A table records each write in the journal, from which the
 leader makes a log entry. It also passes the old and the new row to `index.Index`, which keeps the `queues` of waiting
 calls, the `loads` of the executors, the timers, and the memory that each project uses (`sizes`).
+`sharing` reduces that memory.
 
 The rows are the format of the log and of snapshots. A new field needs a default; see `tiflow.spec.record`.
 """

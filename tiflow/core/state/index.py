@@ -71,6 +71,7 @@ class Usage(Struct):
     waiting: int = 0  #: calls and items
     slots: int = 0
     memory_bytes: int = 0
+    code_bytes: int = 0  #: the part of `memory_bytes` that templates and releases take
     apps: int = 0
     limits: int = 0
 
@@ -99,8 +100,8 @@ class Index:
         self.owned_calls = Counter[int]()  #: by owner, the number of its calls that are not jobs
         self.owned_running = Counter[int]()  #: by owner, the number of its items that have a lease
         self.parts: SortedSet[tuple[int, str, Any]] = SortedSet()  #: uid of the call, table, key
-        #: source, position, whether it has ended, and the key of the input
-        self.dependents: SortedSet[tuple[int, int, bool, tuple[int, int, int]]] = SortedSet()
+        #: source, position and key of the inputs that still wait
+        self.dependents: SortedSet[tuple[int, int, tuple[int, int, int]]] = SortedSet()
         self.dependent_counts = Counter[int]()  #: by source, the number of inputs that still wait for it
         self.step_order: SortedSet[tuple[int, int, int]] = SortedSet()  #: workflow, order, number
         self.listeners: SortedSet[tuple[int, str, int]] = SortedSet()  #: workflow, name of the signal, step
@@ -207,9 +208,11 @@ class Index:
         queue = queues.get(call.keys)
         if queue is None:
             queue = queues[call.keys] = Queue()
-        queue.update(call.uid, sign)
-        queue.items += sign * call.count
-        if not queue.size:
+        if sign > 0:
+            queue.add(call)
+            return
+        queue.remove(call)
+        if not queue.head:
             del queues[call.keys]
         if not queues:
             del self.lanes[lane]
@@ -281,8 +284,8 @@ class Index:
         key = (row.uid, row.step, row.number)
         self.parts.update((row.uid, "inputs", key), sign)
         self.charge(row.project, sign * sizes.input_bytes(row))
-        self.dependents.update((row.source, row.position, row.outcome is not None, key), sign)
         if row.outcome is None:
+            self.dependents.update((row.source, row.position, key), sign)
             add_to(self.dependent_counts, row.source, sign)
 
     def count_step(self, step: Step, sign: int) -> None:
@@ -310,15 +313,19 @@ class Index:
     # ---- the cluster
 
     def count_template(self, template: Template, sign: int) -> None:
-        self.charge(template.project, sign * (sizes.CALL_BYTES + template.size_bytes))
+        self._charge_code(template.project, sign * (sizes.CALL_BYTES + template.size_bytes))
         self.count_references(template.options, sign)
         self._count_timer(template.check_at_ms, Timer.TEMPLATE, (template.name, template.version), sign)
         if template.is_current:
             _set_entry(self.current, template.name, template, sign)
 
     def count_release(self, release: Release, sign: int) -> None:
-        self.charge(release.project, sign * (sizes.CALL_BYTES + len(release.payload)))
+        self._charge_code(release.project, sign * (sizes.CALL_BYTES + len(release.payload)))
         self._count_timer(release.check_at_ms, Timer.RELEASE, (release.app, release.version), sign)
+
+    def _charge_code(self, project: str, size_bytes: int) -> None:
+        self.charge(project, size_bytes)
+        self.usage[project].code_bytes += size_bytes
 
     def count_app(self, app: App, sign: int) -> None:
         self.usage[app.project].apps += sign

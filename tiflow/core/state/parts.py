@@ -37,7 +37,7 @@ class Map(Record, frozen=True):
     failed: int = 0
     canceled: int = 0
     failed_before: int = 0  #: failed items that the newest retry has left out; `max_failures` ignores them
-    pages: int = 0  #: the number of `Page` rows
+    pages: int = 0  #: the number of the next `Page`; submissions keep only their newest pages
     attempt: int = 0  #: the highest attempt number of an item that has ended
     unqueued: tuple[tuple[int, int], ...] = ()  #: ranges [start, stop) whose unsuccessful items a retry will queue
     gang: Gang | None = None
@@ -56,6 +56,7 @@ class Chunk(Record, frozen=True):
     number: int
     succeeded: bytes = b""
     failed: bytes = b""
+    pages: tuple[int, ...] = ()  #: the numbers of the pages that have results of these items, in ascending order
     project: str = DEFAULT_PROJECT
 
 
@@ -75,6 +76,8 @@ class Page(Record, frozen=True):
     number: int
     results: tuple[bytes, ...]  #: each is an encoded `Result`, which takes far less memory than the record
     blobs: tuple[Blob, ...] = ()
+    start: int = 0  #: the items of all results are within [start, stop)
+    stop: int = 0
     project: str = DEFAULT_PROJECT
 
 

@@ -30,18 +30,40 @@ class Lane(Struct, frozen=True, cache_hash=True):
     has_limits_already: bool = False  #: whether the calls are workflows that have acquired their limits earlier
 
 
-class Queue(SortedSet[int]):
+class Queue(Struct, gc=False):
     """The uids of the calls that wait in one lane with the same keys, oldest first.
 
-    Attributes:
-        items: The sum of `Call.count`.
+    If each call has its own key, each queue has only one call. Such a queue does without a set, to save memory.
     """
 
-    __slots__ = ("items",)
+    head: int = 0  #: 0 if the queue is empty
+    tail: SortedSet[int] | None = None  #: the other uids; None if there are none
+    items: int = 0  #: the sum of `Call.count`
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.items = 0
+    def first(self) -> int:
+        return self.head
+
+    def add(self, call: Call) -> None:
+        self.items += call.count
+        if not self.head:
+            self.head = call.uid
+            return
+        if self.tail is None:
+            self.tail = SortedSet()
+        self.tail.update(max(self.head, call.uid), 1)
+        self.head = min(self.head, call.uid)
+
+    def remove(self, call: Call) -> None:
+        self.items -= call.count
+        if self.tail is None:
+            self.head = 0
+            return
+        leaving = call.uid
+        if leaving == self.head:
+            self.head = leaving = self.tail.first()
+        self.tail.update(leaving, -1)
+        if not self.tail.size:
+            self.tail = None
 
 
 def lane_of(call: Call) -> Lane:

@@ -4,6 +4,8 @@ from tiflow.core.state.calls import Attempt, Call, Outcome
 from tiflow.core.state.parts import Chunk, Input, Page, Signal, Step
 
 CALL_BYTES = 1_000
+#: CALL_BYTES includes one attempt with a message of this length, so a call costs the same while it waits for a retry.
+INCLUDED_MESSAGE_CHARS = 200
 ROW_BYTES = 500  #: any other row
 RECORD_BYTES = 200  #: an attempt, a note, an outcome or a blob within a row
 VALUE_BYTES = 40
@@ -12,7 +14,7 @@ VALUE_BYTES = 40
 def call_bytes(call: Call) -> int:
     size = CALL_BYTES + call.request_bytes
     if call.attempts:
-        size += _attempts_bytes(call.attempts)
+        size += max(0, _attempts_bytes(call.attempts) - RECORD_BYTES - INCLUDED_MESSAGE_CHARS)
     if call.outcome is not None:
         size += outcome_bytes(call.outcome)
     for note in call.notes:
@@ -43,7 +45,7 @@ def input_bytes(row: Input) -> int:
 
 
 def chunk_bytes(chunk: Chunk) -> int:
-    return ROW_BYTES + len(chunk.succeeded) + len(chunk.failed)
+    return ROW_BYTES + len(chunk.succeeded) + len(chunk.failed) + VALUE_BYTES * len(chunk.pages)
 
 
 def page_bytes(page: Page) -> int:

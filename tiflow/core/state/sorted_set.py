@@ -57,6 +57,16 @@ class SortedSet(Generic[Value]):
         """Return the lowest value. The set must not be empty."""
         return self._chunks[0][0]
 
+    def last_before(self, bound: Value) -> Value | None:
+        """Return the highest value that is less than `bound`; None if there is no such value."""
+        chunks = self._chunks
+        number = bisect_left(chunks, bound, key=_last_value)
+        if number < len(chunks) and chunks[number][0] < bound:
+            return chunks[number][bisect_left(chunks[number], bound) - 1]
+        if number:
+            return chunks[number - 1][-1]
+        return None
+
     def starting_at(self, bound: Value, most: int) -> list[Value]:
         """Return up to `most` values that are not less than `bound`."""
         chunks = self._chunks

@@ -92,7 +92,10 @@ class State:
         return table
 
     def rebuild_index(self) -> None:
-        """Derive the indexes from the rows. This takes time in proportion to the size of the state."""
+        """Derive the indexes from the rows. This takes time in proportion to the size of the state.
+
+        A row that a bug keeps out of the indexes is skipped. Its call may never run, but the master can still start.
+        """
         index = self.index = Index()
         self.calls.reindex = index.move_call
         self.chunks.reindex = _recount(index.count_chunk)
@@ -113,7 +116,10 @@ class State:
         self.taken_ids.reindex = _recount(index.count_taken_id)
         for table in self.tables.values():
             for row in table.values():
-                table.reindex(None, row)
+                try:
+                    table.reindex(None, row)
+                except Exception:  # noqa: BLE001  the next write of the row reports the bug
+                    continue
 
     @property
     def cluster_row(self) -> Cluster:
@@ -148,8 +154,9 @@ class State:
                 changes.setdefault(name, []).append((key, old, new))
         return changes
 
-    def store(self, changes: dict[str, list[Change]], *, backwards: bool = False, is_broken: bool = False) -> None:
-        """Make or undo changes without recording them. A bug in an index cannot keep a row from being stored."""
+    def store(self, changes: dict[str, list[Change]], *, backwards: bool = False) -> list[Exception]:
+        """Make or undo changes without recording them. Return the bugs of the indexes, which stop no change."""
+        bugs: list[Exception] = []
         for name, rows in changes.items():
             table = self.tables[name]
             for key, old, new in rows:
@@ -157,15 +164,18 @@ class State:
                     old, new = new, old
                 try:
                     table.store(key, old, new)
-                except BrokenIndex:
-                    is_broken = True
-        if is_broken:
+                except BrokenIndex as bug:
+                    bugs.append(bug)
+        if bugs:
             self.rebuild_index()
+        return bugs
 
     def undo(self, since: int, *, rebuilds_index: bool = False) -> None:
         """Undo the writes from position `since` of the journal."""
-        self.store(self.changes(since), backwards=True, is_broken=rebuilds_index)
+        bugs = self.store(self.changes(since), backwards=True)
         del self.journal[since:]
+        if rebuilds_index and not bugs:
+            self.rebuild_index()
 
 
 def _recount(count: Callable[[Row, int], None]) -> Callable[[Row | None, Row | None], None]:

@@ -64,6 +64,11 @@ class Table(dict[Key, Row], Generic[Key, Row]):
         except Exception as bug:
             raise BrokenIndex(f"table {self.name}, key {key!r}") from bug
 
+    def load(self, changes: list[Change]) -> None:
+        """Add the rows of a snapshot. The indexes must be rebuilt afterwards."""
+        for key, _, row in changes:
+            self[key] = row
+
     def encode(self, changes: list[Change]) -> Raw:
         """Encode changes for the log. A changed row is encoded as a patch, which has only the changed fields."""
         added, patched, deleted = [], [], []
