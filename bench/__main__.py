@@ -10,6 +10,7 @@ BENCHMARKS = {
     "failover": "how long a killed leader or executor delays tasks",
     "executors": "recovery from faults of executors, and memory over 100,000 tasks (needs root)",
     "scale": "masters with up to a million jobs and 1,000 executors",
+    "scale.core": "the scheduler alone with many waiting calls: memory, turns, snapshots and draining",
     "sched": "commands applied and tasks planned per second, without a cluster",
     "mixed": "utilization and waiting times of small, large and gang jobs, in simulated time",
     "raft": "consensus compared with etcd: commits, failover, large snapshots",
