@@ -26,6 +26,21 @@ class Hold(Record, frozen=True):
     masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
 
 
+class History(Record, frozen=True):
+    """A period of a cluster, from its creation or from a restore until the next restore.
+
+    Executors and blob stores keep the data of each history separately (`exec.data.lineage`).
+    """
+
+    #: "" until the first leader names it. Two restores of one backup need different ids, but the masters of one
+    #: restore must agree.
+    id: str
+    after: int = 0  #: its jobs have greater uids than this
+    lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
+    first_fence: int = 0  #: leases with lower fencing tokens were granted before the restore
+    named_at_ms: Millis = 0  #: log time
+
+
 class Cluster(Record, frozen=True):
     """The only row of its table."""
 
@@ -39,6 +54,7 @@ class Cluster(Record, frozen=True):
     hold: Hold | None = None
     restored_from: str = ""  #: the id of the lost cluster whose jobs this cluster has taken over
     is_restoring: bool = False  #: whether more jobs of that cluster may follow
+    histories: tuple[History, ...] = ()  #: oldest first; empty if the cluster was never restored
 
 
 class Parameter(Record, frozen=True):

@@ -16,6 +16,7 @@ from tiflow.core.state.cluster import (
     Drain,
     Executor,
     Faults,
+    History,
     Limit,
     Project,
     Receipt,
@@ -155,6 +156,11 @@ class State:
     @property
     def access(self) -> Access:
         return self.access_rows.get(0, _NEW_ACCESS)
+
+    def lineage(self, cluster_id: str) -> tuple[History, ...]:
+        """Return the histories of the cluster. A cluster that was never restored has a single history."""
+        row = self.cluster_row
+        return row.histories or (History(row.restored_from or cluster_id),)
 
     def new_uid(self) -> int:
         """Return a number for a call, a lease or an incarnation that is higher than any earlier one."""
