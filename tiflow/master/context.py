@@ -3,6 +3,9 @@
 from collections.abc import Callable
 from contextvars import ContextVar
 
+from tiflow.core.actions.lookup import call_with_fence
+from tiflow.core.state.calls import Call
+from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied
 from tiflow.master.archive.archive import Archive
 from tiflow.master.auth.audit import AuditLog
@@ -10,13 +13,10 @@ from tiflow.master.auth.authentication import Authenticator
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.leader import Leader
-from tiflow.master.replica.comparison import Comparison
 from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.master.replica.replica import Replica
 from tiflow.raft.node import ReadStart
 from tiflow.rpc import api
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, Placement
 from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec import names
 from tiflow.views.records import Progress
@@ -38,12 +38,11 @@ class Context:
         audit: AuditLog,
         secrets: SecretStore,
         other_masters: OtherMasters,
-        comparison: Comparison,
     ) -> None:
         self.replica = replica
         self.config = replica.config
-        self.raft = raft = replica.raft
-        self.machine = machine = replica.machine
+        self.raft = replica.raft
+        self.machine = replica.machine
         self.proposer = replica.proposer
         self.clocks = replica.clocks
         self.channels = replica.channels
@@ -52,27 +51,13 @@ class Context:
         self.audit = audit
         self.secrets = secrets
         self.other_masters = other_masters
-        self.comparison = comparison
         self._leader: Leader | None = None
         self._archive: Archive | None = None
         self.stale_archive: Callable[[], Archive | None] = lambda: None
         self.restoring = False  #: whether this master is elected, but is still taking over the jobs of a lost cluster
-        raft.on_applied(self._on_applied)
-        machine.on_changed = self._on_changed
 
     def set_leader(self, leader: Leader | None, archive: Archive | None = None) -> None:
-        if self._leader is not None:
-            self._leader.watchers.end_term()
         self._leader, self._archive = leader, archive
-        self._on_applied()
-
-    def _on_changed(self, uid: int) -> None:
-        if self._leader is not None:
-            self._leader.watchers.note_change(uid)
-
-    def _on_applied(self) -> None:
-        if self._leader is not None:
-            self._leader.watchers.notify()
 
     @property
     def leader(self) -> Leader:
@@ -100,25 +85,30 @@ class Context:
     def executor_clocks_ms(self) -> dict[str, int]:
         """Return how far the clocks of the connected executors are ahead, by name; nothing on a follower."""
         sessions = self._leader.sessions if self._leader is not None else {}
-        return {name: sessions[uid].clock_offset_ms for name, uid in self.state.names.items() if uid in sessions}
+        return {session.name: session.clock_offset_ms for session in sessions.values()}
 
-    def own_placement(self, id: int, caller: Caller) -> Placement | None:
-        """Return a placement; None if it has ended. Raises PermissionDenied if it belongs to another executor."""
+    def own_call(self, fence: int, caller: Caller) -> Call | None:
+        """Return the call that has the lease with this fencing token; None if the lease has ended.
+
+        Raises:
+            PermissionDenied: The lease belongs to another executor.
+        """
         state, principal = self.state, caller.principal
-        row = state.placements.get(id)
-        if row is not None and principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
-            raise PermissionDenied(f"placement {row.id} is not on {principal}")
-        return row
+        call = call_with_fence(state, fence)
+        if call is None or call.lease is None:
+            return None
+        if principal.kind == EXECUTOR and state.index.executors.get(principal.name) != call.lease.seat.executor:
+            raise PermissionDenied(f"placement {fence} is not on {principal}")
+        return call
 
     def record_wait(self, task: api.Task | None, job_uid: int) -> None:
-        """Record that a task waits for a job, if the request came from a task. Raises ResourceExhausted if too many
-        tasks wait."""
-        if task is not None and job_uid in self.state.job_ids:
-            self.leader.record_wait(task, job_uid)
+        """Record that a task waits for a job, if the request came from a task. See `Waits.record_wait`."""
+        if task is not None and job_uid in self.state.calls:
+            self.leader.waits.record_wait(task, job_uid)
 
     def progress_of(self, uid: int) -> Progress | None:
         """Return `JobInfo.progress`; None on a follower."""
-        job = self.state.job_of(uid)
+        job = self.machine.state.calls.get(uid)
         if self._leader is None or job is None:
             return None
         return self._leader.progress.of_job(job)
@@ -136,22 +126,22 @@ class Context:
         _ = self.leader  # the `Leader` may have ended during the barrier, and without one there is no archive
         return self.machine.state
 
-    async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Job]:
+    async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Call]:
         """Return a job and the state that contains it, which is either the current state or a state loaded from the
         archive. If `uid` is 0, return the newest job with this id. Raises NotFound, or Unavailable if the job may be
         in a database that is not responding."""
         if not 0 < len(names.bare(job_id)) <= ID_CHARS_MAX or len(names.project_in(job_id)) > ID_CHARS_MAX:
             raise InvalidArgument(f"id: must have 1 to {ID_CHARS_MAX} characters, got {len(job_id)}")
-        job = state.jobs.get(job_id)
-        if job is not None and uid in (0, job.uid):
-            return state, job
+        found = state.index.jobs.get(job_id)
+        if found is not None and uid in (0, found):
+            return state, state.calls[found]
         archived = await self.archived(job_id, uid)
         if archived is not None:
-            return archived, archived.jobs[job_id]
-        job = state.jobs.get(job_id)  # it may have been unarchived in the meantime
-        if job is not None and uid in (0, job.uid):
-            return state, job
-        if job is not None:
+            return archived, archived.calls[archived.index.jobs[job_id]]
+        found = state.index.jobs.get(job_id)  # it may have been unarchived in the meantime
+        if found is not None and uid in (0, found):
+            return state, state.calls[found]
+        if found is not None:
             raise NotFound(f"job {job_id} with uid {uid} was deleted; a newer job has the same id")
         raise job_not_found(job_id)
 

@@ -32,6 +32,7 @@ from tiflow.raft.config import RaftConfig
 from tiflow.raft.consensus.core import ProposalFailure
 from tiflow.raft.consensus.library import CANDIDATE, LEADER, Peer, now_s
 from tiflow.raft.driver import Driver
+from tiflow.raft.storage.disk import DiskSpace
 from tiflow.raft.storage.journal import ENTRY_BYTES_MAX
 
 __all__ = ["RaftConfig", "RaftNode", "ReadStart"]
@@ -130,6 +131,15 @@ class RaftNode(Driver):
         return self._config
 
     @property
+    def disk(self) -> DiskSpace:
+        """The free space as `propose` sees it. It changes only between two turns of the event loop."""
+        return self._journal.space
+
+    def no_space(self) -> NoSpace:
+        """Return the error for an entry that the disk has no room for."""
+        return NoSpace(self._journal.space.refusal(self._directory))
+
+    @property
     def fsync_seconds(self) -> Histogram:
         return self._writer.write_seconds
 
@@ -163,7 +173,7 @@ class RaftNode(Driver):
         leads, space = self.is_leader, self._journal.space
         if leads and space.short:
             if space.exhausted or not use_reserve:
-                raise NoSpace(space.refusal(self._directory))
+                raise self.no_space()
             # if all disks are short of space, every transfer is refused, so reject entries only briefly at the start
             # of each transfer
             if self._transferring and self._loop.time() < self._transfer_began_s + HANDOVER_PAUSE_S:

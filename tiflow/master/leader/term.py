@@ -4,17 +4,19 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from tiflow.daemon.eventloop import Wakeup
+from tiflow.core.state.state import State
 from tiflow.daemon.tasks import Scope
 from tiflow.daemon.turns import Turns
 from tiflow.errors import OutcomeUnknown, Unavailable
+from tiflow.master.replica.machine import Listener
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 
-#: A proposal fails with these errors when the leadership ends or the disk is full. The work is not lost, because the
-#: scheduling loop of this leader or of the next one finds it again in the state.
+#: A proposal fails with these errors when the leadership ends or the disk is full. The work is not lost, because this
+#: leader or the next one finds it again in the state.
 TRANSIENT_ERRORS = (Unavailable, OutcomeUnknown)
+NO_SPACE_PAUSE_S = 1.0  #: before a proposal is repeated that a full disk has refused
 
 
 class Term:
@@ -30,11 +32,11 @@ class Term:
         self.sessions: dict[str, Session] = {}  #: by the uid of the executor
         self.turns = Turns()  #: spreads the reads and writes of all sessions over iterations of the event loop
         self.tasks = Scope("term")
-        self.wakeup = Wakeup()
+        self.listeners: list[Listener] = []  #: they receive what each log entry of the term has changed
 
-    def wake(self) -> None:
-        """Wake the scheduling loop, because there may be work."""
-        self.wakeup.set()
+    @property
+    def state(self) -> State:
+        return self.machine.state
 
     def redirect(self) -> pb.LeaderMessage:
         """Return the message that sends an executor to the next leader, or to any master if none is known."""

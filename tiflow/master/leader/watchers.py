@@ -3,17 +3,22 @@
 import asyncio
 from collections.abc import Callable, Collection
 
+from tiflow.core.machine import Applied
+from tiflow.core.state.state import State
+
+#: The tables, other than that of the calls, whose rows belong to the call that their field `uid` names.
+_PARTS = ("maps", "pages", "workflows", "steps", "signals", "inputs")
+
 
 class Watchers:
     """Wakes only the requests that a change concerns."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, dict[asyncio.Future[None], Callable[[int], object]]] = {}  #: by job uid
-        self._changed: set[int] = set()
+        self._waiting: dict[int, dict[asyncio.Future[None], Callable[[int], object]]] = {}  #: by uid
 
     async def until(self, uid: int, condition: Callable[[], object], timeout_s: float) -> None:
         """Wait until the condition holds or the term ends, at most `timeout_s`. The condition is checked after each
-        entry that changes the job."""
+        entry that changes a row of this job or call, or of a call that it owns."""
         await self.until_any((uid,), lambda _: condition(), timeout_s)
 
     async def until_any(self, uids: Collection[int], condition: Callable[[int], object], timeout_s: float) -> None:
@@ -34,17 +39,40 @@ class Watchers:
                 if not self._waiting[uid]:
                     del self._waiting[uid]
 
-    def note_change(self, uid: int) -> None:
-        if uid in self._waiting:
-            self._changed.add(uid)
+    def follow(self, state: State, applied: Applied) -> None:
+        """Check the conditions of the calls that an entry has changed, and of their owners up to their jobs."""
+        if not self._waiting:
+            return
+        changed: set[int] = set()
+        unvisited = []
+        for uid, old, new in applied.changes.get("calls", ()):
+            changed.add(uid)
+            call = new or old
+            if not call.request.id:
+                unvisited.append(call.owner)
+        for name in _PARTS:
+            for _, old, new in applied.changes.get(name, ()):
+                unvisited.append((new or old).uid)
+        for uid in unvisited:
+            while uid not in changed:
+                changed.add(uid)
+                call = state.calls.get(uid)
+                if call is not None and not call.request.id:
+                    uid = call.owner
+        for uid in changed:
+            if uid in self._waiting:
+                self.notify(uid)
 
-    def notify(self) -> None:
-        """Check the conditions of the jobs that have changed."""
-        while self._changed:
-            uid = self._changed.pop()
-            for future, condition in self._waiting.get(uid, {}).items():
+    def notify(self, uid: int) -> None:
+        """Check the conditions that wait for a job or a call."""
+        for future, condition in self._waiting.get(uid, {}).items():
+            if future.done():
+                continue
+            try:
                 if condition(uid):
-                    _wake(future)
+                    future.set_result(None)
+            except Exception as error:  # noqa: BLE001  it fails only the request that waits
+                future.set_exception(error)
 
     def end_term(self) -> None:
         for waiting in self._waiting.values():

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from tiflow.core.actions.lookup import rows_of_items
 from tiflow.core.state.calls import Call, Kind
 from tiflow.core.state.state import State
 from tiflow.spec.model import MASTER_GROUP
@@ -26,3 +27,21 @@ def location_of(state: State, call: Call) -> Location:
         index += call.position
         call = state.calls[call.owner]
     return Location(call, MAIN_GROUP, index)
+
+
+def running_call(state: State, job_uid: int, group: str, index: int) -> Call | None:
+    """Return the call whose lease covers a task; None if the task has no lease."""
+    call = state.calls.get(job_uid)
+    if call is not None and group == MAIN_GROUP and call.kind in (Kind.WORKFLOW, Kind.SUBMISSIONS):
+        key = state.index.owned.last_before((job_uid, index + 1, 0))
+        if key is None or key[0] != job_uid:
+            return None
+        call, index = state.calls[key[2]], index - key[1]
+    if call is None:
+        return None
+    if call.kind is not Kind.MAP:
+        return call if call.lease is not None and index == 0 else None
+    for row in rows_of_items(state, call.uid, index, index + 1, 0):
+        if row.lease is not None and row.lease.left >> (index - row.position) & 1:
+            return row
+    return None

@@ -1,0 +1,49 @@
+"""The actions that end or remove something. Only they may use the reserve of a disk that is nearly full."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from tiflow.core.actions import archive, executors, jobs, maps, submissions, templates
+from tiflow.core.actions.admin import cluster, joining, projects, secrets, tokens
+from tiflow.core.actions.schedules import backfills, definitions
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+_ACTIONS_OF_CORE = frozenset[Callable[..., Any]](
+    {
+        archive.delete_job,
+        archive.remove_archived,
+        backfills.stop,
+        cluster.count_down_hold,
+        cluster.extend_hold,  # to move the cluster to larger disks
+        definitions.delete_schedule,
+        executors.drain,
+        executors.expire,
+        jobs.cancel,
+        joining.close_joining,
+        maps.cancel_items,
+        projects.delete_project,
+        projects.purge_project,
+        secrets.delete_secret,
+        submissions.cancel,
+        submissions.close,
+        submissions.expire_client,
+        submissions.release,
+        templates.delete_app,
+        tokens.revoke_certificates,
+        tokens.revoke_token,
+    }
+)
+
+
+def ends_work(action: Function) -> Function:
+    """Mark an action of the master as one that is accepted although the disk is nearly full."""
+    action.ends_work = True  # type: ignore[attr-defined]
+    return action
+
+
+def is_ending(action: Callable[..., Any]) -> bool:
+    while isinstance(action, partial):
+        action = action.func
+    return action in _ACTIONS_OF_CORE or hasattr(action, "ends_work")

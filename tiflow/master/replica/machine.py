@@ -1,0 +1,47 @@
+"""The state machine of a master, which tells the other parts what each log entry has changed."""
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+import structlog
+
+from tiflow.core import machine
+from tiflow.core.machine import Applied
+from tiflow.core.state.cluster import Bounds
+
+Listener: TypeAlias = Callable[[Applied], None]
+
+log = structlog.get_logger()
+
+
+class Machine(machine.Machine):
+    """The machine of the core, with callbacks.
+
+    Attributes:
+        listeners: They receive the changes of each entry, after the changes are stored. A listener that raises an
+            exception does not stop the master, because the same entry would stop the other masters too.
+        on_restored: They run after a snapshot has replaced the state.
+    """
+
+    def __init__(self, bounds: Bounds | None = None) -> None:
+        super().__init__(bounds)
+        self.listeners: list[Listener] = []
+        self.on_restored: list[Callable[[], None]] = []
+
+    def apply(self, data: bytes) -> Applied | None:
+        applied = super().apply(data)
+        if applied is None:
+            return None
+        for bug in applied.bugs:
+            log.error("index_rebuilt", throttle="index", exc_info=bug)
+        for listener in self.listeners:
+            try:
+                listener(applied)
+            except Exception:
+                log.exception("listener_failed", throttle=repr(listener), revision=self.state.revision)
+        return applied
+
+    def restore(self, data: bytes) -> None:
+        super().restore(data)
+        for callback in self.on_restored:
+            callback()
