@@ -1,14 +1,19 @@
 """The planner, which decides where and when queued calls run. It sees queues, and never looks behind their heads.
 
-`planner.Planner` runs at the end of each of the leader's transactions. It asks `turns` for the next queue, and passes
-the queue to `placing.serve`, which is the only code that places calls. That function works in three steps:
+`planner.Planner` runs at the end of each of the leader's transactions. It asks `turns` for the next queue (and
+`shares` for the next project), and passes the queue to `placing.serve`, which is the only code that places calls:
 
 1. `fit` checks the quotas and the limits of the call at the head of the queue.
-2. `seats` chooses an executor on which `fit` finds room, or a seat that short or async calls can share. `gpus`
-   assigns the devices.
+2. `seats` chooses an executor on which `fit` finds room, or a seat that short or async calls can share as long as no
+   `contenders` want its slot. `gpus` assigns the devices.
 3. `actions.grants` writes the leases.
 
 The planner writes to the state as it goes, so it keeps no account of what a plan has taken so far. If a step finds an
-obstacle, the planner sets the queue aside until that obstacle may have gone. `explain` shows users the same
-obstacles.
+obstacle, `blockers` sets the queue aside until that obstacle may have gone.
+
+Only a call that has found no room enters `reserving`. That module compares the `vacancies` of the executors, preempts
+calls of a lower priority, and makes the `reservations` that keep small calls from overtaking a large call forever.
+
+Two modules only read: `explain` shows users the obstacles of a call, and `scaling` tells an autoscaler how many
+executors the queues need.
 """

@@ -9,6 +9,7 @@ from tiflow.core.actions import limits
 from tiflow.core.actions.lookup import options_of, template_of
 from tiflow.core.plan import fit
 from tiflow.core.plan.fit import Conditions, Demand, Obstacle
+from tiflow.core.plan.reservations import Reservation
 from tiflow.core.state.calls import Call, Phase
 from tiflow.core.state.queues import lane_of
 from tiflow.core.state.state import State
@@ -22,6 +23,7 @@ class Explanation(Struct, frozen=True):
     room: int  #: the seats that fit now
     seats: int  #: the seats that the call needs at once
     is_first: bool  #: whether the call is at the head of its queue
+    reservation: Reservation | None  #: the room that is held back for the head of the call's lane
 
 
 def explain(state: State, conditions: Conditions, call: Call) -> Explanation | None:
@@ -43,4 +45,7 @@ def explain(state: State, conditions: Conditions, call: Call) -> Explanation | N
             total_room += room
         else:
             executors[room] += 1
-    return Explanation(obstacle or fit.project_obstacle(state, demand), executors, total_room, demand.seats, is_first)
+    obstacle = obstacle or fit.reserved_limit_obstacle(state, conditions, demand)
+    obstacle = obstacle or fit.project_obstacle(state, conditions, demand)
+    reservation = conditions.reservations.by_lane.get(lane)
+    return Explanation(obstacle, executors, total_room, demand.seats, is_first, reservation)

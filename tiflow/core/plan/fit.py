@@ -1,6 +1,7 @@
 """Decides whether the call at the head of a queue can start. Each function returns room, or the obstacle.
 
-The planner and the explanations of waiting calls use only these functions, so they cannot disagree.
+Placing, reserving, autoscaling and the explanations of waiting calls use only these functions, so they cannot
+disagree.
 """
 
 from bisect import bisect_left
@@ -8,11 +9,13 @@ from collections.abc import Callable, Container, Mapping
 from enum import Enum, auto
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from tiflow.core.actions.lookup import find_project
+from tiflow.core.actions.limits import buckets_of
+from tiflow.core.actions.lookup import find_project, options_of, template_of
 from tiflow.core.actions.quotas import memory_quota
 from tiflow.core.plan import gpus
+from tiflow.core.plan.reservations import Reservations
 from tiflow.core.state.calls import Call, Kind
 from tiflow.core.state.cluster import Executor, Template
 from tiflow.core.state.index import Bucket
@@ -37,6 +40,7 @@ class Reason(Enum):
     LIMIT_PAUSED = auto()  #: a bucket
     CONCURRENCY = auto()  #: a bucket
     RATE = auto()  #: a bucket
+    LIMIT_RESERVED = auto()  #: a bucket whose free places are held back for calls that have a reservation
 
     # These reasons hold on an executor even if it is idle.
     OFFLINE = auto()
@@ -49,6 +53,12 @@ class Reason(Enum):
     RESOURCE = auto()  #: the name of the resource
     MAX_PER_EXECUTOR = auto()
     SHUNNED = auto()  #: the executor is excluded or has lost the call, and another executor suits the call
+    RESERVED = auto()  #: the uid of the call for which the room is held back
+
+
+LIMIT_REASONS = frozenset({Reason.LIMIT_PAUSED, Reason.CONCURRENCY, Reason.RATE})
+#: The reasons with which the planner says that no executor has room for a call, or that its project may take none.
+ROOM_REASONS = frozenset({Reason.SLOTS, Reason.PROJECT_SLOTS})
 
 
 class Obstacle(Struct, frozen=True):
@@ -64,6 +74,7 @@ class Conditions(Struct, frozen=True):
     is_secret_usable: Callable[[str], bool] = lambda name: True
     #: returns how many bytes of a call's data each executor already has, by uid
     local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
+    reservations: Reservations = field(default_factory=Reservations)  #: only the planner changes them
 
 
 class Demand(Struct, frozen=True):
@@ -80,6 +91,23 @@ class Demand(Struct, frozen=True):
         if self.options.gang and self.call.kind is Kind.ITEMS:
             return self.call.count
         return 1
+
+    @property
+    def buckets(self) -> tuple[Bucket, ...]:
+        """The buckets of limits that the call has yet to acquire."""
+        if self.lane.has_limits_already:
+            return ()
+        return buckets_of(self.options, self.call.keys)
+
+
+def demand_of(state: State, lane: Lane) -> Demand | None:
+    """Return the head of a lane's oldest queue; None if a deploy has removed its function."""
+    queue = next(iter(state.index.lanes[lane].values()))
+    call = state.calls[queue.first()]
+    template = template_of(state, call)
+    if template is None:
+        return None
+    return Demand(lane, call, template, options_of(state, call))
 
 
 def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
@@ -110,17 +138,29 @@ def queue_obstacle(state: State, demand: Demand) -> Obstacle | None:
     return None
 
 
-def bucket_obstacle(state: State, bucket: Bucket) -> Obstacle | None:
-    """Return why a bucket of a limit allows no further attempt."""
+def reserved_limit_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
+    """Return the bucket whose free places a call must leave to calls that have a reservation."""
+    reservations = conditions.reservations
+    for bucket in demand.buckets:
+        holders = [one for one in reservations.by_lane.values() if bucket in one.buckets]
+        reserved = sum(reservations.binds(state, one, demand.lane) for one in holders)
+        obstacle = bucket_obstacle(state, bucket, reserved)
+        if obstacle is not None:
+            return Obstacle(Reason.LIMIT_RESERVED, bucket, obstacle.until_ms)
+    return None
+
+
+def bucket_obstacle(state: State, bucket: Bucket, reserved: int = 0) -> Obstacle | None:
+    """Return why a bucket of a limit allows no further attempt, if `reserved` of its places are held back."""
     limit, index, clock = state.limits[bucket[0]], state.index, state.clock
     if limit.is_paused:
         return Obstacle(Reason.LIMIT_PAUSED, bucket)
-    if 0 < limit.concurrency <= index.held[bucket]:
+    if 0 < limit.concurrency <= index.held[bucket] + reserved:
         return Obstacle(Reason.CONCURRENCY, bucket)
     rate = limit.rate
     if rate is None:
         return None
-    places = rate.count - index.unbegun[bucket]
+    places = rate.count - index.unbegun[bucket] - reserved
     if places <= 0:
         return Obstacle(Reason.RATE, bucket)
     times_ms = index.starts.get(bucket, [])
@@ -130,11 +170,38 @@ def bucket_obstacle(state: State, bucket: Bucket) -> Obstacle | None:
     return Obstacle(Reason.RATE, bucket, clock.now_ms + left_ms)
 
 
-def project_obstacle(state: State, demand: Demand) -> Obstacle | None:
+def bucket_room(state: State, bucket: Bucket) -> int:
+    """Return how many more attempts a bucket allows at the same time, once its rate's window has passed."""
+    limit = state.limits[bucket[0]]
+    if limit.is_paused:
+        return 0
+    room = UNLIMITED
+    if limit.concurrency:
+        room = limit.concurrency - state.index.held[bucket]
+    if limit.rate is not None:
+        room = min(room, limit.rate.count - state.index.unbegun[bucket])
+    return max(0, room)
+
+
+def free_quota(state: State, name: str) -> int:
+    """Return how many more slots a project may use."""
+    project = state.projects.get(name)
+    if project is None or not project.slots_max:
+        return UNLIMITED
+    return project.slots_max - state.index.usage[name].slots
+
+
+def project_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
     """Return the quota that keeps a call from taking new seats. The call may still join a seat."""
-    project = state.projects.get(demand.lane.project)
-    if project is not None and 0 < project.slots_max < state.index.usage[project.name].slots + demand.seats:
-        return Obstacle(Reason.PROJECT_SLOTS, project.name)
+    lane, reservations = demand.lane, conditions.reservations
+    free = free_quota(state, lane.project)
+    if free == UNLIMITED:
+        return None
+    for reservation in reservations.by_lane.values():
+        if reservation.lane.project == lane.project and reservations.binds(state, reservation, lane):
+            free -= reservation.seat_count
+    if free < demand.seats:
+        return Obstacle(Reason.PROJECT_SLOTS, lane.project)
     return None
 
 
@@ -144,6 +211,8 @@ def mismatch(state: State, conditions: Conditions, executor: Executor, options: 
         return Obstacle(Reason.OFFLINE)
     if executor.name in state.drains:
         return Obstacle(Reason.DRAINED)
+    if not options.selectors and not options.resources:
+        return None
     return unsuitable(executor.labels, executor.capacity, options)
 
 
@@ -169,13 +238,30 @@ def room_on(
     state: State, conditions: Conditions, load: Load, demand: Demand, shunned: Container[str]
 ) -> int | Obstacle:
     """Return how many new seats for this call fit on a live executor, or why none fits."""
-    executor, options = load.executor, demand.options
+    executor = load.executor
     assert executor is not None
-    obstacle = mismatch(state, conditions, executor, options)
+    obstacle = mismatch(state, conditions, executor, demand.options)
     if obstacle is not None:
         return obstacle
     if executor.uid in shunned:
         return Obstacle(Reason.SHUNNED)
+    room = free_room(load, demand)
+    if not isinstance(room, int) or executor.uid not in conditions.reservations.by_executor:
+        return room
+
+    reservation = conditions.reservations.binding_on(state, executor.uid, demand.lane)
+    if reservation is None or reservation.lends_to(demand.options, state.clock.wall_ms):
+        return room
+    room = free_room(reservation.added_to(load), demand)
+    if isinstance(room, int):
+        return room
+    return Obstacle(Reason.RESERVED, reservation.uid)
+
+
+def free_room(load: Load, demand: Demand) -> int | Obstacle:
+    """Return how many new seats for this call fit beside the seats of a load, or why none fits."""
+    executor, options = load.executor, demand.options
+    assert executor is not None
     room = load.free_slots
     if room <= 0:
         return Obstacle(Reason.SLOTS)
@@ -195,7 +281,9 @@ def room_on(
 
 def idle_room(state: State, conditions: Conditions, executor: Executor, demand: Demand) -> int:
     """Return how many seats for this call would fit on an executor if it were idle."""
-    room = room_on(state, conditions, Load(executor, executor.slots), demand, ())
+    if mismatch(state, conditions, executor, demand.options) is not None:
+        return 0
+    room = free_room(Load(executor, executor.slots), demand)
     return room if isinstance(room, int) else 0
 
 

@@ -4,6 +4,7 @@ A fraction must fit on a single device, so an executor with 0.4 free on each of 
 """
 
 from tiflow.core.state.loads import Load
+from tiflow.core.state.options import Resources
 from tiflow.spec.model import DEVICE
 
 
@@ -15,8 +16,15 @@ def room(load: Load, amount: int) -> int:
     return free.count(DEVICE) // (amount // DEVICE)
 
 
-def choose(load: Load, amount: int) -> tuple[int, ...]:
+def is_fraction(resources: Resources) -> bool:
+    return 0 < dict(resources).get("gpu", 0) < DEVICE
+
+
+def choose(load: Load, resources: Resources) -> tuple[int, ...]:
     """Return the devices of a new seat, which must fit. A fraction takes the fullest device, to keep others whole."""
+    amount = dict(resources).get("gpu")
+    if amount is None:
+        return ()
     free = _free_shares(load)
     share = min(amount, DEVICE)
     fitting = [device for device in range(len(free)) if free[device] >= share]
@@ -25,6 +33,7 @@ def choose(load: Load, amount: int) -> tuple[int, ...]:
 
 
 def _free_shares(load: Load) -> list[int]:
+    """Return what is free on each device. A reservation may claim more of a device than is free."""
     assert load.executor is not None
     devices = load.executor.capacity.get("gpu", 0) // DEVICE
-    return [DEVICE - load.devices[device] for device in range(devices)]
+    return [max(0, DEVICE - load.devices[device]) for device in range(devices)]

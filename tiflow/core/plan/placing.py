@@ -1,6 +1,6 @@
 """The one path on which calls are placed: it serves the head of one queue, or says what blocks the queue."""
 
-from collections.abc import Callable
+from collections import Counter
 from operator import attrgetter
 
 from msgspec import Struct
@@ -10,8 +10,8 @@ from tiflow.core.actions.lookup import find_project, options_of, template_of
 from tiflow.core.actions.quotas import Level, memory_quota
 from tiflow.core.plan import fit, seats
 from tiflow.core.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.core.plan.seats import IsWanted
 from tiflow.core.state.calls import LEASE_ITEMS_MAX, Call, Seat
-from tiflow.core.state.loads import Load
 from tiflow.core.state.queues import Lane
 from tiflow.core.state.state import State
 
@@ -27,14 +27,11 @@ class Blocked(Struct, frozen=True):
 
 
 def serve(
-    state: State, conditions: Conditions, lane: Lane, keys: tuple[str, ...], is_wanted: Callable[[Demand, Load], bool]
+    state: State, conditions: Conditions, lane: Lane, keys: tuple[str, ...], is_wanted: IsWanted
 ) -> Blocked | None:
     """Grant one seat's worth of calls from the head of a queue, or all members of a gang.
 
     A head that no longer belongs in its queue is moved instead. The result is None if the queue has changed.
-
-    Args:
-        is_wanted: Returns whether other work waits for a slot of an executor, so that a seat there is not refilled.
     """
     queues = state.index.lanes[lane]
     call = state.calls[queues[keys].first()]
@@ -56,6 +53,11 @@ def serve(
         obstacle = fit.queue_obstacle(state, demand)
         if obstacle is not None:
             return Blocked(obstacle, demand, is_whole_lane=False)
+    if options.limits and conditions.reservations.by_lane:
+        obstacle = fit.reserved_limit_obstacle(state, conditions, demand)
+        if obstacle is not None:
+            _, key = obstacle.subject
+            return Blocked(obstacle, demand, is_whole_lane=not key)
 
     if options.gang and lane.map:
         is_placed = _place_gang(state, conditions, demand)
@@ -63,7 +65,7 @@ def serve(
         is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted)
     if is_placed:
         return None
-    return Blocked(fit.project_obstacle(state, demand) or Obstacle(Reason.SLOTS), demand)
+    return Blocked(fit.project_obstacle(state, conditions, demand) or Obstacle(Reason.SLOTS), demand)
 
 
 def _may_add_rows(state: State, name: str) -> bool:
@@ -71,19 +73,20 @@ def _may_add_rows(state: State, name: str) -> bool:
     return state.index.usage[name].memory_bytes < quota_bytes * Level.ADDED // 8
 
 
-def _place_calls(
-    state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: Callable[[Demand, Load], bool]
-) -> bool:
+def _place_calls(state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted) -> bool:
     """Fill one seat. Async calls prefer a process that is running, and other calls prefer a free slot."""
     calls_max = seats.capacity(state, demand)
     shunned = fit.shunned_executors(state, conditions, demand)
     load = None
-    if state.index.free and fit.project_obstacle(state, demand) is None:
-        load = seats.best_executor(state, conditions, demand, shunned)
+    if state.index.free and fit.project_obstacle(state, conditions, demand) is None:
+        for candidate in seats.ranked_executors(state, conditions, demand):
+            if isinstance(fit.room_on(state, conditions, candidate, demand, shunned), int):
+                load = candidate
+                break
     is_async = demand.options.calls_per_worker > 1
 
     if load is None or is_async:
-        use = seats.shared_seat(state, conditions, demand, calls_max, shunned, lambda load: is_wanted(demand, load))
+        use = seats.shared_seat(state, conditions, demand, calls_max, shunned, is_wanted)
         if use is not None:
             count = calls_max - use.items
             if not is_async:
@@ -92,10 +95,11 @@ def _place_calls(
             return True
     if load is None:
         return False
-    count = calls_max
-    if not is_async and min(calls_max, waiting) > 1:
+    seat = seats.open_seat(state, conditions, load, demand, is_shared=calls_max > 1)
+    count = calls_max if seat.sharing_key else 1
+    if not is_async and min(count, waiting) > 1:
         count = min(count, _even_share(waiting, sum(map(_free_slots, state.index.free.values()))))
-    _fill(state, demand, seats.open_seat(state, load, demand, calls_max), count)
+    _fill(state, demand, seat, count)
     return True
 
 
@@ -123,14 +127,20 @@ def _fill(state: State, demand: Demand, seat: Seat, count: int) -> None:
 def _place_gang(state: State, conditions: Conditions, demand: Demand) -> bool:
     """Give each member of a gang a seat, if all of them fit."""
     shunned = fit.shunned_executors(state, conditions, demand)
-    rooms = (fit.room_on(state, conditions, load, demand, shunned) for load in state.index.free.values())
-    total_room = sum(room for room in rooms if isinstance(room, int))
-    if total_room < demand.seats or fit.project_obstacle(state, demand) is not None:
+    rooms = Counter[str]()
+    for uid, load in state.index.free.items():
+        room = fit.room_on(state, conditions, load, demand, shunned)
+        if isinstance(room, int):
+            rooms[uid] = room
+    if rooms.total() < demand.seats or fit.project_obstacle(state, conditions, demand) is not None:
         return False
+
     gangs.open_attempt(state, demand.call.owner, demand.seats)
     rest: Call | None = demand.call
     while rest is not None:
-        load = seats.best_executor(state, conditions, demand, shunned)
-        assert load is not None, "the room was counted"
-        rest = grants.grant(state, rest, 1, seats.open_seat(state, load, demand, 1), demand.template, demand.options)
+        ranked = seats.ranked_executors(state, conditions, demand)
+        load = next(load for load in ranked if load.executor is not None and rooms[load.executor.uid])
+        seat = seats.open_seat(state, conditions, load, demand, is_shared=False)
+        rooms[seat.executor] -= 1
+        rest = grants.grant(state, rest, 1, seat, demand.template, demand.options)
     return True

@@ -1,257 +1,225 @@
 """The planner, which lets the queues take turns until no more calls can start."""
 
-from heapq import heappop, heappush
-from itertools import count, islice
+from collections.abc import Collection, Iterator
+from itertools import islice
+from operator import attrgetter
 
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.plan import fit, placing
-from tiflow.core.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.core.plan import placing, seats
+from tiflow.core.plan.blockers import Awaited, Waker, blocker_of
+from tiflow.core.plan.contenders import Contenders
+from tiflow.core.plan.fit import Conditions, Reason
 from tiflow.core.plan.placing import Blocked
-from tiflow.core.plan.turns import Blocker, Path, Turns
+from tiflow.core.plan.reserving import may_preempt, reserve
+from tiflow.core.plan.shares import Shares
+from tiflow.core.plan.turns import Path, Turns
 from tiflow.core.state.calls import Call, Phase
-from tiflow.core.state.loads import Load
-from tiflow.core.state.options import Options
 from tiflow.core.state.queues import Lane, lane_of
 from tiflow.core.state.state import State
 from tiflow.core.transaction import Transaction
 from tiflow.spec.model import Millis
 
-#: Bounds of one plan: its visits of queues, the rows that it writes, and the queues or blockers that it catches up
-#: on.
-VISITS_MAX, WRITES_MAX, CATCH_UP_MAX = 300, 600, 1_000
-SAMPLE_LANES = 32  #: lanes that are considered for the seats which can take more calls
-BUG_PAUSE_MS = 10_000
-_LANE_DEPTH = 4
-#: A change in one of these tables may let any queue start.
-_WAKING_TABLES = frozenset({"apps", "limits", "projects", "executors", "drains", "faults"})
+#: Bounds of one plan: its visits of queues, the rows that it writes, and the queues of an earlier leader that it
+#: finds.
+VISITS_MAX, WRITES_MAX, FOUND_QUEUES_MAX = 300, 600, 1_000
+BUG_PAUSE_MS = 10_000  #: how long a lane is skipped after it has raised an exception
+#: A change in one of these tables may give room to any call.
+_ROOM_TABLES = frozenset({"projects", "executors", "drains", "faults"})
 
 
 class Planner:
     """Grants calls within the leader's transaction, so each decision sees the effects of all earlier decisions.
 
-    The planner remembers only whose turn it is and what is blocked. None of that is replicated: a new leader creates
-    a new planner, which finds the queues in the state.
+    The planner remembers only whose turn it is, what is blocked and what is reserved. None of that is replicated: a
+    new leader creates a new planner, which finds the queues in the state.
 
     Attributes:
-        is_behind: Whether the last plan has reached one of its bounds, so that another plan should follow at once.
+        is_behind: Whether the last plan has left work undone, so that another plan should follow at once.
+        next_alarm_ms: The log time at which an obstacle ends by itself; None if there is no such obstacle.
+        visits: How often the planner has tried to serve a queue, which is the measure of its cost.
     """
 
     def __init__(self, state: State, conditions: Conditions) -> None:
         self.is_behind = True
+        self.next_alarm_ms: Millis | None = None
+        self.visits = 0
         self._state = state
         self._conditions = conditions
-        self._turns = Turns()
-        self._unseen_lanes = list(state.index.lanes)
-        self._unseen_keys: list[tuple[str, ...]] = []  #: of the last of these lanes; empty before it is begun
-        self._seen_writes = 0  #: position in the journal
+        self._reservations = conditions.reservations
+        self._reservations.clear()
+        self._turns = Turns(fixed_levels=2)  # priorities and projects
+        self._waker = Waker(self._turns)
+        self._shares = Shares(state)
+        self._contenders = Contenders(state, conditions, self._turns)
+        self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
 
-        self._to_wake: list[Blocker] = []
-        self._without_room: dict[Blocker, Demand] = {}  #: the blockers that the end of any lease may lift
-        self._is_room_freed = False
-        self._alarms: list[tuple[Millis, int, Blocker]] = []  #: a heap
-        self._alarm_times: dict[Blocker, Millis] = {}
-        self._alarm_numbers = count()
-
-        self._virtual_times: dict[str, float] = {}  #: by project; see `_next_project`
-        self._virtual_now = 0.0
-        self._sample: list[tuple[Lane, Options]] | None = None
-
-    @property
-    def next_alarm_ms(self) -> Millis | None:
-        """The log time at which an obstacle ends by itself."""
-        return self._alarms[0][0] if self._alarms else None
+        # These three belong to the present plan.
+        self._followed_writes = 0  #: a position in the journal
+        self._visits_max = 0
+        self._writes_max = 0
 
     def wake_all(self) -> None:
         """Try all blocked queues again."""
-        self._to_wake = self._turns.blockers()
+        self._waker.wake_groups(*self._turns.closed)
         self.is_behind = True
+
+    def lanes_by_function(self) -> Iterator[Collection[Lane]]:
+        """Yield the lanes of each function and priority, for `scaling`."""
+        return self._turns.siblings(depth=3)
 
     def plan(self, transaction: Transaction) -> None:
         """Grant what can start now. The planner must see every transaction, as its last participant."""
-        state = self._state
-        self._seen_writes, self._sample = 0, None
+        state, waker = self._state, self._waker
+        self._followed_writes = 0
+        self._visits_max = self.visits + VISITS_MAX
+        self._writes_max = len(state.journal) + WRITES_MAX
         self._follow_writes()
-        self._catch_up()
-        writes_max = len(state.journal) + WRITES_MAX
-        visits = 0
-        while state.index.free and visits < VISITS_MAX and len(state.journal) < writes_max:
-            path = self._next_queue()
-            if path is None:
+        if self._old_queues is not None:
+            self._find_old_queues(self._old_queues)
+        if waker.alarms or waker.pending:
+            waker.catch_up(state.clock.now_ms)
+
+        while state.index.lanes and state.index.free and self._has_budget():
+            if not self._take_turn(transaction):
                 break
-            self._visit(transaction, path)
-            visits += 1
+        if state.index.lanes and not state.index.free:
+            self._serve_without_slots(transaction)
 
-        # No slot is free, but the seats of short or async calls may take more calls.
-        if not state.index.free and state.index.shared_seats and state.index.lanes:
-            for lane, _ in self._lanes_wanting_slots():
-                while visits < VISITS_MAX and len(state.journal) < writes_max:
-                    path = self._turns.first(_path_of(lane))
-                    if path is None or not self._visit(transaction, path):
-                        break
-                    visits += 1
-        is_cut_short = visits >= VISITS_MAX or len(state.journal) >= writes_max
-        has_wakes = self._to_wake or (self._is_room_freed and self._without_room)
-        self.is_behind = is_cut_short or bool(has_wakes or self._unseen_lanes)
+        self.is_behind = bool(waker.pending) or self._old_queues is not None or not self._has_budget()
+        self.next_alarm_ms = waker.alarms[0][0] if waker.alarms else None
 
-    # ---- turns
+    def _has_budget(self) -> bool:
+        return self.visits < self._visits_max and len(self._state.journal) < self._writes_max
 
-    def _next_queue(self) -> Path | None:
+    # ---- serving queues
+
+    def _take_turn(self, transaction: Transaction) -> bool:
+        """Visit the queue whose turn it is. Return False if all queues are set aside."""
         priorities = self._turns.choices(())
         if not priorities:
-            return None
+            return False
         priority = max(priorities)
         projects = self._turns.choices((priority,))
-        project = projects[0] if len(projects) == 1 else self._next_project(projects)
-        return self._turns.first((priority, project))
+        is_contested = len(projects) > 1
+        project = self._shares.choose(projects) if is_contested else projects[0]
+        path = self._turns.first((priority, project))
+        assert path is not None
+        if self._visit(transaction, path) and is_contested:
+            self._shares.charge(project, projects)
+        return True
 
-    def _next_project(self, names: list[str]) -> str:
-        """Return the project that uses the fewest slots for its weight (weighted max-min fairness).
-
-        With fewer slots than projects, most of them use none. Such ties are broken by stride scheduling (Waldspurger
-        and Weihl, 1995): each turn advances the project's virtual time by the inverse of its weight.
-        """
-        state = self._state
-        weights = {name: state.projects[name].weight if name in state.projects else 1 for name in names}
-
-        def rank(name: str) -> tuple[float, float]:
-            virtual_time = max(self._virtual_times.get(name, 0.0), self._virtual_now)
-            return state.index.usage[name].slots / weights[name], virtual_time
-
-        chosen = min(names, key=rank)
-        self._virtual_now = min(rank(name)[1] for name in names)
-        self._virtual_times[chosen] = rank(chosen)[1] + 1 / weights[chosen]
-        return chosen
+    def _serve_without_slots(self, transaction: Transaction) -> None:
+        """Visit the lanes that need no free slot, because they can share a seat or preempt other calls."""
+        state, conditions = self._state, self._conditions
+        if not state.index.shared_seats and not state.index.preemptible.size:
+            return
+        for lane in self._contenders.lanes():
+            if not may_preempt(state, conditions, lane) and not seats.has_shared_seat(state, lane):
+                continue
+            path = self._turns.first(_path_of(lane))
+            while path is not None and self._has_budget():
+                is_served = self._visit(transaction, path)
+                previous, path = path, self._turns.first(_path_of(lane))
+                if not is_served and path == previous:  # the obstacle concerns the whole lane
+                    break
 
     def _visit(self, transaction: Transaction, path: Path) -> bool:
-        """Serve a queue or set it aside. Return whether its lane may have more to offer."""
+        """Serve a queue or set it aside. Return whether it was served."""
         lane, keys = path[-2:]
-        reply = transaction.run(placing.serve, self._conditions, lane, keys, self._is_wanted)
+        self.visits += 1
+        reply = transaction.run(placing.serve, self._conditions, lane, keys, self._contenders.want_slot)
         if reply.error is not None:
-            self._set_aside(path, ("bug", lane), self._state.clock.now_ms + BUG_PAUSE_MS)
+            self._pause_after_bug(path)
             return False
-        blocked: Blocked | None = reply.value
-        if blocked is None:
-            self._follow_writes()
-            self._turns.send_back(path)
-            return True
-        if blocked.obstacle.reason is Reason.SLOTS and not self._state.index.free:
-            return False  # the lane keeps its turn for the next free slot
-        blocker = self._blocker_of(blocked.obstacle, blocked.demand)
-        self._set_aside(path[:-1] if blocked.is_whole_lane else path, blocker, blocked.obstacle.until_ms)
-        return not blocked.is_whole_lane
+        if reply.value is not None:
+            self._handle_obstacle(transaction, path, reply.value)
+            return False
+        if lane in self._reservations.waiting_since_ms:
+            self._stop_waiting(lane)
+        if self._reservations.by_lane and self._state.projects:  # the shares have changed, on which `binds` depends
+            self._waker.wake_groups(Awaited.ROOM)
+        self._follow_writes()
+        self._turns.send_back(path)
+        return True
 
-    # ---- blocked queues
+    def _handle_obstacle(self, transaction: Transaction, path: Path, blocked: Blocked) -> None:
+        """Reserve room for a blocked queue if that helps, and set the queue aside."""
+        state, demand, obstacle = self._state, blocked.demand, blocked.obstacle
+        reply = transaction.run(reserve, self._conditions, blocked)
+        if reply.error is not None:
+            self._pause_after_bug(path)
+            return
+        if reply.value:
+            self._waker.wake_groups(Awaited.ROOM)
+        self._followed_writes = len(state.journal)  # a preemption frees no room until the calls have stopped
+        if obstacle.reason is Reason.SLOTS and not state.index.free:
+            return  # the lane keeps its turn for the next free slot
+        if blocked.is_whole_lane:
+            path = path[:-1]
+        self._waker.set_aside(path, blocker_of(state, self._conditions, demand, obstacle), obstacle.until_ms)
 
-    def _blocker_of(self, obstacle: Obstacle, demand: Demand) -> Blocker:
-        """Return what a queue waits for. If one queue with this blocker cannot start, no other can."""
-        lane, options = demand.lane, demand.options
-        if obstacle.reason in (Reason.LIMIT_PAUSED, Reason.CONCURRENCY, Reason.RATE):
-            return "bucket", obstacle.subject
-        if obstacle.reason not in (Reason.SLOTS, Reason.PROJECT_SLOTS):
-            return obstacle.reason, obstacle.subject
+    def _pause_after_bug(self, path: Path) -> None:
+        lane = path[-2]
+        self._stop_waiting(lane)
+        self._waker.set_aside(path[:-1], (Awaited.OTHER, lane), self._state.clock.now_ms + BUG_PAUSE_MS)
 
-        blocker: Blocker = ("room", lane.project, options.selectors, options.resources)
-        if options.gang or options.max_per_executor or options.calls_per_worker > 1 or lane.avoided:
-            blocker = ("room", lane)
-        if fit.could_ever_fit(self._state, self._conditions, demand):
-            self._without_room[blocker] = demand
-        return blocker
+    def _stop_waiting(self, lane: Lane) -> None:
+        self._reservations.waiting_since_ms.pop(lane, None)
+        if self._reservations.release(lane) is not None:
+            self._waker.wake_groups(Awaited.ROOM)
 
-    def _set_aside(self, path: Path, blocker: Blocker, until_ms: Millis) -> None:
-        self._turns.set_aside(path, blocker)
-        self._sample = None
-        if 0 < until_ms < self._alarm_times.get(blocker, fit.UNLIMITED):
-            self._alarm_times[blocker] = until_ms
-            heappush(self._alarms, (until_ms, next(self._alarm_numbers), blocker))
+    # ---- keeping up with the state
 
     def _follow_writes(self) -> None:
         """Add and remove queues, and wake blockers, as the new writes of the transaction require."""
         state = self._state
-        wakes_all = False
-        for table, key, old in state.journal[self._seen_writes :]:
+        for table, key, old in state.journal[self._followed_writes :]:
             if table is state.calls:
                 self._follow_call(old, table.get(key))
-            elif table.name in _WAKING_TABLES:
-                wakes_all = True
-        if wakes_all:
-            self.wake_all()
-        self._seen_writes = len(state.journal)
+            elif table is state.apps:
+                self.wake_all()
+            elif table is state.limits:
+                self._waker.wake_groups(key, Awaited.ROOM)  # a lane that is blocked now must release its reservation
+            elif table.name in _ROOM_TABLES:
+                self._waker.wake_groups(*Awaited)
+        self._followed_writes = len(state.journal)
 
-    def _follow_call(self, old: Call | None, call: Call | None) -> None:
-        if call is not None and call.phase is Phase.QUEUED:
-            self._turns.add((*_path_of(lane_of(call)), call.keys))
+    def _follow_call(self, old: Call | None, new: Call | None) -> None:
+        if new is not None and new.phase is Phase.QUEUED:
+            self._turns.add(_path_of(lane_of(new), new.keys))
         if old is None:
             return
         if old.phase is Phase.QUEUED:
             lane = lane_of(old)
-            if old.keys not in self._state.index.lanes.get(lane, ()):
-                self._turns.remove((*_path_of(lane), old.keys))
-        if old.lease is not None:
-            self._is_room_freed = True
+            queues = self._state.index.lanes.get(lane, ())
+            if old.keys not in queues:
+                self._turns.remove(_path_of(lane, old.keys))
+            reservation = self._reservations.by_lane.get(lane)
+            is_head_gone = not queues or (reservation is not None and reservation.uid == old.uid)
+            if is_head_gone and lane in self._reservations.waiting_since_ms:
+                self._stop_waiting(lane)
+        if old.lease is not None and Awaited.ROOM in self._turns.closed:
+            self._waker.wake_groups(Awaited.ROOM)
         for bucket in old.holds:
-            self._turns.wake(("bucket", bucket))
+            self._turns.wake(bucket)
 
-    def _catch_up(self) -> None:
-        """Do a slice of the work that may concern many queues."""
-        state = self._state
-        for _ in range(CATCH_UP_MAX):
-            if self._alarms and self._alarms[0][0] <= state.clock.now_ms:
-                blocker = heappop(self._alarms)[2]
-                self._alarm_times.pop(blocker, None)
-                self._turns.wake(blocker)
-            elif self._to_wake:
-                blocker = self._to_wake.pop()
-                self._without_room.pop(blocker, None)
-                self._turns.wake(blocker)
-            elif self._unseen_lanes:
-                self._add_unseen_queue()
-            elif self._is_room_freed and self._without_room:
-                self._to_wake = list(reversed(self._without_room))
-                self._is_room_freed = False
-            else:
-                self._is_room_freed = False
-                return
-
-    def _add_unseen_queue(self) -> None:
-        lane = self._unseen_lanes[-1]
-        queues = self._state.index.lanes.get(lane, {})
-        if not self._unseen_keys:
-            self._unseen_keys = list(reversed(queues))
-        if self._unseen_keys:
-            keys = self._unseen_keys.pop()
-            if keys in queues:
-                self._turns.add((*_path_of(lane), keys))
-        if not self._unseen_keys:
-            self._unseen_lanes.pop()
-
-    # ---- sharing slots with short and async calls
-
-    def _lanes_wanting_slots(self) -> list[tuple[Lane, Options]]:
-        """Return some of the lanes that lack only a slot, with their options."""
-        if self._sample is not None:
-            return self._sample
-        state = self._state
-        lanes = list(islice(self._turns.open_names(_LANE_DEPTH), SAMPLE_LANES))
-        lanes += [demand.lane for demand in islice(self._without_room.values(), SAMPLE_LANES)]
-        self._sample = []
-        for lane in dict.fromkeys(lanes):
-            for queue in islice(state.index.lanes.get(lane, {}).values(), 1):
-                self._sample.append((lane, options_of(state, state.calls[queue.first()])))
-        return self._sample
-
-    def _is_wanted(self, demand: Demand, load: Load) -> bool:
-        """Whether a lane of the same or a higher priority could use a slot of this executor."""
-        state = self._state
-        assert load.executor is not None
-        if len(state.index.lanes) == 1:
-            return False
-        for lane, options in self._lanes_wanting_slots():
-            if lane == demand.lane or lane.priority < demand.lane.priority or lane not in state.index.lanes:
-                continue
-            if fit.mismatch(state, self._conditions, load.executor, options) is None:
-                return True
-        return False
+    def _find_old_queues(self, paths: Iterator[Path]) -> None:
+        """Add a slice of the queues that existed before this planner."""
+        found = list(islice(paths, FOUND_QUEUES_MAX))
+        for path in found:
+            lane, keys = path[-2:]
+            if keys in self._state.index.lanes.get(lane, ()):
+                self._turns.add(path)
+        if len(found) < FOUND_QUEUES_MAX:
+            self._old_queues = None
 
 
-def _path_of(lane: Lane) -> Path:
-    return lane.priority, lane.project, lane.function, lane
+def _path_of(lane: Lane, *keys: tuple[str, ...]) -> Path:
+    """Return the path of a lane in the tree of turns, or with `keys` the path of one of its queues."""
+    return lane.priority, lane.project, lane.function, lane, *keys
+
+
+def _paths_of_queues(state: State) -> Iterator[Path]:
+    """Yield the paths of all queues, highest priority first. The state may change in between."""
+    for lane in sorted(state.index.lanes, key=attrgetter("priority"), reverse=True):
+        for keys in list(state.index.lanes.get(lane, ())):
+            yield _path_of(lane, keys)

@@ -3,16 +3,20 @@
 from collections import Counter
 from collections.abc import Callable, Container
 from operator import attrgetter
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
 from tiflow.core.plan import fit, gpus
 from tiflow.core.plan.fit import Conditions, Demand
+from tiflow.core.plan.reservations import Reservation
 from tiflow.core.state.calls import Kind, Seat
 from tiflow.core.state.loads import SUSPECT_LOSSES, Load, SeatUse
-from tiflow.core.state.queues import sharing_key
+from tiflow.core.state.queues import Lane, sharing_key
 from tiflow.core.state.state import State
 
+#: Returns whether other work waits for a slot of an executor, so that a seat there is not refilled for this call.
+IsWanted: TypeAlias = Callable[[Demand, Load], bool]
 AHEAD_US = 100_000  #: short calls are sent ahead until their seat has about this much work
 AHEAD_MAX = 512
 PROCESS_TURN_MS = 5_000  #: how long a process for async calls takes new calls although other work waits for its slot
@@ -38,18 +42,15 @@ def capacity(state: State, demand: Demand) -> int:
     return max(1, min(AHEAD_US // known.run_us, AHEAD_MAX))
 
 
-def best_executor(state: State, conditions: Conditions, demand: Demand, shunned: Container[str]) -> Load | None:
-    """Return the executor that should get a new seat; None if no executor has room."""
+def ranked_executors(state: State, conditions: Conditions, demand: Demand) -> list[Load]:
+    """Return the executors that have a free slot, in the order in which a call prefers them."""
     loads = sorted(state.index.free.values(), key=_free_slots, reverse=demand.options.strategy == "spread")
     call = demand.call
     if demand.options.spread_over and call.owner:
         _prefer_emptiest_zone(state, loads, demand)
     elif demand.options.strategy == "spread" and (call.request.blobs or call.kind is Kind.ITEMS):
         _prefer_local_data(conditions, loads, demand)
-    for load in loads:
-        if isinstance(fit.room_on(state, conditions, load, demand, shunned), int):
-            return load
-    return None
+    return loads
 
 
 def _prefer_emptiest_zone(state: State, loads: list[Load], demand: Demand) -> None:
@@ -72,24 +73,48 @@ def _prefer_local_data(conditions: Conditions, loads: list[Load], demand: Demand
         loads.sort(key=amount_on, reverse=True)
 
 
-def open_seat(state: State, load: Load, demand: Demand, calls_max: int) -> Seat:
-    """Return a new seat on an executor that has room for it."""
+def open_seat(state: State, conditions: Conditions, load: Load, demand: Demand, is_shared: bool) -> Seat:
+    """Return a new seat on an executor that has room for it. Calls can join the seat if it has a `sharing_key`."""
     executor, options = load.executor, demand.options
     assert executor is not None
-    devices: tuple[int, ...] = ()
-    for name, amount in options.resources:
-        if name == "gpu":
-            devices = gpus.choose(load, amount)
-    seat = Seat(state.new_uid(), executor.uid, executor.incarnation, options.resources, devices)
-    if calls_max == 1:
+    lender = None
+    if executor.uid in conditions.reservations.by_executor:
+        load, lender = _beside_reservation(state, conditions, load, demand)
+    seat = Seat(state.new_uid(), executor.uid, executor.incarnation, is_preemptible=options.preemptible)
+    if options.resources:
+        seat = replace(seat, resources=options.resources, devices=gpus.choose(load, options.resources))
+    if lender is not None and options.preemptible and lender.lends_to_preemptible:
+        lender.borrowers.add(seat.id)
+    elif lender is not None:
+        return seat  # the timeout guarantees the end of one call, but not of the calls that would follow it
+    if not is_shared:
         return seat
     turn_ms = PROCESS_TURN_MS if options.calls_per_worker > 1 else 0
     key = sharing_key(demand.lane, demand.template.version)
     return replace(seat, sharing_key=key, refill_until_ms=state.clock.now_ms + turn_ms)
 
 
+def _beside_reservation(
+    state: State, conditions: Conditions, load: Load, demand: Demand
+) -> tuple[Load, Reservation | None]:
+    """Return the load beside which a new seat must fit, and the reservation from which it borrows room, if any."""
+    assert load.executor is not None
+    reservation = conditions.reservations.binding_on(state, load.executor.uid, demand.lane)
+    if reservation is None:
+        return load, None
+    with_reserved = reservation.added_to(load)
+    if isinstance(fit.free_room(with_reserved, demand), int):
+        return with_reserved, None
+    return load, reservation
+
+
+def has_shared_seat(state: State, lane: Lane) -> bool:
+    demand = fit.demand_of(state, lane)
+    return demand is not None and count_shared(state, demand) > 0
+
+
 def count_shared(state: State, demand: Demand) -> int:
-    return len(state.index.shared_seats[sharing_key(demand.lane, demand.template.version)])
+    return len(state.index.shared_seats.get(sharing_key(demand.lane, demand.template.version), ()))
 
 
 def shared_seat(
@@ -98,7 +123,7 @@ def shared_seat(
     demand: Demand,
     calls_max: int,
     shunned: Container[str],
-    is_wanted: Callable[[Load], bool],
+    is_wanted: IsWanted,
 ) -> SeatUse | None:
     """Return a seat that can take one more call like this one; None if there is no such seat.
 
@@ -120,6 +145,9 @@ def shared_seat(
             continue
         if fit.mismatch(state, conditions, load.executor, demand.options) is not None:
             continue
-        if state.clock.now_ms <= seat.refill_until_ms or not is_wanted(load):
+        reservation = conditions.reservations.binding_on(state, seat.executor, demand.lane)
+        if reservation is not None and seat.is_preemptible and not reservation.lends_to_preemptible:
+            continue  # the calls on the seat may be stopping
+        if state.clock.now_ms < seat.refill_until_ms or (reservation is None and not is_wanted(demand, load)):
             return use
     return None

@@ -5,165 +5,203 @@ node take turns, so a function with a million keys gets no more turns than a fun
 
 A blocked child is set aside in a line of its parent, under whatever blocks it. Waking the blocker only opens that
 line. The planner then tries the children of the line in order, and the first child that is still blocked closes the
-line again. A limit that frees one place therefore costs two visits, however many queues wait for it.
+line again. A limit that frees one place therefore costs two visits, however many queues wait in the line.
+
+An only child is set aside together with its parent. So a thousand functions that each have one lane wait in one line
+of their project, and so do a thousand lanes that each have one key.
 """
 
 from collections import OrderedDict
-from collections.abc import Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterator
 from typing import Any, TypeAlias
 
 Path: TypeAlias = tuple[Any, ...]  #: the names of the nodes from the root down
-Blocker: TypeAlias = Hashable
-_READY: Blocker = "ready"  #: the line of the children that are not known to be blocked; it is always open
-_EXHAUSTED: Blocker = "exhausted"  #: the line of the nodes that have no open line; it is never open
+Group: TypeAlias = Hashable  #: names the blockers that one event may lift, such as all buckets of a limit
+Blocker: TypeAlias = tuple[Group, Hashable]
+_READY: Blocker = ("ready", None)  #: the line of the children that are not known to be blocked; it is always open
+_WOKEN: Blocker = ("woken", None)  #: the line of the exhausted nodes in which a line has opened; it is always open
+_EXHAUSTED: Blocker = ("exhausted", None)  #: the line of the nodes that have no open line; it is never open
 
 
 class _Node:
     """Each child is in exactly one line. No line is empty, and no node except the root is without children."""
 
-    __slots__ = ("children", "line_of", "lines", "name", "open", "parent")
+    __slots__ = ("line_of", "lines", "open", "parent", "path")
 
-    def __init__(self, parent: "_Node | None", name: Any) -> None:
+    def __init__(self, parent: "_Node | None", path: Path) -> None:
         self.parent = parent
-        self.name = name
-        self.children: dict[Any, _Node] = {}  #: empty if the children are leaves
-        self.line_of: dict[Any, Blocker] = {}
+        self.path = path
+        self.line_of: dict[Any, Blocker] = {}  #: by the name of the child
         self.lines: dict[Blocker, OrderedDict[Any, None]] = {}
         self.open: OrderedDict[Blocker, None] = OrderedDict()  #: the open lines, which take turns too
 
 
 class Turns:
-    """The tree. All paths that are added must have the same length."""
+    """The tree. All paths that are added must have the same length.
 
-    def __init__(self) -> None:
-        self._root = _Node(None, None)
-        self._closed: dict[Blocker, dict[_Node, None]] = {}  #: the nodes in which the line of a blocker is closed
+    Attributes:
+        closed: By group and blocker, the nodes in which the line of the blocker is closed. The blocker that was
+            closed first comes first. No group and no blocker is empty. Only this class writes to it.
+    """
+
+    def __init__(self, fixed_levels: int) -> None:
+        """The nodes of the top `fixed_levels` levels are never set aside, so `choices` can list them."""
+        self._fixed_levels = fixed_levels
+        self._nodes: dict[Path, _Node] = {(): _Node(None, ())}  #: without the leaves
+        self.closed: dict[Group, OrderedDict[Blocker, dict[_Node, None]]] = {}
 
     def add(self, path: Path) -> None:
         """Add a queue, unless it is in the tree."""
-        node = self._root
-        for name in path[:-1]:
-            if name not in node.children:
-                node.children[name] = _Node(node, name)
-            node = node.children[name]
-        if path[-1] not in node.line_of:
-            self._move(node, path[-1], _READY)
+        fork, depth = self._nodes[()], 0  # the lowest node of the path that exists already
+        while path[: depth + 1] in self._nodes:
+            depth += 1
+            fork = self._nodes[path[:depth]]
+        if path[depth] in fork.line_of:
+            return
+        node = fork
+        for length in range(depth + 1, len(path)):
+            node = self._nodes[path[:length]] = _Node(node, path[:length])
+        self._move(node, path[-1], _READY)
+
+        # The fork, or a node above it, may have been set aside because of a blocker that does not concern this queue.
+        had_one_child = len(fork.line_of) == 2
+        while had_one_child and fork.parent is not None:
+            self._move(fork.parent, fork.path[-1], _READY)
+            fork = fork.parent
+            had_one_child = len(fork.line_of) == 1
 
     def remove(self, path: Path) -> None:
         """Remove a queue, if it is in the tree."""
-        node = self._find(path[:-1])
+        node = self._nodes.get(path[:-1])
         if node is not None and path[-1] in node.line_of:
             self._move(node, path[-1], None)
 
     def choices(self, prefix: Path) -> list[Any]:
         """Return the children of a node that are not set aside, in the order of their turns."""
-        node = self._find(prefix)
-        if node is None:
-            return []
-        return list(node.lines.get(_READY, ()))
+        return list(self._nodes[prefix].lines.get(_READY, ()))
 
     def first(self, prefix: Path) -> Path | None:
         """Return the path of the queue below a node whose turn it is; None if all queues there are set aside."""
-        node, path = self._find(prefix), prefix
+        node, path = self._nodes.get(prefix), prefix
         if node is None or not node.open:
             return None
         while node is not None:
-            name = next(iter(node.lines[next(iter(node.open))]))
-            path += (name,)
-            node = node.children.get(name)
+            line = next(iter(node.open))
+            path += (next(iter(node.lines[line])),)
+            node = self._nodes.get(path)
         return path
 
-    def open_names(self, depth: int) -> Iterator[Any]:
-        """Yield the names at one level of the tree that are not set aside. The tree must not change meanwhile."""
-        return _open_names(self._root, depth)
+    def open_names(self, prefix: Path, depth: int) -> Iterator[Any]:
+        """Yield the names `depth` levels below a node that are not set aside. The tree must not change meanwhile."""
+        node = self._nodes[prefix]
+        for line in node.open:
+            for name in node.lines[line]:
+                if depth == 1:
+                    yield name
+                else:
+                    yield from self.open_names((*prefix, name), depth - 1)
+
+    def siblings(self, depth: int) -> Iterator[Collection[Any]]:
+        """Yield the names of the children of each node at this depth. The tree must not change meanwhile."""
+        paths: list[Path] = [()]
+        for _ in range(depth):
+            paths = [(*path, name) for path in paths for name in self._nodes[path].line_of]
+        for path in paths:
+            yield self._nodes[path].line_of
+
+    def closed_heads(self, group: Group) -> Iterator[Path]:
+        """Yield the path of the first queue in each closed line of a group. The tree must not change meanwhile."""
+        for blocker, nodes in self.closed.get(group, {}).items():
+            for node in nodes:
+                path = (*node.path, next(iter(node.lines[blocker])))
+                yield self.first(path) or path
 
     def send_back(self, path: Path) -> None:
         """End the turn of a queue, and of each node above it."""
-        node: _Node | None = self._root
-        for name in path:
+        for depth, name in enumerate(path):
+            node = self._nodes.get(path[:depth])
             if node is None:
                 return
             line = node.line_of.get(name)
-            if line in node.open:
-                node.open.move_to_end(line)
-                if line is _READY:
-                    node.lines[_READY].move_to_end(name)
-                else:
-                    self._move(node, name, _READY)
-            node = node.children.get(name)
+            if line is None or line not in node.open:
+                continue
+            node.open.move_to_end(line)
+            if line is _READY:
+                node.lines[_READY].move_to_end(name)
+            else:
+                self._move(node, name, _READY)
 
     def set_aside(self, path: Path, blocker: Blocker) -> None:
         """Skip a queue, or a node with all its queues, until the blocker is woken."""
-        node = self._find(path[:-1])
+        node = self._nodes.get(path[:-1])
         if node is None or path[-1] not in node.line_of:
             return
+        while node.parent is not None and len(node.path) > self._fixed_levels:
+            if len(node.line_of) > 1 or not node.open:
+                break
+            node, path = node.parent, node.path
         node.open.pop(blocker, None)
-        self._closed.setdefault(blocker, {})[node] = None
+        blockers = self.closed.setdefault(blocker[0], OrderedDict())
+        blockers.setdefault(blocker, {})[node] = None
         self._move(node, path[-1], blocker)
 
     def wake(self, blocker: Blocker) -> None:
-        """Open the lines of a blocker. They come first, because new queues could otherwise overtake them forever."""
-        for node in self._closed.pop(blocker, ()):
-            node.open[blocker] = None
-            node.open.move_to_end(blocker, last=False)
-            if node.parent is not None and node.parent.line_of[node.name] is _EXHAUSTED:
-                self._move(node.parent, node.name, _READY)
+        """Open the lines of a blocker. They go before the ready children, which could otherwise always overtake."""
+        blockers = self.closed.get(blocker[0])
+        if blockers is None:
+            return
+        for node in list(blockers.get(blocker, ())):
+            self._forget_closed(node, blocker)
+            self._open(node, blocker)
 
-    def blockers(self) -> list[Blocker]:
-        return list(self._closed)
-
-    def _find(self, path: Path) -> _Node | None:
-        node = self._root
-        for name in path:
-            if name not in node.children:
-                return None
-            node = node.children[name]
-        return node
+    def _open(self, node: _Node, line: Blocker) -> None:
+        node.open[line] = None
+        if _READY in node.open:
+            node.open.move_to_end(_READY)
+        if node.parent is None or node.parent.line_of[node.path[-1]] is not _EXHAUSTED:
+            return
+        if len(node.path) <= self._fixed_levels:
+            self._move(node.parent, node.path[-1], _READY)
+        else:  # the node must not fall behind its siblings that were set aside as a whole
+            self._open(node.parent, _WOKEN)
+            self._move(node.parent, node.path[-1], _WOKEN)
 
     def _move(self, node: _Node, name: Any, line: Blocker | None) -> None:
         """Move a child to a line, or remove it if `line` is None. Then update the ancestors to match."""
         while True:
             old_line = node.line_of.get(name)
-            if old_line != line:
-                if old_line is not None:
-                    self._leave(node, name, old_line)
-                if line is None:
-                    node.children.pop(name, None)
-                else:
-                    node.line_of[name] = line
-                    node.lines.setdefault(line, OrderedDict())[name] = None
-                if line is _READY:
-                    node.open.setdefault(_READY)
+            if old_line is not None and old_line != line:
+                del node.line_of[name], node.lines[old_line][name]
+                if not node.lines[old_line]:
+                    del node.lines[old_line]
+                    if old_line in node.open:
+                        del node.open[old_line]
+                    elif old_line is not _EXHAUSTED:
+                        self._forget_closed(node, old_line)
+            if line is not None:
+                node.line_of[name] = line
+                node.lines.setdefault(line, OrderedDict())[name] = None
+            if line is _READY:
+                node.open.setdefault(_READY)
 
-            parent = node.parent
-            if parent is None:
+            if node.parent is None:
                 return
+            name = node.path[-1]
             if not node.line_of:
+                del self._nodes[node.path]
                 line = None
             elif not node.open:
                 line = _EXHAUSTED
-            elif parent.line_of.get(node.name, _EXHAUSTED) is _EXHAUSTED:
+            elif node.parent.line_of.get(name, _EXHAUSTED) is _EXHAUSTED:
                 line = _READY
             else:
                 return
-            node, name = parent, node.name
+            node = node.parent
 
-    def _leave(self, node: _Node, name: Any, line: Blocker) -> None:
-        del node.line_of[name], node.lines[line][name]
-        if node.lines[line]:
-            return
-        del node.lines[line]
-        node.open.pop(line, None)
-        nodes = self._closed.get(line, {})
-        nodes.pop(node, None)
-        if not nodes:
-            self._closed.pop(line, None)
-
-
-def _open_names(node: _Node, depth: int) -> Iterator[Any]:
-    for line in node.open:
-        for name in node.lines[line]:
-            if depth == 1:
-                yield name
-            else:
-                yield from _open_names(node.children[name], depth - 1)
+    def _forget_closed(self, node: _Node, blocker: Blocker) -> None:
+        blockers = self.closed[blocker[0]]
+        del blockers[blocker][node]
+        if not blockers[blocker]:
+            del blockers[blocker]
+        if not blockers:
+            del self.closed[blocker[0]]

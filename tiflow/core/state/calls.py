@@ -152,6 +152,7 @@ class Seat(Record, frozen=True):
     devices: tuple[int, ...] = ()  #: the positions of its GPUs in the executor's list
     sharing_key: bytes = b""  #: which calls may join the seat, see `queues.sharing_key`; empty if none may
     refill_until_ms: Millis = 0  #: log time until which calls may join although other work waits for the slot
+    is_preemptible: bool = False
 
 
 class Lease(Record, frozen=True):

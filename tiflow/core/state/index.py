@@ -110,6 +110,7 @@ class Index:
         self.loads: dict[str, Load] = {}  #: by the uid of the executor
         self.free: dict[str, Load] = {}  #: the loads of the live executors that have a free slot
         self.leased: SortedSet[tuple[str, int]] = SortedSet()  #: uid of the executor, uid of the call
+        self.preemptible: SortedSet[tuple[int, str, int]] = SortedSet()  #: priority, then the columns of `leased`
         self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
 
         self.held = Counter[Bucket]()  #: what counts against the concurrency
@@ -223,6 +224,8 @@ class Index:
         seats, slots = load.count_items(seat, items, sign * lease.begun.bit_count(), sign * lease.blocked.bit_count())
         self.usage[call.request.project].slots += slots
         self.leased.update((seat.executor, call.uid), sign)
+        if seat.is_preemptible:
+            self.preemptible.update((call.priority, seat.executor, call.uid), sign)
         if call.owner:
             add_to(self.owned_running, call.owner, items)
             add_to(load.items_by_owner, call.owner, items)

@@ -5,6 +5,7 @@ from collections.abc import Hashable
 from typing import Any
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from tiflow.core.state.calls import Seat
 from tiflow.core.state.cluster import Executor
@@ -43,7 +44,17 @@ class Load(Struct):
     items_by_owner: Counter[int] = field(default_factory=Counter)
     suspects: int = 0
 
-    def count_items(self, seat: Seat, items: int, begun: int, blocked: int) -> tuple[int, int]:
+    def copy(self) -> "Load":
+        """Return a load on which the planner can try changes."""
+        return replace(
+            self,
+            seats={seat_id: replace(use) for seat_id, use in self.seats.items()},
+            resources=self.resources.copy(),
+            devices=self.devices.copy(),
+            items_by_owner=self.items_by_owner.copy(),
+        )
+
+    def count_items(self, seat: Seat, items: int, begun: int = 0, blocked: int = 0) -> tuple[int, int]:
         """Add items to a seat, or remove them if the numbers are negative. Return the change in seats and slots."""
         use = self.seats.get(seat.id)
         if use is None:

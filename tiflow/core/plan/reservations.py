@@ -1,0 +1,131 @@
+"""Room that is held back for a waiting call, and the rules for who must respect it and who may borrow it.
+
+`reserving` makes the reservations, and `fit` applies them. They exist only in the memory of the leader.
+"""
+
+from msgspec import Struct
+
+from tiflow.core.plan.shares import slots_per_weight
+from tiflow.core.state.calls import Seat
+from tiflow.core.state.index import Bucket
+from tiflow.core.state.loads import Load
+from tiflow.core.state.options import Options
+from tiflow.core.state.queues import Lane
+from tiflow.core.state.state import State
+from tiflow.spec.model import Millis
+
+#: How long a lane waits before its reservation also binds calls of its own priority. Reserved room is often idle, and
+#: most calls find room without a reservation.
+PATIENCE_MS = 2_000
+RESERVATIONS_MAX = 16  #: each one is renewed whenever a call ends; further lanes wait until they are among the oldest
+
+
+class Reservation(Struct, frozen=True):
+    """The seats that the call at the head of a lane will take, once the calls in their way have ended."""
+
+    lane: Lane
+    uid: int  #: the call
+    options: Options
+    seats: dict[str, list[Seat]]  #: by the uid of the executor; they exist in no lease, and have negative ids
+    buckets: tuple[Bucket, ...]  #: a place in each of these is held back too, or small calls would always take it
+    free_by_ms: Millis | None  #: wall clock at which timeouts will have freed the seats; None if they do not
+    #: Whether preemptible calls may borrow the room. They may not while calls are being preempted, because the
+    #: preempted calls would come back one by one, and the room would never be free all at once.
+    lends_to_preemptible: bool
+    #: Whether projects that are further below their share may ignore the reservation. They may if a call of the same
+    #: size is running, whose end makes room. Otherwise the reservation may be the call's only chance to start.
+    respects_weights: bool
+    stays_until_ms: Millis  #: log time before which the reservation does not move to other executors
+    borrowers: set[int]  #: the ids of the seats that have borrowed room; the call may preempt them at any priority
+
+    @property
+    def seat_count(self) -> int:
+        return sum(map(len, self.seats.values()))
+
+    def lends_to(self, options: Options, wall_ms: Millis) -> bool:
+        """Whether a call may use the room, because it cannot delay the reserving call (Lifka's backfilling, 1995)."""
+        if options.preemptible and self.lends_to_preemptible:
+            return True
+        if not options.timeout_ms or options.calls_per_worker > 1 or self.free_by_ms is None:
+            return False
+        return wall_ms + options.timeout_ms + options.grace_ms <= self.free_by_ms
+
+    def added_to(self, load: Load) -> Load:
+        """Return the load that an executor would have with its reserved seats."""
+        assert load.executor is not None
+        with_seats = load.copy()
+        for seat in self.seats[load.executor.uid]:
+            with_seats.count_items(seat, 1)
+        return with_seats
+
+
+class Reservations:
+    """All reservations. A lane has at most one, and so has an executor.
+
+    Attributes:
+        waiting_since_ms: For each lane that has found no room since it was last served, the log time at which that
+            first happened. It includes the lanes that have a reservation.
+    """
+
+    def __init__(self) -> None:
+        self.by_lane: dict[Lane, Reservation] = {}
+        self.by_executor: dict[str, Reservation] = {}
+        self.waiting_since_ms: dict[Lane, Millis] = {}
+
+    def clear(self) -> None:
+        self.by_lane.clear()
+        self.by_executor.clear()
+        self.waiting_since_ms.clear()
+
+    def has_place_for(self, lane: Lane) -> bool:
+        """Whether a lane may have one of the RESERVATIONS_MAX reservations."""
+        return len(self.by_lane) < RESERVATIONS_MAX or any(self.goes_before(lane, other) for other in self.by_lane)
+
+    def add(self, reservation: Reservation) -> bool:
+        """Add the reservation of a lane that has none. Return whether other reservations had to give way."""
+        displaced = {self.by_executor[uid].lane for uid in reservation.seats if uid in self.by_executor}
+        if not displaced and len(self.by_lane) >= RESERVATIONS_MAX:
+            displaced.add(max(self.by_lane, key=lambda lane: (-lane.priority, self.waiting_since_ms[lane])))
+        for lane in displaced:
+            self.release(lane)
+        self.by_lane[reservation.lane] = reservation
+        self.by_executor.update(dict.fromkeys(reservation.seats, reservation))
+        return bool(displaced)
+
+    def release(self, lane: Lane) -> Reservation | None:
+        """Remove the reservation of a lane, and return it; None if the lane has none."""
+        reservation = self.by_lane.pop(lane, None)
+        if reservation is not None:
+            for uid in reservation.seats:
+                del self.by_executor[uid]
+        return reservation
+
+    def goes_before(self, lane: Lane, other: Lane) -> bool:
+        """Whether a lane has a higher priority than a waiting lane, or has waited longer at the same priority."""
+        if lane.priority != other.priority:
+            return lane.priority > other.priority
+        return lane in self.waiting_since_ms and self.waiting_since_ms[lane] < self.waiting_since_ms[other]
+
+    def may_reserve(self, lane: Lane, executor: str) -> bool:
+        """Whether an executor has no reservation, or only a reservation that must give way to this lane."""
+        reservation = self.by_executor.get(executor)
+        return reservation is None or reservation.lane == lane or self.goes_before(lane, reservation.lane)
+
+    def binding_on(self, state: State, executor: str, lane: Lane) -> Reservation | None:
+        """Return the reservation that the calls of a lane must respect on an executor; None if there is none."""
+        reservation = self.by_executor.get(executor)
+        if reservation is not None and self.binds(state, reservation, lane):
+            return reservation
+        return None
+
+    def binds(self, state: State, reservation: Reservation, lane: Lane) -> bool:
+        """Whether the calls of a lane must leave the room of a reservation free."""
+        owner = reservation.lane
+        if lane == owner or self.goes_before(lane, owner):
+            return False
+        if lane.priority < owner.priority:
+            return True
+        if state.clock.now_ms < self.waiting_since_ms[owner] + PATIENCE_MS:
+            return False
+        is_further_below = slots_per_weight(state, lane.project) < slots_per_weight(state, owner.project)
+        return not (reservation.respects_weights and is_further_below)

@@ -1,0 +1,199 @@
+"""How many executors each executor group needs. An autoscaler acts on this number; see docs/operate/kubernetes.md.
+
+A seat takes a share of an executor: 1/N if N such seats fit on one executor. While calls wait for a group, its busy
+executors evidently have no room for them, so the group needs all its busy executors, plus new executors for the
+waiting calls. While nothing waits, the group needs only the sum of the shares of its seats.
+
+The waiting calls are counted by their queues. If a function has many lanes or a lane has many keys, a sample stands
+for all of them, so the cost depends only on the numbers of functions and of running calls.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Container, Iterable, Sequence
+from itertools import islice
+from math import ceil
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.core.actions import limits
+from tiflow.core.actions.lookup import options_of, template_of
+from tiflow.core.plan import fit
+from tiflow.core.plan.fit import Conditions, Demand
+from tiflow.core.state.calls import Call
+from tiflow.core.state.cluster import Executor
+from tiflow.core.state.index import Bucket, Timer
+from tiflow.core.state.loads import Load
+from tiflow.core.state.options import Options, Resources
+from tiflow.core.state.queues import Lane, lane_of
+from tiflow.core.state.state import State
+from tiflow.spec.model import DEVICE, GROUP_LABEL, ExecutorGroup, Millis, is_automatic
+
+SAMPLE_MAX = 32  #: lanes of one function, and queues of one lane
+RETRY_LEAD_MS = 60_000  #: retries count this long before they are due, so that an executor has time to start
+TIMERS_MAX = 1_000  #: timers that are searched for such retries
+
+
+class GroupLoad(Struct, frozen=True):
+    executors: int  #: live executors, including those that drain
+    used_slots: int
+    waiting_slots: int  #: the slots that waiting calls would take if the group had room
+    wanted_executors: int
+
+
+def group_loads(
+    state: State,
+    conditions: Conditions,
+    lanes_by_function: Iterable[Collection[Lane]],
+    groups: Sequence[ExecutorGroup],
+    now_ms: Millis,
+) -> dict[str, GroupLoad]:
+    """Return the load of each group, by its name.
+
+    Args:
+        lanes_by_function: The result of `Planner.lanes_by_function`.
+        now_ms: The present log time, which is later than that of the state if the log is idle.
+    """
+    backlog = _Backlog(state, conditions, groups)
+    for lanes in sorted(lanes_by_function, key=lambda lanes: next(iter(lanes)).priority, reverse=True):
+        for lane in islice(lanes, SAMPLE_MAX):
+            backlog.add_lane(lane, weight=max(1.0, len(lanes) / SAMPLE_MAX))
+    for at_ms, timer, uid in islice(state.index.timers, TIMERS_MAX):
+        if timer is Timer.RETRY and at_ms <= now_ms + RETRY_LEAD_MS:
+            backlog.add_retry(state.calls[uid])
+
+    members: defaultdict[str, list[Load]] = defaultdict(list)
+    for load in state.index.loads.values():
+        if load.executor is not None:
+            members[load.executor.labels.get(GROUP_LABEL, "")].append(load)
+    return {
+        group.name: _load_of(state, conditions.connected, backlog, group, members[group.name]) for group in groups
+    }
+
+
+class _Backlog:
+    """Adds up the waiting calls that more executors would start, by the name of the group that should grow."""
+
+    def __init__(self, state: State, conditions: Conditions, groups: Sequence[ExecutorGroup]) -> None:
+        self.slots: defaultdict[str, float] = defaultdict(float)  #: an async call needs a part of a slot
+        self.executors: defaultdict[str, float] = defaultdict(float)
+        self.executors_apart: defaultdict[str, float] = defaultdict(float)  #: what `max_per_executor` requires
+        self._state = state
+        self._conditions = conditions
+        self._groups = groups
+        self._calls_by_bucket: defaultdict[Bucket, float] = defaultdict(float)
+        self._slots_by_project: defaultdict[str, float] = defaultdict(float)
+
+    def add_lane(self, lane: Lane, weight: float) -> None:
+        """Add the calls of a lane, which stands for `weight` lanes."""
+        queues = self._state.index.lanes.get(lane)
+        demand = fit.demand_of(self._state, lane) if queues else None
+        if not queues or demand is None:
+            return
+        if any(limit.key for limit in demand.options.limits):  # the other lanes may well have the same keys
+            weight = max(1.0, len(queues) / SAMPLE_MAX)
+        for keys, queue in islice(queues.items(), SAMPLE_MAX):
+            self._add(demand, keys, queue.items, weight)
+
+    def add_retry(self, call: Call) -> None:
+        template, options = template_of(self._state, call), options_of(self._state, call)
+        if template is not None and not call.is_paused:
+            keys = limits.keys_of(self._state, call, template, options) or ()
+            self._add(Demand(lane_of(call), call, template, options), keys, call.count, 1.0)
+
+    def _add(self, demand: Demand, keys: tuple[str, ...], items: int, weight: float) -> None:
+        """Add the items of a queue, as far as their limits and their project's quota would let them start."""
+        state, lane, options = self._state, demand.lane, demand.options
+        group = _best_group(self._groups, options)
+        obstacle = fit.lane_obstacle(state, self._conditions, demand)
+        if group is None or (obstacle is not None and obstacle.reason not in fit.LIMIT_REASONS):
+            return
+        calls = items * weight
+        if not lane.has_limits_already:
+            calls = self._take_limits(options, keys, calls, weight)
+        free_quota = fit.free_quota(state, lane.project) - self._slots_by_project[lane.project]
+        if free_quota < demand.seats > 1:  # a part of a gang cannot start
+            return
+        slots = max(0.0, min(calls / options.calls_per_worker, free_quota))
+        self._slots_by_project[lane.project] += slots
+        self.slots[group.name] += slots
+        self.executors[group.name] += slots / _seats_on(group, options.resources)
+        if options.max_per_executor and demand.call.owner:
+            apart = slots / weight / options.max_per_executor
+            self.executors_apart[group.name] = max(self.executors_apart[group.name], apart)
+
+    def _take_limits(self, options: Options, keys: tuple[str, ...], calls: float, weight: float) -> float:
+        """Return how many of these calls their limits allow. The bucket of a key stands for `weight` buckets."""
+        if len(keys) != len(options.limits):  # a deploy has changed the limits
+            keys = ()
+        weights = {bucket: weight if bucket[1] else 1.0 for bucket in limits.buckets_of(options, keys)}
+        for bucket, bucket_weight in weights.items():
+            calls = min(calls, (fit.bucket_room(self._state, bucket) - self._calls_by_bucket[bucket]) * bucket_weight)
+        for bucket, bucket_weight in weights.items():
+            self._calls_by_bucket[bucket] += calls / bucket_weight
+        return calls
+
+
+def _best_group(groups: Sequence[ExecutorGroup], options: Options) -> ExecutorGroup | None:
+    """Return the group that should grow for a call; None if no group suits the call.
+
+    Only a running executor can tell its automatic labels, so a group that is known to match is preferred. Next comes
+    a group without special resources that the call would not use.
+    """
+    ranked = []
+    for position, group in enumerate(groups):
+        known = tuple(one for one in options.selectors if one.key in group.labels or not is_automatic(one.key))
+        if fit.unsuitable(group.labels, group.capacity, replace(options, selectors=known)) is None:
+            unused = group.capacity.keys() - dict(options.resources).keys() - {"cpu", "memory"}
+            ranked.append((-len(known), len(unused), position))
+    if not ranked:
+        return None
+    return groups[min(ranked)[-1]]
+
+
+def _seats_on(machine: Executor | ExecutorGroup, resources: Resources) -> int:
+    """Return how many seats with these resources fit on an idle machine, which must be large enough for one."""
+    seats = machine.slots
+    for name, amount in resources:
+        capacity = fit.capacity_of(machine.capacity, name)
+        if name == "gpu" and amount < DEVICE:
+            seats = min(seats, capacity // DEVICE * (DEVICE // amount))
+        else:
+            seats = min(seats, capacity // amount)
+    return max(1, seats)
+
+
+def _load_of(
+    state: State, connected: Container[str], backlog: _Backlog, group: ExecutorGroup, loads: list[Load]
+) -> GroupLoad:
+    used_slots, shares, unusable = 0, [], 0
+    for load in loads:
+        executor = load.executor
+        assert executor is not None
+        used_slots += min(executor.slots, executor.slots - load.free_slots)
+        if executor.name in state.drains or executor.uid not in connected:
+            unusable += 1  # the autoscaler counts it, although it receives no calls
+        elif load.seats:
+            shares.append(_share_in_use(state, executor, load))
+
+    name = group.name
+    if backlog.slots[name]:
+        wanted = unusable + len(shares) + _round_up(max(backlog.executors[name], backlog.executors_apart[name]))
+    elif any(load.seats for load in loads):
+        wanted = unusable + _round_up(sum(shares))
+    else:
+        wanted = 0
+    return GroupLoad(len(loads), used_slots, _round_up(backlog.slots[name]), wanted)
+
+
+def _share_in_use(state: State, executor: Executor, load: Load) -> float:
+    share = sum(1 / _seats_on(executor, use.seat.resources) for use in load.seats.values())
+    for owner, items in load.items_by_owner.items():
+        most = options_of(state, state.calls[owner]).max_per_executor if owner in state.calls else 0
+        if most:
+            share = max(share, items / most)
+    return min(share, 1.0)
+
+
+def _round_up(share: float) -> int:
+    return ceil(round(share, 6))  # floating-point error must not round twenty times 1/10 up to 3

@@ -1,0 +1,42 @@
+"""Divides the slots among the projects that wait at the same priority, in proportion to their weights."""
+
+from tiflow.core.state.state import State
+
+
+def weight_of(state: State, project: str) -> int:
+    row = state.projects.get(project)
+    return 1 if row is None else row.weight
+
+
+def slots_per_weight(state: State, project: str) -> float:
+    return state.index.usage[project].slots / weight_of(state, project)
+
+
+class Shares:
+    """The project that uses the fewest slots for its weight goes next (weighted max-min fairness).
+
+    With fewer slots than projects, most projects use none. Such ties are broken by stride scheduling (Waldspurger and
+    Weihl, 1995): each turn puts a project behind by the inverse of its weight.
+    """
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._debts: dict[str, float] = {}  #: by project, how far it is ahead of the others; no entry means 0
+
+    def choose(self, projects: list[str]) -> str:
+        """Return the project whose turn it is. Of equal projects, the first is chosen."""
+        return min(projects, key=self._rank)
+
+    def charge(self, project: str, projects: list[str]) -> None:
+        """Record that one of these projects was served."""
+        self._debts[project] = self._debts.get(project, 0.0) + 1 / weight_of(self._state, project)
+        # The debts of all projects shrink together, so a project gains no credit while it has nothing to run.
+        least = min(self._debts.get(name, 0.0) for name in projects)
+        if least:
+            self._debts = {name: debt - least for name, debt in self._debts.items() if debt > least}
+        # A project that is alone below its share is served again and again, and must not pay for that later.
+        if self._debts.get(project, 0.0) > 1:
+            self._debts[project] = 1.0
+
+    def _rank(self, project: str) -> tuple[float, float]:
+        return slots_per_weight(self._state, project), self._debts.get(project, 0.0)
