@@ -473,8 +473,8 @@ def check_nothing_waits_beside_room(site: Site) -> None:
         assert load.resources["cpu"] <= 4_000
     for queues in site.state.index.lanes.values():
         for queue in queues.values():
-            why = site.why(queue.first())
-            assert why.obstacle is not None or why.room < why.seats, site[queue.first()]
+            why = site.why(queue.head)
+            assert why.obstacle is not None or why.room < why.seats, site[queue.head]
 
 
 @pytest.mark.parametrize("seed", [3, 234])

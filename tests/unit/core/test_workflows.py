@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from tests.unit.core.runs import Run, cluster_with_workflow
+from tests.unit.core.support import own
 from tiflow.core.actions import executors, jobs, workflows
 from tiflow.core.actions.inputs import Source
 from tiflow.core.actions.quotas import QuotaExceeded
@@ -340,3 +341,13 @@ def test_signals_and_the_values_of_steps_count_against_their_bounds() -> None:
 
     run.suspend(0, retry_after_ms=1_000)
     assert run.job.phase is Phase.BACKING_OFF
+
+
+def test_a_child_takes_the_priority_of_its_parent_unless_it_has_its_own() -> None:
+    cluster = cluster_with_workflow()
+    cluster.function("urgent", is_workflow=True, priority=90)
+    run = Run.start(cluster, overrides=own(priority=10))
+
+    children = [run.child(1), run.child(2, "urgent"), run.child(3, "urgent", overrides=own(priority=50))]
+
+    assert [child.job.priority for child in children] == [10, 90, 50]

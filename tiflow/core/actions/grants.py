@@ -3,11 +3,15 @@
 from msgspec.structs import replace
 
 from tiflow.core.actions import calls, limits
+from tiflow.core.actions.lookup import find_project
+from tiflow.core.actions.quotas import Level, memory_quota
 from tiflow.core.state.calls import Call, Code, Kind, Lease, Outcome, Phase, Seat
 from tiflow.core.state.cluster import Template
 from tiflow.core.state.options import Options
 from tiflow.core.state.state import State
 from tiflow.spec.gangs import GANG_TASKS_MAX
+
+POSTPONE_MS = 1_000  #: how long the new items of a map wait while their project has no memory for further rows
 
 
 def move_if_misplaced(state: State, call: Call, template: Template | None, options: Options) -> bool:
@@ -28,6 +32,9 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
     if template is None or (options.gang and not _can_be_gang(state, call, options)):
         calls.close(state, call, Outcome(Code.CANNOT_RUN))
         return True
+    if call.count > 1 and not call.attempt and _must_finish_rows_first(state, call):
+        calls.wait(state, replace(call, retry_at_ms=state.clock.now_ms + POSTPONE_MS))
+        return True
     if not options.limits and not call.keys:
         return False
     keys = limits.keys_of(state, call, template, options)
@@ -37,11 +44,23 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
     if keys != call.keys:
         calls.wait(state, call)
         return True
-    if has_mixed_keys(call, options):
+    if _has_mixed_keys(call, options):
         calls.wait(state, _without_first(state, call, 1))
         calls.wait(state, replace(call, count=1))
         return True
     return False
+
+
+def _must_finish_rows_first(state: State, items: Call) -> bool:
+    """Whether the other waiting rows of a map must end before further items get rows of their own.
+
+    An item needs its own row while it waits for a retry or for a key. A large map could thus fill its project, and
+    then none of the project's calls would be granted.
+    """
+    index, name = state.index, items.request.project
+    if index.owned_calls[items.owner] - index.owned_running[items.owner] <= 1:
+        return False
+    return index.usage[name].memory_bytes >= memory_quota(state, find_project(state, name)) * Level.ADDED // 8
 
 
 def _can_be_gang(state: State, call: Call, options: Options) -> bool:
@@ -50,7 +69,7 @@ def _can_be_gang(state: State, call: Call, options: Options) -> bool:
     return call.count == state.maps[call.owner].count <= GANG_TASKS_MAX and not options.limits
 
 
-def has_mixed_keys(call: Call, options: Options) -> bool:
+def _has_mixed_keys(call: Call, options: Options) -> bool:
     """Whether a queued row has items with different keys. The planner moves them to their queues one at a time."""
     return call.count > 1 and not call.keys and any(limit.key for limit in options.limits)
 

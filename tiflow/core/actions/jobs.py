@@ -12,7 +12,7 @@ from tiflow.core.actions.quotas import Level, check_quota
 from tiflow.core.state import sizes
 from tiflow.core.state.calls import ENDED, Call, Code, Event, Kind, Outcome, Phase, Request
 from tiflow.core.state.cluster import Receipt, TakenId, Template
-from tiflow.core.state.options import Options, Overrides, overridden
+from tiflow.core.state.options import DEFAULT_PRIORITY, Options, Overrides, overridden
 from tiflow.core.state.parts import Map, Workflow
 from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
@@ -202,7 +202,8 @@ def _owned_by(call: Call, owner: Call, position: int, template: Template) -> Cal
     if owner.kind is not Kind.WORKFLOW:
         return call
     overrides = call.request.overrides
-    if overrides is None or "priority" not in overrides.names:
+    has_own_priority = call.priority != DEFAULT_PRIORITY or (overrides is not None and "priority" in overrides.names)
+    if not has_own_priority:
         call = replace(call, priority=owner.priority)
     if owner.version and template.version == owner.version:
         call = replace(call, version=owner.version, is_pinned=True)

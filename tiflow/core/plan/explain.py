@@ -32,7 +32,7 @@ def explain(state: State, conditions: Conditions, call: Call) -> Explanation | N
     if call.phase is not Phase.QUEUED or template is None:
         return None
     lane = lane_of(call)
-    is_first = state.index.lanes[lane][call.keys].first() == call.uid
+    is_first = state.index.lanes[lane][call.keys].head == call.uid
     keys = limits.keys_of(state, call, template, options)  # a deploy may have changed them
     demand = Demand(lane, replace(call, keys=keys or ()), template, options)
     obstacle = fit.lane_obstacle(state, conditions, demand) or fit.queue_obstacle(state, demand)

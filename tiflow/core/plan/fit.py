@@ -103,7 +103,7 @@ class Demand(Struct, frozen=True):
 def demand_of(state: State, lane: Lane) -> Demand | None:
     """Return the head of a lane's oldest queue; None if a deploy has removed its function."""
     queue = next(iter(state.index.lanes[lane].values()))
-    call = state.calls[queue.first()]
+    call = state.calls[queue.head]
     template = template_of(state, call)
     if template is None:
         return None

@@ -6,8 +6,7 @@ from operator import attrgetter
 from msgspec import Struct
 
 from tiflow.core.actions import gangs, grants
-from tiflow.core.actions.lookup import find_project, options_of, template_of
-from tiflow.core.actions.quotas import Level, memory_quota
+from tiflow.core.actions.lookup import options_of, template_of
 from tiflow.core.plan import fit, seats
 from tiflow.core.plan.fit import Conditions, Demand, Obstacle, Reason
 from tiflow.core.plan.seats import IsWanted
@@ -34,18 +33,13 @@ def serve(
     A head that no longer belongs in its queue is moved instead. The result is None if the queue has changed.
     """
     queues = state.index.lanes[lane]
-    call = state.calls[queues[keys].first()]
+    call = state.calls[queues[keys].head]
     template, options = template_of(state, call), options_of(state, call)
-    if template is None:
-        grants.move_if_misplaced(state, call, None, options)
-        return None
-    demand = Demand(lane, call, template, options)
-    if len(queues) > 1 and grants.has_mixed_keys(call, options) and not _may_add_rows(state, lane.project):
-        until_ms = state.clock.now_ms + fit.MEMORY_CHECK_MS
-        return Blocked(Obstacle(Reason.PROJECT_MEMORY, lane.project, until_ms), demand, is_whole_lane=False)
     if grants.move_if_misplaced(state, call, template, options):
         return None
+    assert template is not None
 
+    demand = Demand(lane, call, template, options)
     obstacle = fit.lane_obstacle(state, conditions, demand)
     if obstacle is not None:
         return Blocked(obstacle, demand)
@@ -66,11 +60,6 @@ def serve(
     if is_placed:
         return None
     return Blocked(fit.project_obstacle(state, conditions, demand) or Obstacle(Reason.SLOTS), demand)
-
-
-def _may_add_rows(state: State, name: str) -> bool:
-    quota_bytes = memory_quota(state, find_project(state, name))
-    return state.index.usage[name].memory_bytes < quota_bytes * Level.ADDED // 8
 
 
 def _place_calls(state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted) -> bool:
@@ -119,7 +108,7 @@ def _fill(state: State, demand: Demand, seat: Seat, count: int) -> None:
         count -= items
         if not count or first.keys not in state.index.lanes.get(lane, ()):
             return
-        call = state.calls[state.index.lanes[lane][first.keys].first()]
+        call = state.calls[state.index.lanes[lane][first.keys].head]
         if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):
             return
 

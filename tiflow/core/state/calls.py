@@ -26,19 +26,19 @@ class Phase(IntEnum):
 
     DELAYED = 0  #: the wall clock reaches `Call.start_at_ms`
     AWAITING_INPUTS = 1  #: its last input ends
-    BACKING_OFF = 2  #: log time reaches `Call.retry_at_ms`
+    BACKING_OFF = 2  #: log time reaches `Call.retry_at_ms`; without any attempt, the call waits for a quota
     PAUSED = 3  #: the call or its owner is resumed
-    QUEUED = 4  #: the planner grants a lease
-    RUNNING = 5  #: the executor reports an outcome, or is lost
-    SUSPENDED = 6  #: the step that the workflow waits for ends
-    AWAITING_PEERS = 7  #: the other members of the gang end their attempts
-    OPEN = 8  #: the last item ends
-    CLOSING = 9  #: the calls that it owns have stopped; its outcome is already in `Call.stop`
-    SUCCEEDED = 10
-    FAILED = 11
-    CANCELED = 12
-    SKIPPED = 13
-    AWAITING_TURN = 14  #: the earlier runs of its schedule end
+    AWAITING_TURN = 4  #: the earlier runs of its schedule end
+    QUEUED = 5  #: the planner grants a lease
+    RUNNING = 6  #: the executor reports an outcome, or is lost
+    SUSPENDED = 7  #: the step that the workflow waits for ends
+    AWAITING_PEERS = 8  #: the other members of the gang end their attempts
+    OPEN = 9  #: the last item ends
+    CLOSING = 10  #: the calls that it owns have stopped; its outcome is already in `Call.stop`
+    SUCCEEDED = 11
+    FAILED = 12
+    CANCELED = 13
+    SKIPPED = 14
 
 
 ENDED = frozenset({Phase.SUCCEEDED, Phase.FAILED, Phase.CANCELED, Phase.SKIPPED})
@@ -85,12 +85,12 @@ class Code(IntEnum):
     DEADLOCK = 49  #: the message is the id of the limit that the workflow has waited for
 
     # A schedule has not started a run. CANNOT_RUN is the code for any other refusal.
-    MISSED = 70  #: the cluster had no leader at that time
-    OVERLAPPED = 71  #: the previous regular run has not ended, and `overlap` is "skip"
-    BLOCKED = 72  #: an earlier run seems to be stuck; the message is its id
-    TOO_MANY_RUNS = 73
-    QUOTA_EXCEEDED = 74
-    ITEMS_UNREADABLE = 75
+    MISSED = 50  #: the cluster had no leader at that time
+    OVERLAPPED = 51  #: the previous regular run has not ended, and `overlap` is "skip"
+    BLOCKED = 52  #: an earlier run seems to be stuck; the message is its id
+    TOO_MANY_RUNS = 53
+    QUOTA_EXCEEDED = 54
+    ITEMS_UNREADABLE = 55
 
 
 CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})

@@ -64,10 +64,10 @@ class Timer(IntEnum):
     FAULTS = 13
     TAKEN_ID = 14
     RECEIPT = 15
-    SCHEDULE = 30
-    BACKFILL = 31
-    DELETED_SCHEDULE = 32
-    UNARCHIVING = 20
+    SCHEDULE = 16
+    BACKFILL = 17
+    DELETED_SCHEDULE = 18
+    UNARCHIVING = 19
 
 
 Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row

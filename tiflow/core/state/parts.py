@@ -171,9 +171,9 @@ class Work(IntEnum):
     NEXT_ROUND = 5
     PURGE = 6  #: delete the parts of a call that was deleted or archived
     REVIEW_EXECUTOR = 7  #: end or stop the leases that an executor must no longer have
-    PASS_TURN = 20  #: let the next run proceed in the queue that the call has joined
-    REWIND_SCHEDULES = 21  #: compute the next times again, because the wall clock was set back
-    REWIND = 12  #: delete the steps that a retry or an upgrade repeats
+    PASS_TURN = 8  #: let the next run proceed in the queue that the call has joined
+    REWIND_SCHEDULES = 9  #: compute the next times again, because the wall clock was set back
+    REWIND = 10  #: delete the steps that a retry or an upgrade repeats
 
 
 class Chore(Record, frozen=True):

@@ -40,9 +40,6 @@ class Queue(Struct, gc=False):
     tail: SortedSet[int] | None = None  #: the other uids; None if there are none
     items: int = 0  #: the sum of `Call.count`
 
-    def first(self) -> int:
-        return self.head
-
     def add(self, call: Call) -> None:
         self.items += call.count
         if not self.head:

@@ -184,3 +184,20 @@ def test_the_quotas_of_jobs_and_tasks_apply_to_everything_except_follow_ups() ->
     with_quotas(cluster, jobs_max=1, tasks_max=1)
     cluster.advance(10)
     assert cluster[uid].notes[-1].text in cluster.state.index.jobs
+
+
+@pytest.mark.parametrize("key", ["", "user"])
+def test_a_map_whose_waiting_items_need_their_own_rows_never_fills_its_project(key: str) -> None:
+    cluster = Cluster(checks=False)
+    with_quotas(cluster, memory_bytes_max=100_000)
+    cluster.function(retries=1, backoff_ms=60_000, limits=(LimitSpec(ID, 5, key=key),))
+    uid = cluster.start(items=150, limit_keys=limits.encode_keys({"user": [str(item % 2) for item in range(150)]}))
+    cluster.join(slots=10)
+
+    codes = {1: Code.RAISED, 2: Code.SUCCEEDED}
+    while cluster[uid].phase is not Phase.SUCCEEDED:
+        if not cluster.running():
+            cluster.advance(70_000)
+        assert cluster.running()
+        cluster.commit(*(cluster.reporting(call, codes[call.attempt]) for call in cluster.running()))
+        cluster.settle()
