@@ -64,10 +64,10 @@ class Timer(IntEnum):
     FAULTS = 13
     TAKEN_ID = 14
     RECEIPT = 15
-    SCHEDULE = 30
-    BACKFILL = 31
-    DELETED_SCHEDULE = 32
-    UNARCHIVING = 20
+    SCHEDULE = 16
+    BACKFILL = 17
+    DELETED_SCHEDULE = 18
+    UNARCHIVING = 19
 
 
 Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row
@@ -128,6 +128,7 @@ class Index:
         self.free: dict[str, Load] = {}  #: the loads of the live executors that have a free slot
         self.leased: SortedSet[tuple[str, int]] = SortedSet()  #: uid of the executor, uid of the call
         self.fences: dict[int, int] = {}  #: by the fencing token of a lease, the uid of its call
+        self.preemptible: SortedSet[tuple[int, str, int]] = SortedSet()  #: priority, then the columns of `leased`
         self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
 
         self.held = Counter[Bucket]()  #: what counts against the concurrency
@@ -275,6 +276,8 @@ class Index:
             self.fences[lease.fence] = call.uid
         else:
             self.fences.pop(lease.fence, None)
+        if seat.is_preemptible:
+            self.preemptible.update((call.priority, seat.executor, call.uid), sign)
         if call.owner:
             add_to(self.owned_running, call.owner, items)
             add_to(load.items_by_owner, call.owner, items)
