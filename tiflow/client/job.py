@@ -538,9 +538,8 @@ def task_ends(job: Job[Any]) -> Iterator[Ended]:
     row = 0
     with closing(job._client._masters.stream(lambda: api.WatchJob(job.id, job.uid, row))) as updates:
         for update in updates:
-            for ended in update.rows:
-                row = ended.row + 1
-                yield ended
+            yield from update.rows
+            row = update.next_row
             if row >= update.job.result_rows:
                 return
 

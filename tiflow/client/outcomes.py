@@ -54,8 +54,9 @@ class OutcomeReader:
     def read(self, update: JobUpdate) -> Iterator[Outcome]:
         """Yield the outcomes in the rows that are new. A task that has run again has several outcomes."""
         self._fetcher.job_has_ended = update.job.ended
+        first_row = self.next_row  # several rows of an update may have the same number
         for row in update.rows:
-            if row.row < self.next_row:
+            if row.row < first_row:
                 continue
             self.next_row = row.row + 1
             count, error = row.stop - row.start, ""

@@ -148,8 +148,8 @@ class JobInfo(Struct, frozen=True):
     error: str = ""  #: why the job failed early. `Job.info` also reports the error of the first failed task here
     #: task counts for the `submit` calls that are no longer listed in `groups`
     dropped: GroupProgress = GroupProgress()
-    revision: int = 0  #: revision of the last change
-    result_rows: int = 0  #: number of task completions that have been recorded
+    revision: int = 0  #: a number that changes whenever the job changes; a later number is not always higher
+    result_rows: int = 0  #: a number above the `Ended.row` of all task completions that have been recorded
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
     labels: dict[str, str] = {}  #: labels of the job
     data_bytes: int | None = None  #: size of the job's large values, items and files; only from `Job.info`
@@ -269,7 +269,7 @@ class Ended(Struct, frozen=True):
     error: str = ""
     cpu_s: float = 0.0  #: CPU time of all these tasks
     memory_bytes: int = 0  #: highest resident memory of a single task; 0 if unknown
-    row: int = 0  #: position among the ends of the job
+    row: int = 0  #: position among the ends of the job; the numbers have gaps, and can repeat within one update
     address: str = ""  #: address from which the executor serves large results; "" if it is gone
     results: bytes = b""  #: msgpack array with a `model.Result` for each task; b"" if the tasks returned no results
     #: a `model.Result` that holds the exception that each of the tasks raised; b"" if they did not raise
@@ -290,6 +290,7 @@ class JobUpdate(Struct, frozen=True):
     rows: tuple[Ended, ...] = ()
     placed: tuple[Placed, ...] = ()
     executors: tuple[str, ...] = ()  #: addresses of executors that are new to the job; only with `placed`
+    next_row: int = 0  #: all rows with lower numbers have been sent
 
 
 class PoolInfo(Struct, frozen=True):

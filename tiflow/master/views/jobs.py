@@ -1,285 +1,332 @@
-"""Read-only views of jobs, tasks and executors for clients."""
+"""The state and the progress of a job, as clients see them."""
 
-from collections.abc import Iterable
-from itertools import islice
 from typing import Any
 
 from msgspec import Struct, msgpack
 from msgspec.structs import asdict, replace
 
+from tiflow.base import bitsets
+from tiflow.core.actions import results
+from tiflow.core.actions.jobs import end_of_delay
+from tiflow.core.actions.lookup import options_of
+from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
+from tiflow.core.state.parts import Map
+from tiflow.core.state.state import State
 from tiflow.errors import NotFound
-from tiflow.master.sessions.session import Session
-from tiflow.master.views.values import command_of, with_arguments
+from tiflow.master.views.results import next_row, outcome_at, results_from, task_error
+from tiflow.master.work import payloads
+from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.master.work.outcomes import TASK_FAILURES, code_text, error_text
+from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
-from tiflow.sched.query.tasks import Tasks, job_function, job_type, task_states
-from tiflow.sched.state.attempt_log import steps_of
-from tiflow.sched.state.model import (
-    AFTER_REPLACED_RUN,
-    AttemptLog,
-    Executor,
-    Group,
-    Job,
-    JobState,
-    ResultRow,
-    job_state,
-)
-from tiflow.sched.state.tables import Tables
-from tiflow.spec.model import Millis
-from tiflow.spec.steps import Step, workflow_warnings
-from tiflow.views.records import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
+from tiflow.python import texts
+from tiflow.spec.model import MASTER_GROUP, NOTIFICATION, WEBHOOK, Command, GroupSpec
+from tiflow.views.records import GroupProgress, JobInfo, Placed
 
-UPDATE_BYTES = 1 << 20  #: maximum size of the results in one update; a row has at most 128 KiB
+_ENDED_STATES = {
+    Phase.SUCCEEDED: "succeeded",
+    Phase.FAILED: "failed",
+    Phase.SKIPPED: "failed",
+    Phase.CANCELED: "canceled",
+}
+_REVISION_MASK = (1 << 53) - 1  #: JavaScript has no larger integers
+_ROWS_SEARCHED_MAX = 100
 
 _decode_info = msgpack.Decoder(JobInfo).decode
 
 
-def job_info(state: Tables, job: Job) -> JobInfo:
-    job = state.jobs.get(job.id, job)
-    return info_of(job, state.groups_of(job))
+def job_info(state: State, job: Call) -> JobInfo:
+    """Return the view of a job. Every start and every result needs one, so this reads only a few rows."""
+    job = state.calls.get(job.uid, job)
+    request, group = job.request, payloads.group_of(state, job)
+    labels = dict(options_of(state, job).labels)
+    version, failed_revision = job.version, job.failed_revision
+    if job.attempts and not version:
+        version = job.attempts[-1].version
 
+    changes = (0, 0)  # what neither the row of the job nor its counts show
+    warnings: tuple[str, ...] = ()
+    progress = state.maps.get(job.uid)
+    if progress is None:
+        counts = _counts_of_call(job)
+    else:
+        counts = _counts_of_map(state, job, progress)
+        version = _version_of_map(state, job, progress)
+        failed_revision = max(failed_revision, progress.failed_revision)
+    if job.kind is Kind.WORKFLOW:
+        changes = (state.workflows[job.uid].order, state.index.owned_running.get(job.uid, 0))
+        warnings = warnings_of(state, job)
 
-def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
-    status = job_state(job, groups)
-    cause = job.spec.groups[0].cause if job.spec.groups else None
+    begun = job.lease.begun if job.lease is not None else 0
+    noted_at_ms = job.notes[-1].at_ms if job.notes else 0
+    # These are all integers, whose hash is the same on every master.
+    of_row = (job.phase, job.attempt, begun, job.is_paused, job.stop is None, len(job.notes), noted_at_ms)
+    of_counts = (counts.total, counts.succeeded, counts.failed, counts.waiting, counts.running)
     return JobInfo(
-        id=job.id,
+        id=request.id,
         uid=job.uid,
-        state=status,
-        type=job_type(job),
-        project=job.spec.project,
-        groups=tuple(map(_progress, groups)),
+        state=job_state(state, job),
+        type=job_type(job, group),
+        project=request.project,
+        groups=(counts,),
         submitted_at_ms=job.submitted_at_ms,
         started_at_ms=job.started_at_ms or None,
         ended_at_ms=job.ended_at_ms or None,
-        # a job may finish successfully although it has a `failure`
-        error="" if status is JobState.SUCCEEDED else job.failure,
-        dropped=GroupProgress(
-            total=job.dropped,
-            succeeded=job.dropped - job.dropped_failed - job.dropped_canceled,
-            failed=job.dropped_failed,
-            canceled=job.dropped_canceled,
-        ),
-        revision=max([job.mod_revision, *[group.mod_revision for group in groups]]),
-        labels=job.spec.labels,
-        result_rows=job.result_rows,
-        is_map=job.spec.is_map,
-        function=job_function(job.spec),
-        command=command_of(job.spec),
-        version=job.version,
-        start_at_ms=job.start_at_ms if 0 < job.start_at_ms < AFTER_REPLACED_RUN else None,
-        unique=job.spec.unique,
-        follows=cause.job_id if cause else "",
-        failed_revision=job.failed_revision,
-        scheduled_at=job.spec.scheduled.local if job.spec.scheduled else "",
-        warnings=workflow_warnings(job.uncompared, job.unreceived if job.ended_at_ms else ()),
+        error=early_error(state, job) if job.stop or job.failed_revision or job.phase is Phase.SKIPPED else "",
+        revision=hash((of_row, of_counts, changes)) & _REVISION_MASK,
+        result_rows=next_row(state, job),
+        labels=labels,
+        is_map=progress is not None,
+        function=job_function(job, group, labels),
+        command=texts.command_text(group.work.argv) if type(group.work) is Command else "",
+        version=version,
+        start_at_ms=end_of_delay(job) or None,
+        unique=request.unique,
+        follows=request.cause.job_id if request.cause is not None else "",
+        failed_revision=failed_revision,
+        scheduled_at=request.scheduled.local if request.scheduled is not None else "",
+        warnings=warnings,
     )
 
 
-def data_bytes(job: Job, groups: Iterable[Group]) -> int:
-    """Return the size of a job's blobs. For a pool, only the calls that have not been dropped count."""
-    specs = (*job.spec.groups, *(group.spec for group in groups if group.spec))
-    return sum(blob.size_bytes for blob in {one.blob for spec in specs for one in spec.attachments})
+def with_arguments(state: State, job: Call, info: JobInfo) -> JobInfo:
+    """Add the arguments to the view of a job. Views lack them by default, because viewers must not see them."""
+    return replace(info, arguments=payloads.preview_of(state, job))
 
 
-def _progress(group: Group) -> GroupProgress:
+def job_state(state: State, job: Call) -> str:
+    """Return `JobInfo.state`."""
+    if job.outcome is not None:
+        return _ENDED_STATES[job.phase]
+    if job.cleanup_from or (job.stop is not None and job.stop.code is not Code.SUCCEEDED):
+        return "canceling"
+    if job.is_paused and (job.lease is not None or job.uid in state.index.owned_running):
+        return "pausing"
+    if job.is_paused:
+        return "paused"
+    if job.started_at_ms:
+        return "running"
+    return "waiting"
+
+
+def job_type(job: Call, group: GroupSpec) -> str:
+    """Return `JobInfo.type`."""
+    if job.kind is Kind.WORKFLOW:
+        return "workflow"
+    if job.kind is Kind.SUBMISSIONS:
+        return "calls"
+    if isinstance(group.work, Command):
+        return "command"
+    if job.request.cause is not None and group.work.function == WEBHOOK:
+        return NOTIFICATION
+    return "python"
+
+
+def job_function(job: Call, group: GroupSpec, labels: dict[str, str]) -> str:
+    """Return `JobInfo.function`."""
+    if job.kind is Kind.SUBMISSIONS and "function" in labels:
+        return labels["function"]
+    if isinstance(group.work, Command):
+        return ""
+    return group.work.deployed or group.work.function
+
+
+def group_name(job: Call) -> str:
+    """Return the name of the only entry of `JobInfo.groups`."""
+    return MASTER_GROUP if job.kind is Kind.WORKFLOW else MAIN_GROUP
+
+
+# ---- counts
+
+
+def _counts_of_call(job: Call) -> GroupProgress:
+    """The calls of a workflow's steps are not counted."""
+    succeeded = failed = canceled = running = waiting = 0
+    outcome = job.outcome
+    if outcome is None and job.phase is Phase.CLOSING:
+        outcome = job.stop
+    if job.lease is not None:
+        running = 1
+    elif outcome is None:
+        waiting = 1
+    elif outcome.code is Code.SUCCEEDED:
+        succeeded = 1
+    elif outcome.code in TASK_FAILURES:
+        failed = 1
+    else:
+        canceled = 1
+
+    cpu_us = memory_bytes = 0
+    for attempt in job.attempts:
+        cpu_us += attempt.cpu_us
+        memory_bytes = max(memory_bytes, attempt.memory_bytes)
+    name = MASTER_GROUP if job.kind is Kind.WORKFLOW else MAIN_GROUP
+    return GroupProgress(name, 1, succeeded, failed, canceled, running, waiting, 0, cpu_us / 1e6, memory_bytes)
+
+
+def _counts_of_map(state: State, job: Call, progress: Map) -> GroupProgress:
+    owned_running = state.index.owned_running
+    running = owned_running.get(job.uid, 0)
+    if job.kind is Kind.SUBMISSIONS:  # the items of a submitted map are counted under that map
+        for owner, items in owned_running.items():
+            if owner in state.calls and state.calls[owner].owner == job.uid:
+                running += items
     return GroupProgress(
-        name=group.name,
-        total=group.count,
-        succeeded=group.succeeded,
-        failed=group.failed,
-        canceled=group.canceled,
-        running=group.running,
-        waiting=group.waiting,
-        skipped=group.skipped,
-        cpu_s=group.cpu_us / 1e6,
-        memory_bytes=group.memory_bytes,
+        name=MAIN_GROUP,
+        total=progress.count,
+        succeeded=progress.succeeded,
+        failed=progress.failed,
+        canceled=progress.canceled,
+        running=running,
+        waiting=progress.unfinished - running,
+        cpu_s=progress.cpu_us / 1e6,
+        memory_bytes=progress.memory_bytes,
     )
 
 
-def pack_info(job: Job, groups: tuple[Group, ...]) -> bytes:
+def _version_of_map(state: State, job: Call, progress: Map) -> str:
+    for _, _, uid in state.index.owned.with_prefix((job.uid,), 1):
+        return state.calls[uid].version or progress.version
+    return progress.version
+
+
+def newly_placed(state: State, job: Call, sent: dict[str, int]) -> tuple[Placed, ...]:
+    """Return the cursors that have changed since they were last `sent`, and update `sent`."""
+    if not job.started_at_ms:
+        return ()
+    name, cursor = group_name(job), 1
+    if job.uid in state.maps:
+        cursor = _cursor_of_map(state, job)
+    if sent.get(name, 0) == cursor:
+        return ()
+    sent[name] = cursor
+    return (Placed(name, cursor),)
+
+
+def _cursor_of_map(state: State, job: Call) -> int:
+    """Return a position from which no item has been placed yet. The items that were never placed are usually in the
+    last row; otherwise the result may be too high."""
+    attempted = state.maps[job.uid].attempted
+    key = state.index.owned.last_below((job.uid + 1, 0, 0))
+    for _ in range(_ROWS_SEARCHED_MAX):
+        if key is None or key[0] != job.uid:
+            return attempted
+        row = state.calls[key[2]]
+        if row.attempt or row.started_at_ms:
+            return max(attempted, row.position + row.count)
+        position, key = row.position, state.index.owned.last_below(key)
+    return max(attempted, position)
+
+
+# ---- errors
+
+
+def early_error(state: State, job: Call) -> str:
+    """Return why a job was stopped before its tasks had ended, or why a workflow has failed; otherwise ""."""
+    outcome = job.outcome or job.stop
+    if outcome is None or outcome.code in CANCELLATIONS or outcome.code is Code.ITEMS_FAILED or job.cleanup_from:
+        return ""
+    if outcome.code in TASK_FAILURES and job.kind is Kind.CALL:
+        return ""
+    return error_text(state, job, outcome)
+
+
+def first_error(state: State, job: Call) -> str:
+    """Return the error of the first task that has finally failed; "" if there is none, or if the job is a workflow,
+    which may have handled the errors of its steps."""
+    if job.kind is Kind.WORKFLOW:
+        return ""
+    progress = state.maps.get(job.uid)
+    if progress is not None and (not progress.failed or (progress.first_error and not job.retry_token)):
+        return progress.first_error
+
+    if job.kind is Kind.SUBMISSIONS:
+        result = next((result for _, result in results_from(state, job.uid, 0)), None)
+    else:
+        result = outcome_at(state, job, _first_failed_item(state, job))
+    if result is None:
+        return ""
+    index = result.position if result.outcome.rank is None else result.outcome.rank
+    return task_error(state, job, result, index)
+
+
+def _first_failed_item(state: State, job: Call) -> int:
+    if job.kind is Kind.MAP:
+        for marks in results.marks(state, job.uid, 0, job.count):
+            for start, _ in bitsets.runs(marks.failed, marks.first):
+                return start
+    return 0
+
+
+def full_error(state: State, job: Call) -> str:
+    """Return why a job has failed, followed by the error of its first failed task."""
+    early, first = early_error(state, job), first_error(state, job)
+    if early.endswith(first):
+        return early
+    return ": ".join(filter(None, (early, first)))
+
+
+def last_failure(state: State, job: Call) -> str:
+    """Describe the newest failed attempt of a call; "" if no recent attempt has failed."""
+    for attempt in reversed(job.attempts):
+        if attempt.code in TASK_FAILURES and attempt.code is not Code.LOST:
+            return f"attempt {attempt.number} failed: {code_text(attempt)}"
+    return ""
+
+
+# ---- details
+
+
+def follow_up_of(job: Call) -> tuple[str, bool] | None:
+    """Return the id of a job's newest follow-up, or "" if it could not start, and whether the job was retried since.
+    Return None if the job has had no follow-up."""
+    is_outdated = False
+    for note in reversed(job.notes):
+        if note.event is Event.FOLLOWED_UP:
+            return note.text, is_outdated
+        if note.event is Event.FOLLOW_UP_REFUSED:
+            return "", is_outdated
+        is_outdated = is_outdated or note.event is Event.RETRIED
+    return None
+
+
+def data_bytes(state: State, job: Call) -> int:
+    """Return the size of the large values, items and files that a job was started with."""
+    blobs = {attachment.blob for attachment in payloads.group_of(state, job).attachments}
+    return sum(blob.size_bytes for blob in blobs.union(job.request.blobs))
+
+
+def check_task(state: State, job: Call, group: str, index: int) -> None:
+    """Raise NotFound if the job does not have this task. With the index -1, only the group is checked."""
+    job_id = job.request.id
+    if job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
+        if index >= 0 and (job.uid, index) not in state.steps:
+            raise NotFound(f"job {job_id} has no step {index}; `tiflow job get {job_id}` lists the steps")
+        return
+    if group != group_name(job):
+        names = f"{MASTER_GROUP}, {MAIN_GROUP}" if job.kind is Kind.WORKFLOW else MAIN_GROUP
+        raise NotFound(f"group {group} of job {job_id} not found; its groups are {names}")
+    count = state.maps[job.uid].count if job.uid in state.maps else 1
+    if index >= count:
+        raise NotFound(
+            f"task {index} of group {group} of job {job_id} not found; the group has {count} tasks, numbered from 0"
+        )
+
+
+# ---- archived jobs
+
+
+def pack_info(state: State, job: Call) -> bytes:
     """Return `JobRow.info`. Empty fields are left out, which halves its size."""
+    info = with_arguments(state, job, job_info(state, job))
+    return msgpack.encode(_filled(info) | {"groups": list(map(_filled, info.groups)), "dropped": {}})
 
-    def filled(view: Struct) -> dict[str, Any]:
-        return {name: value for name, value in asdict(view).items() if value}
 
-    info = with_arguments(info_of(job, groups), job)
-    return msgpack.encode(filled(info) | {"groups": list(map(filled, info.groups)), "dropped": filled(info.dropped)})
+def _filled(view: Struct) -> dict[str, Any]:
+    return {name: value for name, value in asdict(view).items() if value}
 
 
 def archived_info(row: JobRow) -> JobInfo:
     """Return the view of an archived job."""
     assert row.info is not None, "lists have only complete rows"
     return _decode_info(row.info)
-
-
-def newly_placed(groups: Iterable[Group], sent: dict[str, int]) -> tuple[Placed, ...]:
-    """Return the cursors that have changed since they were last `sent`, and update `sent`."""
-    cursors = {group.name: group.cursor for group in groups if group.cursor}
-    new = tuple(Placed(name, cursor) for name, cursor in cursors.items() if sent.get(name) != cursor)
-    sent.clear()  # forgets the groups that were dropped
-    sent.update(cursors)
-    return new
-
-
-def new_executors(state: Tables, uid: int, sent: set[str]) -> tuple[str, ...]:
-    """Return the addresses of executors that have tasks of the job and are not in `sent`, and add them to it."""
-    new = {placement.executor for placement in state.placements_of(uid)} - sent
-    sent |= new
-    return tuple(sorted(state.executors[executor].address for executor in new))
-
-
-def first_that_fit(rows: list[tuple[int, ResultRow]]) -> list[tuple[int, ResultRow]]:
-    """Return as many rows as fit into one message, at least one."""
-    size = 0
-    for count, (_, row) in enumerate(rows):
-        size += len(row.results) + len(row.exception)
-        if size > UPDATE_BYTES and count:
-            return rows[:count]
-    return rows
-
-
-def first_error(state: Tables, job: Job) -> str:
-    """Return the error of the first task that has finally failed; "" if there is none."""
-    failed = (
-        state.results.of_group(job.uid, one.name, failed_only=True) for one in state.groups_of(job) if one.failed
-    )
-    first = [found for rows in failed for found in islice(rows, 1)]
-    return min(first)[1].error if first else ""
-
-
-def last_failure(state: Tables, job: Job) -> str:
-    """Describe the newest failed attempt of a running job, or return "" if no recent attempt has failed."""
-    story = state.attempt_logs.get(job.uid) or AttemptLog(job.uid)
-    failed = [step for step in steps_of(replace(story, blocks=story.blocks[-1:])) if step.kind == "failed"]
-    if not failed:
-        return ""
-    return f"attempt {failed[-1].attempt} failed: {failed[-1].reason}"
-
-
-def ended_info(state: Tables, number: int, row: ResultRow) -> Ended:
-    """Return the view of a result row, with the address of the executor that has its large results."""
-    executor = state.executors.get(row.executor)
-    # a later incarnation of the executor uses the same directory and still has the results
-    address = executor.address if executor is not None and executor.alive else ""
-    return Ended(
-        group=row.group,
-        start=row.start,
-        stop=row.stop,
-        attempt=row.attempt,
-        outcome=row.outcome,
-        executor=row.executor,
-        ended_at_ms=row.ended_at_ms,
-        error=row.error,
-        cpu_s=row.cpu_us / 1e6,
-        memory_bytes=row.memory_bytes,
-        row=number,
-        address=address,
-        results=row.results,
-        exception=row.exception,
-    )
-
-
-def open_steps(state: Tables, job: Job, steps: Iterable[Step]) -> dict[int, tuple[str, int]]:
-    """Return `StepPage.states`."""
-    found: dict[int, tuple[str, int]] = {}
-    tasks: dict[str, list[Tasks]] = {}  #: by group
-    for step in (one for one in steps if one.outcome is None):
-        if job.closed:
-            status = "canceled"
-        elif step.child_uid:
-            status = "running"
-        else:
-            status = "waiting"
-        attempt = step.attempt
-        if group := state.groups.get((job.uid, step.group)):
-            if group.name not in tasks:
-                tasks[group.name] = list(task_states(state, group, 0, group.count))
-            task = tasks[group.name][step.index]
-            attempt = task.attempt or attempt
-            if task.executor:
-                status = "running"
-        found[step.spec.number] = status, attempt
-    return found
-
-
-def check_task(state: Tables, job: Job, group: str, index: int) -> None:
-    """Raise NotFound if the job does not have this task."""
-    if (job.uid, group) not in state.groups:
-        names = ", ".join(group.name for group in state.groups_of(job)[:20])
-        raise NotFound(f"group {group} of job {job.id} not found; its groups are {names}")
-    count = state.groups[job.uid, group].count
-    if index >= count:
-        raise NotFound(
-            f"task {index} of group {group} of job {job.id} not found; the group has {count} tasks, numbered from 0"
-        )
-
-
-def executor_info(state: Tables, executor: Executor, session: Session | None, now_ms: Millis) -> ExecutorInfo:
-    """Return the view of an executor. `now_ms` is log time."""
-    drain = state.drains.get(executor.name)
-    failures = state.failures.get(executor.name)
-    if failures is not None and state.are_forgotten(failures):
-        failures = None
-    requested = requested_of(state, executor.uid)
-    drain_left_ms = None
-    if drain is not None and drain.deadline_at_ms:
-        drain_left_ms = max(0, drain.deadline_at_ms - now_ms)
-    info = ExecutorInfo(
-        uid=executor.uid,
-        name=executor.name,
-        address=executor.address,
-        state=executor_state(state, executor, session),
-        connected=session is not None,
-        slots=executor.slots,
-        running=state.running(executor.uid),
-        labels=dict(sorted(executor.labels.items())),
-        incarnation=executor.incarnation,
-        registered_at_ms=executor.registered_at_ms,
-        version=executor.version,
-        capacity=dict(sorted(executor.capacity.items())),
-        drain=drain is not None,
-        drain_left_ms=drain_left_ms,
-        excluded_ms=state.excluded_ms(executor, now_ms),
-        requested=requested,
-        trouble=trouble_of(state, executor, session, now_ms),
-        gone_at_ms=None if executor.alive else executor.ended_at_ms,
-    )
-    if failures is not None:
-        info = replace(info, failures=failures.count, failure=failures.reason)
-    if session is None:
-        return info
-    return replace(
-        info,
-        unhealthy=session.unhealthy,
-        stuck=session.stuck,
-        clock_offset_ms=session.clock_offset_ms,
-        relay=session.relay,
-        usage=session.usage.of_executor(requested, info.running),
-        gpus=session.usage.gpus(),
-    )
-
-
-def requested_of(state: Tables, executor_uid: str) -> dict[str, int]:
-    """See `ExecutorInfo.requested`."""
-    loads = state.loads.get(executor_uid, {})
-    return {resource: sum(need * tasks for need, tasks in load.items()) for resource, load in loads.items()}
-
-
-def trouble_of(state: Tables, executor: Executor, session: Session | None, now_ms: Millis) -> str:
-    """See `ExecutorInfo.trouble`."""
-    if session is None or not executor.alive:
-        return "has no session with the leader" if executor.alive else ""
-    if left_ms := state.excluded_ms(executor, now_ms):
-        return f"gets no tasks for {left_ms // 1_000} s: {state.failures[executor.name].reason}"
-    return session.unhealthy or session.stuck
-
-
-def executor_state(state: Tables, executor: Executor, session: Session | None) -> str:
-    if not executor.alive:
-        return "gone"
-    drained = executor.name in state.drains
-    if drained and not state.running(executor.uid):
-        return "drained"
-    if drained or (session is not None and session.draining):
-        return "draining"
-    return "alive"
