@@ -192,6 +192,13 @@ def encode_keys(keys: Mapping[int | str, Sequence[str]]) -> bytes:
     return msgpack.encode([(argument, _column_of(values)) for argument, values in keys.items() if values])
 
 
+def decode_keys(data: bytes) -> dict[int | str, tuple[str, ...]]:
+    """Return the keys that `encode_keys` has encoded."""
+    if not data:
+        return {}
+    return {argument: tuple(map(column.key, range(column.count))) for argument, column in _decode_columns(data)}
+
+
 def keys_of(state: State, call: Call, template: Template, options: Options) -> tuple[str, ...] | None:
     """Return `Call.keys`; None if the arguments lack a key.
 
