@@ -17,6 +17,7 @@ class Arguments(Record, frozen=True):
     keywords: tuple[str, ...] = ()
     #: for a map, the names of the function's first positional parameters, for the previews of its items
     parameters: tuple[str, ...] = ()
+    keys_by_item: bool = False  #: see `GroupSpec.keys_by_item`; only the masters set it
 
 
 encode_arguments = msgpack.Encoder().encode

@@ -4,7 +4,7 @@ The rules for single fields are in their annotations (`rules`). This module chec
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -18,6 +18,7 @@ from tiflow.spec.images import check_image
 from tiflow.spec.limits import check_keys, check_uses
 from tiflow.spec.model import (
     AMOUNT_MAX,
+    ATTACHMENTS_MAX,
     DEFAULT_PROJECT,
     DEVICE,
     DEVICE_VARIABLES,
@@ -28,6 +29,7 @@ from tiflow.spec.model import (
     SPEC_BYTES_MAX,
     STDLIB,
     TASK_FAILED,
+    TASKS_PER_JOB_MAX,
     Call,
     Command,
     Files,
@@ -46,15 +48,19 @@ from tiflow.spec.selectors import check_regex
 REGEXES_MAX = 16  #: different patterns per job; a new leader compiles all of them in one plan
 FUNCTION_CHARS_MAX = 1_000
 PATH_CHARS_MAX = 4_096
+_COUNT = Between(0, TASKS_PER_JOB_MAX)
 
 
-def check_job(spec: JobSpec) -> int:
+def check_job(spec: JobSpec, check: Callable[[GroupSpec], None] | None = None) -> int:
     """Check a job with its follow-ups, and return the size of its encoding in bytes.
+
+    Args:
+        check: Checks the job's own group instead of `check_group`.
 
     Raises:
         InvalidField: The job cannot run. The message names the field, its value and the remedy.
     """
-    _check_one(spec)
+    _check_one(spec, check or check_group)
     _check_follow_ups(spec, 1)
     return check_size(spec)
 
@@ -70,7 +76,7 @@ def _check_follow_ups(spec: JobSpec, depth: int) -> None:
 
 
 def _check_follow_up(spec: JobSpec, project: str) -> None:
-    _check_one(replace(spec, id="generated"))
+    _check_one(replace(spec, id="generated"), check_group)
     if spec.id:
         raise InvalidField("id", "is derived from the id of the job that it follows; remove it", spec.id)
     if spec.project not in (DEFAULT_PROJECT, project):
@@ -85,16 +91,21 @@ def _check_follow_up(spec: JobSpec, project: str) -> None:
             raise InvalidField("items_glob" if group.items_glob else "items_file", reason)
 
 
-def _check_one(spec: JobSpec) -> None:
+def check_job_fields(spec: JobSpec) -> None:
+    """Check the fields of a job, without its group and its follow-ups."""
     check_fields(spec)
     for key, value in spec.labels.items():
         check_id("labels", key)
         Length(0, LABEL_CHARS_MAX).check(f"labels.{key}", value)
+
+
+def _check_one(spec: JobSpec, check: Callable[[GroupSpec], None]) -> None:
+    check_job_fields(spec)
     if not spec.groups and not spec.open:
         raise InvalidField("groups", "a job needs a group of tasks")
     check_regex_count(spec.groups)
     for group in spec.groups:
-        check_group(group)
+        check(group)
     if spec.call is not None:
         _check_call(spec, spec.call)
     if spec.delay_ms and spec.start_at_ms:
@@ -105,7 +116,7 @@ def _check_one(spec: JobSpec) -> None:
 
 
 def _check_call(spec: JobSpec, call: Call) -> None:
-    """Check all that `calls.bind` copies into the group of the job, which can happen after any later deploy."""
+    """Check the caller's options on their own, because they apply to every later version of the function."""
     check_fields(call)
     if len(spec.groups) != 1:
         raise InvalidField("groups", f"a call by name must have a single group, got {len(spec.groups)}")
@@ -133,7 +144,7 @@ def with_any_keys(group: GroupSpec) -> GroupSpec:
 
 
 def _is_callers_field(path: str) -> bool:
-    """Whether `calls.bind` may copy this field."""
+    """Whether the caller of a deployed function may set this field."""
     field, _, part = path.partition(".")
     if field == "retry":
         return part in RetryPolicy.__struct_fields__
@@ -185,8 +196,7 @@ def check_group(group: GroupSpec) -> None:
     if group.scheduled is not None:
         check_fields(group.scheduled, "scheduled.")
     _check_work(group)
-    _check_items(group)
-    _check_attachments(group, "attachments")
+    check_tasks(group)
     for selector in group.selectors:
         check_selector(selector, "selectors")
     check_resources(group.resources, "resources")
@@ -197,8 +207,6 @@ def check_group(group: GroupSpec) -> None:
     is_workflow = isinstance(group.work, Python) and group.work.durable and group.name == MASTER_GROUP
     if group.preemptible and is_workflow:
         raise InvalidField("preemptible", "applies only to tasks and commands; remove it", True)
-    if group.gang:
-        check_gang(group)
     if group.files is not None:
         check_files(group)
     if group.secrets:
@@ -208,6 +216,16 @@ def check_group(group: GroupSpec) -> None:
     if group.image:
         check_image(group)
     _check_retry_on(group, "retry_on")
+
+
+def check_tasks(group: GroupSpec) -> None:
+    """Check what differs between groups with the same code and options: the count, the items, and their keys."""
+    _COUNT.check("count", group.count)
+    _check_items(group)
+    if group.attachments:
+        _check_attachments(group, "attachments")
+    if group.gang:
+        check_gang(group)
     if group.limits:
         _check_limits(group)
 
@@ -262,6 +280,7 @@ def _check_items(group: GroupSpec) -> None:
 
 
 def _check_attachments(group: GroupSpec, key: str) -> None:
+    Length(0, ATTACHMENTS_MAX).check(key, group.attachments)
     listed = 0  # tasks whose items are in the pages so far
     for one in group.attachments:
         check_fields(one, f"{key}.")

@@ -5,7 +5,7 @@ Everything else in the job's group comes from one version of the app, and `bind`
 never runs with the options of another version.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,7 +17,17 @@ from tiflow.spec.deployed.signatures import match_arguments, signature_text
 from tiflow.spec.gangs import check_gang
 from tiflow.spec.images import with_selector
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, TEXT_CHARS_MAX, Call, GroupSpec, JobSpec, Program, Python
+from tiflow.spec.model import (
+    DEFAULT_RETRY,
+    DURABLE_RETRY,
+    TEXT_CHARS_MAX,
+    Call,
+    GroupSpec,
+    JobSpec,
+    Program,
+    Python,
+    ScheduledTime,
+)
 from tiflow.spec.names import key_of
 
 NO_APP = "deleted"  #: placeholder for the version of a call whose app does not exist
@@ -79,7 +89,14 @@ def _scheduled_arguments(spec: JobSpec, function: AppFunction, call: Call) -> st
     time = spec.scheduled
     if time is None or spec.is_map or spec.groups[0].cause is not None:
         return ""
-    given = {one.name for one in match_arguments(function.parameters, call.positional, call.keywords)}
+    return scheduled_arguments(function, call.positional, call.keywords, time)
+
+
+def scheduled_arguments(
+    function: AppFunction, positional: int, keywords: Collection[str], time: ScheduledTime
+) -> str:
+    """Return a preview of the parameters that receive `tiflow.SCHEDULED` in a call with these other arguments."""
+    given = {one.name for one in match_arguments(function.parameters, positional, keywords)}
     texts = []
     for parameter in function.parameters:
         if parameter.name in given or parameter.default.rpartition(".")[2] != "SCHEDULED":

@@ -1,0 +1,410 @@
+"""Checks the description of a job, turns it into templates and a request, and starts the job.
+
+The functions that admit a description read no state, so a handler can run them in a thread. Their result goes into
+an action: `start` for a job, or `store` followed by an action of the scheduler for anything else.
+
+A request is always built here, field by field. A client therefore cannot set the fields that only the cluster may
+set: `by`, `key`, `cause`, `schedule`, `scheduled` and `client`.
+"""
+
+import re
+from collections.abc import Hashable, Mapping, Sequence
+from hashlib import blake2b
+from typing import Any
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.base.ids import is_new_id
+from tiflow.core.actions import jobs, limits
+from tiflow.core.actions.admin.secrets import find_secret
+from tiflow.core.actions.inputs import Source
+from tiflow.core.actions.jobs import Token
+from tiflow.core.actions.quotas import Level
+from tiflow.core.actions.templates import put_template
+from tiflow.core.state.calls import Call, Phase, Request
+from tiflow.core.state.cluster import Receipt, Template
+from tiflow.core.state.options import FollowUp
+from tiflow.core.state.state import State
+from tiflow.daemon.offload import INLINE_BYTES_MAX
+from tiflow.errors import FailedPrecondition
+from tiflow.master.work import options, payloads
+from tiflow.master.work.cache import Cache
+from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.spec import model, names, validate
+from tiflow.spec.arguments import Arguments, encode_arguments
+from tiflow.spec.deployed.apps import deployed_work
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.follow_ups import all_groups, follow_ups
+from tiflow.spec.keys import derive_key, id_is_taken
+from tiflow.spec.limits import LimitSpec, LimitUse
+from tiflow.spec.model import MASTER_GROUP, TOKEN_CHARS_MAX, WEBHOOK, Attachment, Blob, GroupSpec, JobSpec, Millis
+from tiflow.spec.packages import check_sent
+from tiflow.spec.rules import Length, is_generated_id
+
+SCHEDULE_BYTES_MAX = 256 << 10  #: of the description of a schedule's runs
+#: see `ids.submission_token` for "#", and `web.route.Call.submission_token` for "="
+_match_numbered_token = re.compile(r"([0-9a-f]{32})([#=])([0-9]{1,15})").fullmatch
+_encode = msgpack.Encoder().encode
+_templates = Cache[Hashable, Template](64 << 20)  #: the templates that have passed the checks
+
+
+class Admitted(Struct, frozen=True):
+    """A checked description of a job or a call."""
+
+    templates: tuple[Template, ...]  #: those of the call and its follow-ups; deployed functions are not listed
+    request: Request
+    secrets: tuple[str, ...] = ()  #: the stored secrets that must exist
+
+
+def admit(spec: JobSpec, by: str) -> Admitted:
+    """Admit a job that starts now.
+
+    Raises:
+        InvalidField: The job is invalid. The message names the field, its value and the remedy.
+    """
+    admitted = _admit_job(spec, by)
+    if spec.groups[0].items_from:
+        reason = "must be read by the client before it submits the job; only schedules read items at each run"
+        raise InvalidField("items", reason, spec.groups[0].items_from)
+    return admitted
+
+
+def admit_schedule(spec: JobSpec, name: str, by: str) -> Admitted:
+    """Admit the runs of a schedule, which may read their items from a file or a glob. The request has no id."""
+    admitted = _admit_job(replace(spec, id=name), by)
+    validate.check_starts_at_once(spec, "a schedule", "use cron and overlap instead")
+    size = model.encoded_bytes(spec)
+    if size > SCHEDULE_BYTES_MAX:
+        reason = f"must have at most {SCHEDULE_BYTES_MAX} bytes for a schedule, got {size}; let a task read the items"
+        raise InvalidField("spec", reason)
+    return replace(admitted, request=replace(admitted.request, id=""))
+
+
+def admit_group(group: GroupSpec, project: str) -> Admitted:
+    """Admit the group of a step or of submitted calls. A group of one task becomes a call, and any other a map."""
+    validate.check_size(group)
+    validate.check_tasks(group)
+    if group.items_from:
+        raise InvalidField("items", "must be read by the client", group.items_from)
+    template = _template_of(group, project)
+    request = Request(template.name, project=project, items=None if group.count == 1 else group.count)
+    return Admitted((template,), with_tasks(request, _arguments_of(group), _keys_of(group)), template.options.secrets)
+
+
+def is_expensive(spec: JobSpec | GroupSpec) -> bool:
+    """Whether admitting a description may take so long that it belongs in a thread."""
+    if model.encoded_bytes(spec) > INLINE_BYTES_MAX:
+        return True
+    groups = all_groups(spec) if isinstance(spec, JobSpec) else (spec,)
+    return any(selector.op == "regex" for group in groups for selector in group.selectors)
+
+
+def _admit_job(spec: JobSpec, by: str) -> Admitted:
+    is_by_name = deployed_work(spec) is not None
+    validate.check_job(spec, validate.check_group if is_by_name else validate.check_tasks)
+    if spec.is_pool or spec.client_ttl_ms:
+        raise InvalidField("open", "applies only to workflows; use submit or map for calls that belong to a client")
+    _check_limits_agree(spec)
+    (group,) = spec.groups
+    project, arguments = spec.project, _arguments_of(group, spec.parameters)
+    request = Request(
+        "",
+        id=spec.id,
+        project=project,
+        by=by,
+        preview=spec.arguments,
+        items=_items_of(spec),
+        unique=spec.unique,
+        delay_ms=spec.delay_ms,
+        start_at_ms=spec.start_at_ms,
+    )
+    if is_by_name:
+        return _admit_by_name(spec, request, arguments)
+
+    templates = [_template_of(group, project, spec.id)]
+    values = options.without_defaults(options.job_options(spec))
+    values |= follow_up_options(spec, spec.id, templates)
+    request = replace(request, function=templates[0].name, overrides=options.with_values(None, values))
+    return Admitted(tuple(templates), with_tasks(request, arguments, _keys_of(group)), secrets_of(templates))
+
+
+def _admit_by_name(spec: JobSpec, request: Request, arguments: Arguments) -> Admitted:
+    """Admit a job that calls a deployed function. Of its group, only the tasks count."""
+    (group,), call = spec.groups, spec.call or model.Call()
+    values = options.job_options(spec)
+    templates: list[Template] = []
+    values |= own_follow_up_options(spec, call, spec.id, templates)
+    overrides = options.with_values(options.overrides_of(call, spec.project), values)
+    assert overrides is not None
+    request = replace(request, function=_deployed_name(spec), overrides=overrides, digest=call.digest)
+    arguments = replace(arguments, positional=call.positional, keywords=call.keywords)
+    keys = _keys_of(group) | keys_by_argument(call.positional, call.keywords, call.keys)
+    secrets = overrides.values.secrets + secrets_of(templates)
+    return Admitted(tuple(templates), with_tasks(request, arguments, keys), secrets)
+
+
+def _deployed_name(spec: JobSpec) -> str:
+    work = deployed_work(spec)
+    assert work is not None
+    if not payloads.is_deployed(work.deployed):
+        raise InvalidField("deployed", "must be APP/FUNCTION", work.deployed)
+    return names.key_of(spec.project, work.deployed)
+
+
+def _check_limits_agree(spec: JobSpec) -> None:
+    """Raise FailedPrecondition if a job and its follow-ups define a limit in different ways."""
+    defined: dict[str, LimitSpec] = {}
+    for group in all_groups(spec):
+        for use in group.limits:
+            limit = use.limit
+            if not limit.name or limit.is_reference:
+                continue
+            other = defined.setdefault(limit.name, limit)
+            if (other.concurrency, other.rate, bool(other.key)) != (limit.concurrency, limit.rate, bool(limit.key)):
+                raise FailedPrecondition(
+                    f"limit {limit.name}: the job defines it twice with different values; define it once, or use two "
+                    "names"
+                )
+
+
+# ---- templates
+
+
+def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
+    """Return the template of a group whose tasks were checked. The rest is checked only the first time."""
+    check_files_are_sent(group)
+    shared = replace(
+        group,
+        name=MASTER_GROUP if options.is_workflow(group) else MAIN_GROUP,
+        count=1,
+        items=(),
+        items_glob="",
+        items_file="",
+        cause=None,
+        scheduled=None,
+        keys_by_item=False,
+    )
+    if group.attachments:
+        shared = replace(shared, attachments=tuple(one for one in group.attachments if not one.stop))
+    if group.limits:
+        shared = replace(shared, limits=tuple(LimitUse(use.limit) for use in group.limits))
+    if all(use.limit.name for use in group.limits):
+        job_id = ""  # only a limit without a name makes the template depend on its job
+
+    key = (project, job_id, _encode(shared))
+    template = _templates.get(key)
+    if template is not None:
+        return template
+    validate.check_regex_count((group,))
+    validate.check_group(group)
+    template = Template(
+        "",
+        options=options.group_options(shared, project, job_id),
+        payload=_encode(options.with_retry_defaults(shared)),
+        blobs=blobs_of(shared.attachments),
+        is_workflow=options.is_workflow(shared),
+        project=project,
+    )
+    return _templates.add(key, _named(template), 2 * len(template.payload))
+
+
+def _named(template: Template) -> Template:
+    """Name a template after its content. No app or function has a name that begins with "#"."""
+    digest = blake2b(_encode(replace(template, name="")), digest_size=16).hexdigest()
+    return replace(template, name=names.key_of(template.project, f"#{digest}"))
+
+
+def check_files_are_sent(group: GroupSpec) -> None:
+    """Raise InvalidField if a group still refers to files on the machine of its client."""
+    if group.packages is not None:
+        check_sent(group)
+    if group.files is None:
+        return
+    has_pack = any(attachment.role == "pack" for attachment in group.attachments)
+    if not group.files.is_sent or (group.files.base and not has_pack):
+        raise InvalidField("files", "have not been sent; submit the job file with a client, or clone the job")
+
+
+def blobs_of(attachments: Sequence[Attachment]) -> tuple[Blob, ...]:
+    return tuple(dict.fromkeys(attachment.blob for attachment in attachments))
+
+
+def secrets_of(templates: Sequence[Template]) -> tuple[str, ...]:
+    return tuple(name for template in templates for name in template.options.secrets)
+
+
+# ---- follow-ups
+
+
+def follow_up_options(spec: JobSpec, job_id: str, templates: list[Template]) -> dict[str, Any]:
+    """Return the options `on_failure` and `on_success` of a checked job, and add their templates to `templates`."""
+    values = {}
+    for key, follow_up in follow_ups(spec):
+        values[key] = _follow_up_of(replace(follow_up, project=spec.project), f"{job_id}.{key}", templates)
+    return values
+
+
+def own_follow_up_options(spec: JobSpec, call: model.Call, job_id: str, templates: list[Template]) -> dict[str, Any]:
+    """Like `follow_up_options`, but only for the follow-ups that the caller of a function has set or removed."""
+    values: dict[str, Any] = {}
+    for key in ("on_failure", "on_success"):
+        if key in call.explicit:
+            values[key] = None
+        else:
+            spec = replace(spec, **{key: None})
+    return values | follow_up_options(spec, job_id, templates)
+
+
+def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> FollowUp:
+    """A follow-up has no overrides, so its template also has the options of its job, and the blobs of its items."""
+    (group,) = spec.groups
+    if deployed_work(spec) is not None:
+        return FollowUp(_deployed_name(spec), delay_ms=spec.delay_ms, start_at_ms=spec.start_at_ms)
+    template = _template_of(group, spec.project, job_id)
+    values = options.job_options(spec) | follow_up_options(spec, job_id, templates)
+    template = replace(template, options=replace(template.options, **values), blobs=blobs_of(group.attachments))
+    templates.append(_named(template))
+
+    items = _items_of(spec)
+    if items == 1 and getattr(group.work, "function", "") == WEBHOOK:
+        items = None  # its only item is the URL
+    request = with_tasks(Request(""), _arguments_of(group, spec.parameters), _keys_of(group))
+    return FollowUp(templates[-1].name, request.arguments, request.limit_keys, items, spec.delay_ms, spec.start_at_ms)
+
+
+# ---- tasks
+
+
+def with_tasks(request: Request, arguments: Arguments, keys: Mapping[int | str, Sequence[str]]) -> Request:
+    """Return a request with checked arguments. See `limits.encode_keys` for `keys`."""
+    request = replace(request, arguments=encode_arguments(arguments), limit_keys=b"", blobs=())
+    if keys:
+        request = replace(request, limit_keys=limits.encode_keys(keys))
+    if arguments.attachments:
+        request = replace(request, blobs=blobs_of(arguments.attachments))
+    return request
+
+
+def keys_by_argument(
+    positional: int, keywords: Sequence[str], keys: Sequence[tuple[str, ...]]
+) -> dict[int | str, tuple[str, ...]]:
+    """Return `Call.keys` by the position or the name of each argument that can be a key."""
+    arguments: tuple[int | str, ...] = (*range(positional), *keywords)
+    return {argument: column for argument, column in zip(arguments, keys, strict=False) if column}
+
+
+def _items_of(spec: JobSpec) -> int | None:
+    count = spec.groups[0].count
+    if count == 1 and not spec.is_map:
+        return None
+    return count
+
+
+def _arguments_of(group: GroupSpec, parameters: tuple[str, ...] = ()) -> Arguments:
+    attachments = tuple(attachment for attachment in group.attachments if attachment.stop)
+    return Arguments(group.items, attachments, parameters=parameters)
+
+
+def _keys_of(group: GroupSpec) -> dict[int | str, tuple[str, ...]]:
+    return {use.limit.key: use.keys for use in group.limits if use.keys}
+
+
+# ---- starting
+
+
+def with_priority(admitted: Admitted, priority: int) -> Admitted:
+    overrides = options.with_values(admitted.request.overrides, {"priority": priority})
+    return replace(admitted, request=replace(admitted.request, overrides=overrides))
+
+
+def token_of(text: str, at_ms: Millis, job_id: str) -> Token:
+    """Parse the token of a request, which the client first sent at this log time. Raises InvalidField.
+
+    A token without a number counts as a client that starts only this one job.
+    """
+    project = names.project_in(job_id)
+    found = _match_numbered_token(text)
+    if found is not None:
+        return Token(names.key_of(project, found[1]), int(found[3]), at_ms, found[2] == "=")
+    Length(1, TOKEN_CHARS_MAX).check("token", text)
+    return Token(names.key_of(project, f"{text}/{names.bare(job_id)}"), 0, at_ms)
+
+
+def may_be_archived(job_id: str, wall_ms: Millis) -> bool:
+    """Whether the archive must be searched for an id before a job starts with it."""
+    return not (is_generated_id(job_id) and is_new_id(job_id, wall_ms))
+
+
+def store(state: State, admitted: Admitted, level: Level = Level.NEW) -> None:
+    """An action that stores the templates of a description, and defines their limits.
+
+    Raises:
+        NotFound: A secret, a limit or the project does not exist.
+        PermissionDenied: A secret belongs to another project.
+    """
+    project, templates = admitted.request.project, admitted.templates
+    for name in admitted.secrets:  # this reports a wrong name early; dispatch checks again
+        find_secret(state, project, name)
+    if len(templates) > 1:  # one template may refer to a limit that another template defines
+        defined = [limit for template in templates for limit in template.options.limits if not limit.is_reference]
+        limits.define(state, project, defined)
+    for template in templates:
+        put_template(state, template, level)
+
+
+def start(
+    state: State, admitted: Admitted, token: Token, sources: Sequence[Source] = (), archived: Call | None = None
+) -> Receipt:
+    """An action that starts a job. See `store` and `jobs.start` for the errors.
+
+    Args:
+        archived: The job that has the same id in the archive, if `may_be_archived` has required a search.
+    """
+    request = admitted.request
+    receipt = state.receipts.get(token.client)
+    if receipt is not None and receipt.number == token.number:
+        return receipt
+    uid = state.index.jobs.get(request.id)
+    if uid is not None:
+        earlier = _earlier_job(state, request, token, state.calls[uid])
+    elif archived is not None or request.id in state.taken_ids:
+        earlier = _earlier_job(state, request, token, archived)
+    else:
+        earlier = None
+    if earlier is not None:
+        return Receipt(token.client, token.number, earlier.uid, earlier.request.id, False, 0)
+    if admitted.templates or admitted.secrets:
+        store(state, admitted)
+    return jobs.start(state, request, token, sources)
+
+
+def _earlier_job(state: State, request: Request, token: Token, holder: Call | None) -> Call | None:
+    """Return the job that answers a request whose id is taken, or None if the scheduler must decide.
+
+    Args:
+        holder: The job with the id; None if an earlier request with the id has joined another job.
+
+    Raises:
+        AlreadyExists: The holder does other work.
+    """
+    if holder is None:
+        joined = state.calls.get(state.taken_ids[request.id].uid)
+        if joined is None or not request.unique:
+            raise id_is_taken(request.id)
+        return joined
+    # The scheduler drops old receipts to make room, but the key of a job still identifies its request.
+    if token.is_idempotency_key:
+        if holder.request.key == derive_key(state.cluster_row.origin, token.client, token.number):
+            return holder
+        if token.client in state.receipts:
+            return None
+    if request.unique and state.index.unique.get((request.project, request.unique)) == holder.uid:
+        return None
+    if not request.digest:
+        raise id_is_taken(request.id)
+    if (holder.request.function, holder.request.digest) != (request.function, request.digest):
+        raise id_is_taken(request.id, " with a different function or different arguments")
+    if holder.phase is Phase.CANCELED or holder.stop is not None or holder.cleanup_from:
+        raise id_is_taken(request.id, ", and was canceled or is being stopped")
+    return holder

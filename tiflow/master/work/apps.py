@@ -1,0 +1,198 @@
+"""Checks a version of an app, and turns it into a release and templates."""
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.core.actions import templates as template_actions
+from tiflow.core.actions.admin.secrets import find_secret
+from tiflow.core.actions.quotas import Level
+from tiflow.core.state import cluster
+from tiflow.core.state.cluster import App, Release, Template
+from tiflow.core.state.state import State
+from tiflow.errors import InvalidArgument, NotFound
+from tiflow.master.work import admission, options
+from tiflow.spec import cron, names, validate
+from tiflow.spec.deployed import apps
+from tiflow.spec.deployed.apps import AppFunction, AppVersion
+from tiflow.spec.deployed.signatures import KEYWORD_ONLY, POSITIONAL_OR_KEYWORD, check_hints
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.follow_ups import all_groups, changed
+from tiflow.spec.job_file import in_project
+from tiflow.spec.limits import check_keys
+from tiflow.spec.model import ATTACHMENTS_MAX, JobSpec, Millis, Python
+from tiflow.spec.record import check_depth
+from tiflow.spec.rules import Length, check_fields
+
+_encode = msgpack.Encoder().encode
+
+
+class AdmittedVersion(Struct, frozen=True):
+    """A checked version of an app."""
+
+    version: AppVersion  #: with all defaults filled in
+    release: Release
+    functions: tuple[Template, ...] = ()
+    follow_ups: tuple[Template, ...] = ()  #: the URLs and commands that the functions declare as follow-ups
+
+
+def find_app(state: State, name: str) -> App:
+    """Return an app by its key. Raises NotFound."""
+    app = state.apps.get(name)
+    if app is None:
+        raise NotFound(
+            f"app {names.bare(name)[:140]} not found in project {names.project_in(name)[:140]}; `tiflow deploy` "
+            "deploys it, and `tiflow app list` lists the apps"
+        )
+    return app
+
+
+def admit_version(app: str, version: AppVersion, wall_ms: Millis) -> AdmittedVersion:
+    """Admit a new version of the app with this key. This reads no state, and is slow enough for a thread.
+
+    Raises:
+        InvalidArgument: The version is invalid.
+    """
+    project = names.project_in(app)
+    apps.check_app_name("app", names.bare(app))
+    check_fields(version, "version.")
+    check_depth(version, "version.")
+    functions = {name: _with_defaults(function, project, wall_ms) for name, function in version.functions.items()}
+    version = replace(version, functions=functions)
+    _check_version(app, version)
+
+    follow_ups: list[Template] = []
+    templates = tuple(_template_of(app, version, name, follow_ups) for name in functions)
+    payload = _encode(replace(version, functions={}))
+    release = Release(app, version.id, (), payload, admission.blobs_of(version.code.attachments), project=project)
+    return AdmittedVersion(version, release, templates, tuple(follow_ups))
+
+
+def deploy(state: State, admitted: AdmittedVersion, token: str, replaces: int, by: str) -> App:
+    """An action that makes a version current, with its limits and schedules. See `templates.deploy`."""
+    release = replace(admitted.release, token=token, by=by)
+    stored = state.releases.get((release.app, release.version))
+    if stored is not None and stored.token == token and release.app in state.apps:
+        return state.apps[release.app]
+    app = template_actions.deploy(state, release, admitted.functions, replaces)
+    for template in admitted.follow_ups:
+        template_actions.put_template(state, template, Level.DONE)  # a project that is full of calls can deploy
+    for group in admitted.version.groups():
+        for name in options.stored_secrets(group.secrets.values()):
+            find_secret(state, release.project, name)
+    return app
+
+
+def _with_defaults(function: AppFunction, project: str, wall_ms: Millis) -> AppFunction:
+    timing = function.timing
+    if timing is not None:
+        try:
+            timing = replace(timing, cron=cron.normalize(timing.cron))
+            cron.next_fire_ms(timing.cron, timing.timezone, wall_ms)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"{function.target[:300]}: {error}") from None
+
+    def complete(spec: JobSpec) -> JobSpec:
+        Length(0, 1).check("groups", spec.groups)
+        spec = replace(spec, groups=tuple(map(options.with_retry_defaults, spec.groups)))
+        return in_project(spec, "", project)
+
+    return replace(function, job=changed(function.job, complete), timing=timing)
+
+
+def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Template]) -> Template:
+    function, key = version.functions[name], f"{app}/{name}"
+    job = function.job
+    values = options.job_options(job) | admission.follow_up_options(job, key, follow_ups)
+    group_options = options.group_options(apps.with_code(job.groups[0], version), job.project, key)
+    parameters = []
+    for position, parameter in enumerate(function.parameters):
+        if parameter.kind <= POSITIONAL_OR_KEYWORD:
+            parameters.append(cluster.Parameter(parameter.name, position, parameter.default_key))
+        elif parameter.kind == KEYWORD_ONLY:
+            parameters.append(cluster.Parameter(parameter.name, None, parameter.default_key))
+    return Template(
+        key,
+        version.id,
+        replace(group_options, **values),
+        _encode(function),
+        admission.blobs_of(job.groups[0].attachments),
+        tuple(parameters),
+        function.is_workflow,
+        function.timing,
+        project=job.project,
+    )
+
+
+# ---- checks
+
+
+def _check_version(app: str, version: AppVersion) -> None:
+    size = len(_encode(version))
+    if size > apps.VERSION_BYTES_MAX:
+        reason = f"its functions and settings must have at most {apps.VERSION_BYTES_MAX} bytes, got {size}"
+        raise InvalidField("app", f"{reason}; split it into several apps", names.bare(app))
+    if not isinstance(version.code.work, Python):
+        raise InvalidField("version.code", "must be Python code")
+    defined: dict[str, object] = {}
+    for limit in version.limits():
+        if defined.setdefault(limit.name, limit) != limit:
+            raise InvalidField("limit", "is defined twice with different values; define it once", limit.name)
+
+    sample = _check_shared_attachments(version)
+    settings_bytes = len(_encode(sample.code))
+    groups = sum(len(all_groups(function.job)) for function in version.functions.values())
+    if groups * settings_bytes > apps.COMBINED_BYTES_MAX:
+        reason = (
+            f"its {len(version.functions)} functions may share at most {apps.COMBINED_BYTES_MAX // groups} bytes of "
+            f"settings, got {settings_bytes}; move large values of env into a file, or split the app"
+        )
+        raise InvalidField("app", reason, names.bare(app))
+    for name, function in version.functions.items():
+        _check_declaration(app, name, function)
+        _check_job(app, function, version, sample)
+
+
+def _check_shared_attachments(version: AppVersion) -> AppVersion:
+    """Check the attachments that all functions share. Return the version with only one attachment of each role, which
+    is enough to check each function."""
+    by_role = {}
+    for attachment in version.code.attachments:
+        check_fields(attachment, "version.code.attachments.")
+        by_role[attachment.role] = attachment
+    if "items" in by_role:
+        raise InvalidField("version.code.attachments.role", "does not apply to code; remove the attachment", "items")
+    return replace(version, code=replace(version.code, attachments=tuple(by_role.values())))
+
+
+def _check_declaration(app: str, name: str, function: AppFunction) -> None:
+    apps.check_function_name(name)
+    for record in (function, function.timing, *function.parameters):
+        if record is not None:
+            check_fields(record, f"{name}.")
+    for parameter in function.parameters:
+        check_hints(parameter, f"{name}.{parameter.name[:100]}")
+        if parameter.default_key is not None:
+            check_keys((parameter.default_key,), f"{name}.{parameter.name[:100]}")
+    function.check_json(f"{name}.options")
+    job, work = function.job, apps.deployed_work(function.job)
+    if work is None or work.deployed != f"{names.bare(app)}/{name}" or job.is_pool or job.call is not None:
+        raise InvalidField("function", "must have a job with one group that calls it", name)
+    if job.project != names.project_in(app):
+        raise InvalidField(f"{name}.project", "must be the project of the app", job.project)
+
+
+def _check_job(app: str, function: AppFunction, version: AppVersion, sample: AppVersion) -> None:
+    spec = replace(apps.job_of(sample, function), id=app)
+    validate.check_job(changed(spec, _with_any_keys))
+    for group in all_groups(spec):
+        admission.check_files_are_sent(group)
+        if group.items_from:
+            raise InvalidField("items", "do not apply to a deployed function", group.items_from)
+    spec = replace(apps.job_of(version, function), id=app)
+    for group in all_groups(spec):
+        Length(0, ATTACHMENTS_MAX).check("attachments", group.attachments)
+    validate.check_size(spec)
+
+
+def _with_any_keys(spec: JobSpec) -> JobSpec:
+    return replace(spec, groups=tuple(map(validate.with_any_keys, spec.groups)))

@@ -1,0 +1,284 @@
+"""Admits a call that names a stored template, which is usually a deployed function. This is the path of most calls.
+
+The template was checked when it was stored, and each combination of a template and a caller's options is checked
+only once. So a call pays only for the check of its own arguments.
+"""
+
+from collections.abc import Hashable, Mapping
+from hashlib import blake2b
+from typing import Any
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.base.values import suggest
+from tiflow.core.state.calls import Request
+from tiflow.core.state.cluster import Template
+from tiflow.core.state.state import State
+from tiflow.errors import InvalidArgument, NotFound
+from tiflow.master.work import admission, options, payloads
+from tiflow.master.work.admission import Admitted
+from tiflow.master.work.apps import find_app
+from tiflow.master.work.cache import Cache
+from tiflow.python import texts
+from tiflow.rpc.api import EncodedArguments
+from tiflow.spec import model, names, validate
+from tiflow.spec.arguments import Arguments
+from tiflow.spec.data.blocks import items_in
+from tiflow.spec.data.items import check_items, items_encode
+from tiflow.spec.deployed.call_options import with_caller_options
+from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD, match_arguments
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.job_file import JOB_FIELDS
+from tiflow.spec.limits import LimitSpec, check_keys
+from tiflow.spec.model import SPEC_BYTES_MAX, GroupSpec, JobSpec, Python
+from tiflow.spec.options import START, check_options, parsed
+from tiflow.spec.rules import InProject
+
+#: These options often differ in each call, so they are checked each time, and the other options stay in the cache.
+_VARYING = frozenset({"unique", "delay", "labels"})
+_JOB_ID = InProject()
+_ANY_ITEM = items_encode([None])
+_encode = msgpack.Encoder().encode
+
+
+class _Checked(Struct, frozen=True):
+    """What the calls of one template with the same options have in common."""
+
+    admitted: Admitted  #: without an id, a caller and arguments
+    group: GroupSpec  #: without limits and attachments, for checking the tasks of a call
+    keyed_limits: tuple[LimitSpec, ...]
+    parameters: tuple[str, ...]  #: the names of the positional parameters of a deployed function
+
+
+_checked = Cache[Hashable, _Checked]()
+
+
+def find_function(state: State, name: str, target: str = "") -> Template:
+    """Return the current template of a deployed function, given its key.
+
+    Args:
+        target: module:qualname of the function, if the caller has its code.
+
+    Raises:
+        NotFound: The app or the function does not exist, or no version of the function has this target.
+    """
+    template = state.index.current.get(name)
+    if template is not None and template.version and (not target or payloads.function_of(template).target == target):
+        return template
+    app_key, slash, function = name.partition("/")
+    bare_name = names.bare(name)
+    if not slash:
+        raise InvalidArgument(f"function = {bare_name[:200]}: must be APP/FUNCTION; `tiflow app list` lists the apps")
+    app = find_app(state, app_key)
+    if template is None:
+        known = sorted(other.partition("/")[2] for other in state.releases[app.name, app.versions[0]].functions)
+        remedy = suggest(function, known, "its functions are:")
+        if target:
+            remedy += f" (if it is new, list {target.partition(':')[0]} in `modules` and run `tiflow deploy`)"
+        raise NotFound(f"{bare_name[:200]}: the app {names.bare(app_key)} has no such function; {remedy}")
+
+    for version in app.versions:  # an old caller may know the function under the module of an earlier version
+        older = state.templates.get((name, version))
+        if older is not None and payloads.function_of(older).target == target:
+            return template
+    raise NotFound(
+        f"{bare_name} is {payloads.function_of(template).target}, but the caller expects {target}; deploy the "
+        f'caller\'s function, or use client.function("{bare_name}")'
+    )
+
+
+def admit_call(
+    state: State,
+    function: str,
+    arguments: EncodedArguments,
+    given: Mapping[str, Any],
+    by: str,
+    job_id: str = "",
+    is_id_generated: bool = True,
+    parameters: tuple[str, ...] = (),
+) -> Admitted:
+    """Admit a call or a map. This looks up only single, frozen rows, so it can run in a thread or in an action.
+
+    Args:
+        function: The name of a template. The call belongs to the project of that name.
+        given: The caller's options as JSON values, without `id` and `project`.
+        job_id: "" for a call that is not a job.
+        is_id_generated: If not, an existing job with this id and the same deployed call counts as this job.
+        parameters: The names of the positional parameters, unless the function is deployed.
+
+    Raises:
+        NotFound: There is no such template. A client must then send the template of its own function again.
+        InvalidArgument: The id, the options or the arguments are invalid.
+    """
+    template = state.index.current.get(function)
+    if template is None and not payloads.is_deployed(function):
+        raise NotFound(f"function {function[:200]} is not stored; send it again")
+    template = template or find_function(state, function)
+    varying = None
+    if not _VARYING.isdisjoint(given):
+        varying = {name: given[name] for name in _VARYING if name in given}
+        given = {name: value for name, value in given.items() if name not in _VARYING}
+    key = (function, template.version, template.payload, _encode(given))
+    checked = _checked.get(key)
+    if checked is None:
+        checked = _checked.add(key, _check_options(state, template, given), template.size_bytes + len(key[-1]))
+
+    request = _with_arguments(checked, template, arguments, checked.parameters or parameters)
+    if varying is not None:
+        request = _with_varying(request, varying)
+    if job_id:
+        _check_id(job_id, template.project)
+    digest = 0
+    if not is_id_generated and template.version:
+        digest = arguments.digest or _digest_of(request)
+    admitted = checked.admitted
+    return Admitted(admitted.templates, replace(request, id=job_id, by=by, digest=digest), admitted.secrets)
+
+
+def _check_id(job_id: str, project: str) -> None:
+    _JOB_ID.check("id", job_id)
+    if job_id != names.key_of(project, names.bare(job_id)):
+        raise InvalidField("id", f"must be in the project of the function, {project}", job_id)
+
+
+def _digest_of(request: Request) -> int:
+    return int.from_bytes(blake2b(request.arguments, digest_size=7).digest()) + 1
+
+
+# ---- options
+
+
+def _check_options(state: State, template: Template, given: Mapping[str, Any]) -> _Checked:
+    project, group = template.project, payloads.group_of_template(state, template)
+    declared = JobSpec("", (group,), project=project, open=template.is_workflow)
+    parameters: tuple[str, ...] = ()
+    if template.version:
+        function = payloads.function_of(template)
+        declared = function.job
+        parameters = tuple(one.name for one in function.parameters if one.kind <= POSITIONAL_OR_KEYWORD)
+    spec = with_caller_options(declared, given)
+    call = spec.call or model.Call()
+
+    overrides = options.overrides_of(call, project)
+    if overrides is not None:
+        if "calls_per_worker" in overrides.names and options.needs_own_process(group):
+            overrides = options.with_values(overrides, {"calls_per_worker": 1})
+        assert overrides is not None
+        group = options.with_overrides(group, template.options, overrides)
+    if given:
+        _check_combination(spec, call, group)
+
+    templates: list[Template] = []
+    given_fields = {JOB_FIELDS.get(name) for name in given}
+    values = options.job_options(spec, [name for name, field in options.JOB_OPTIONS.items() if field in given_fields])
+    values |= admission.own_follow_up_options(spec, call, template.name, templates)
+    request = Request(
+        template.name,
+        project=project,
+        overrides=options.with_values(overrides, values),
+        unique=spec.unique,
+        delay_ms=spec.delay_ms,
+        start_at_ms=spec.start_at_ms,
+    )
+    secrets = options.stored_secrets(declared.groups[0].secrets.values()) + admission.secrets_of(templates)
+    if overrides is not None:
+        secrets += overrides.values.secrets
+    keyed_limits = tuple(use.limit for use in group.limits if use.limit.key)
+    admitted = Admitted(tuple(templates), request, secrets)
+    return _Checked(admitted, replace(group, limits=(), attachments=()), keyed_limits, parameters)
+
+
+def _check_combination(spec: JobSpec, call: model.Call, group: GroupSpec) -> None:
+    """Check the caller's options together with those of the function, with which they may conflict."""
+    declared: dict[str, Any] = {key: None for key in ("on_failure", "on_success") if key not in call.explicit}
+    group = validate.with_any_keys(replace(group, items=_ANY_ITEM))
+    validate.check_job(replace(spec, id="any", groups=(group,), call=None, **declared))
+
+
+def _with_varying(request: Request, varying: Mapping[str, Any]) -> Request:
+    """Apply the options in `_VARYING`. None resets an option of the function."""
+    given = check_options(varying, START)
+    spec = JobSpec("any", (), labels=given.get("labels", {}), unique=given.get("unique", ""))
+    validate.check_job_fields(spec)
+    if "unique" in varying:
+        request = replace(request, unique=spec.unique)
+    if "labels" in varying:
+        overrides = options.with_values(request.overrides, options.job_options(spec, ["labels"]))
+        request = replace(request, overrides=overrides)
+    if "delay" in varying:
+        delay_ms, start_at_ms = parsed(given, "delay") if "delay" in given else (0, 0)
+        request = replace(request, delay_ms=delay_ms, start_at_ms=start_at_ms)
+    return request
+
+
+# ---- arguments
+
+
+def _with_arguments(
+    checked: _Checked, template: Template, arguments: EncodedArguments, parameters: tuple[str, ...]
+) -> Request:
+    items, count = arguments.items, arguments.map_count
+    is_plain = count is None and len(items) == 1 and not arguments.attachments and type(checked.group.work) is Python
+    if is_plain:
+        check_items(items, "items")
+    if not is_plain or items_in(items[0]) != 1:
+        _check_tasks(checked.group, template, arguments)
+    if template.version:
+        mismatch = payloads.mismatch_of(template, arguments.positional, arguments.keywords)
+        if mismatch:
+            raise InvalidArgument(mismatch)
+    keys = {}
+    if arguments.keys or checked.keyed_limits:
+        keys = _checked_keys(checked, template, arguments)
+
+    request, shown_parameters = checked.admitted.request, ()
+    if count is not None:
+        request, shown_parameters = replace(request, items=count), parameters[: texts.ARGUMENTS_MAX]
+    elif arguments.texts and checked.group.show_values:
+        request = replace(request, preview=texts.join_arguments(parameters, arguments.texts))
+    encoded = Arguments(items, arguments.attachments, arguments.positional, arguments.keywords, shown_parameters)
+    request = admission.with_tasks(request, encoded, keys)
+    size = len(request.arguments) + len(request.limit_keys)
+    if size > SPEC_BYTES_MAX:
+        reason = f"must have at most {SPEC_BYTES_MAX} bytes, got {size}; put them into files and pass their names"
+        raise InvalidField("arguments", reason)
+    return request
+
+
+def _check_tasks(group: GroupSpec, template: Template, arguments: EncodedArguments) -> None:
+    count = 1 if arguments.map_count is None else arguments.map_count
+    if template.is_workflow and arguments.map_count is not None:
+        name = names.bare(template.name)
+        raise InvalidArgument(f"{name} is a workflow and does not support start_map; start it once per item")
+    if template.is_workflow and not arguments.items:
+        raise InvalidField("items", "a workflow must have one item")
+    if not all(one.stop and one.role in ("value", "items") for one in arguments.attachments):
+        raise InvalidArgument("attachments: must be the arguments of tasks")
+    validate.check_tasks(replace(group, count=count, items=arguments.items, attachments=arguments.attachments))
+
+
+def _checked_keys(
+    checked: _Checked, template: Template, arguments: EncodedArguments
+) -> dict[int | str, tuple[str, ...]]:
+    for column in arguments.keys:
+        if len(column) > 1 and len(column) != arguments.map_count:
+            raise InvalidField("keys", "each argument must have no key, one key, or a key for each task")
+        check_keys(column, "keys")
+    if checked.keyed_limits and template.version and arguments.map_count != 0:
+        _check_has_keys(checked.keyed_limits, template, arguments)
+    return admission.keys_by_argument(arguments.positional, arguments.keywords, arguments.keys)
+
+
+def _check_has_keys(limits: tuple[LimitSpec, ...], template: Template, arguments: EncodedArguments) -> None:
+    """The scheduler cannot tell an argument that has no key from an omitted one, and would use the default's key."""
+    parameters = payloads.function_of(template).parameters
+    has_key = {parameter.name: parameter.default_key is not None for parameter in parameters}
+    for number, parameter in enumerate(match_arguments(parameters, arguments.positional, arguments.keywords)):
+        has_key[parameter.name] = number < len(arguments.keys) and bool(arguments.keys[number])
+    for limit in limits:
+        if not has_key.get(limit.key):
+            raise InvalidArgument(
+                f"argument {limit.key}: is the key of the limit {limit.name}, so the call must pass a string, a "
+                "number, a UUID, a date or a short tuple of these; a map with keys can have at most 50,000 items"
+            )

@@ -1,0 +1,230 @@
+"""Converts between the options in the description of a job and the options in the scheduler's rows."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.core.state.options import Options, Overrides, overridden
+from tiflow.spec import model
+from tiflow.spec.limits import JOB_PREFIX, LimitSpec, LimitUse, limit_id
+from tiflow.spec.model import (
+    CONTAINERS_LABEL,
+    DEFAULT_RETRY,
+    DURABLE_RETRY,
+    IMAGES_LABEL,
+    MASTER_GROUP,
+    SECRET_FILE,
+    GroupSpec,
+    JobSpec,
+    PlacementPolicy,
+    Python,
+    Selector,
+)
+from tiflow.spec.names import bare
+
+#: the fields of `Options` that come from a job and not from its group, each with its field in `JobSpec`
+JOB_OPTIONS = {
+    "priority": "priority",
+    "labels": "labels",
+    "deadline_ms": "job_timeout_ms",
+    "expires_ms": "queue_timeout_ms",
+    "max_failures": "max_failures",
+    "keep_ms": "keep_ms",
+}
+#: the fields of `Options` that stand for a path in `Call.explicit`; only executors act on any other path
+_NAMES_OF_PATH = {
+    "timeout_ms": ("timeout_ms",),
+    "grace_ms": ("grace_ms",),
+    "selectors": ("selectors",),
+    "placement": ("strategy", "spread_over", "max_per_executor"),
+    "limits": ("limits",),
+    "calls_per_worker": ("calls_per_worker",),
+    "gang": ("gang",),
+    "preemptible": ("preemptible",),
+    "retry.attempts": ("retries",),
+    "retry.backoff_s": ("backoff_ms",),
+    "retry.backoff_max_s": ("backoff_max_ms",),
+    "on_failure": (),
+    "on_success": (),
+}
+_DEFAULTS = Options()
+_NO_SETTINGS = GroupSpec("overrides", Python("app:function"))
+_decode_call = msgpack.Decoder(model.Call).decode
+
+
+def is_workflow(group: GroupSpec) -> bool:
+    """Whether a group runs the function of a workflow. Its steps are durable too, but have another name."""
+    return group.name == MASTER_GROUP and type(group.work) is Python and group.work.durable
+
+
+def with_retry_defaults(group: GroupSpec) -> GroupSpec:
+    """Complete a retry policy, so that a later release with other defaults does not change a stored job."""
+    defaults = DURABLE_RETRY if is_workflow(group) else DEFAULT_RETRY
+    return replace(group, retry=group.retry.with_defaults(defaults))
+
+
+def needs_own_process(group: GroupSpec) -> bool:
+    return bool(group.isolated or group.outputs or group.placement.max_per_executor)
+
+
+def stored_secrets(sources: Iterable[str]) -> tuple[str, ...]:
+    """Return those sources of secrets that the masters store. The others are files on the executors."""
+    return tuple(source for source in sources if not source.startswith(SECRET_FILE))
+
+
+# ---- from a description to rows
+
+
+def group_options(group: GroupSpec, project: str, job_id: str = "") -> Options:
+    """Return the options of a checked group. A limit without a name is named after `job_id`."""
+    retry, placement = with_retry_defaults(group).retry, group.placement
+    assert retry.attempts is not None
+    assert retry.backoff_s is not None
+    assert retry.backoff_max_s is not None
+    own_names = [""]  # the names that the option `concurrency` may have given its limit
+    if isinstance(group.work, Python):
+        own_names += [group.work.function, group.work.deployed]
+    limits = {use.limit.name: _with_id(use.limit, project, job_id) for use in group.limits}
+    return Options(
+        resources=tuple(sorted(group.resources.items())),
+        selectors=group.selectors,
+        strategy="binpack" if placement.strategy == "binpack" else "spread",
+        spread_over=placement.spread_over,
+        max_per_executor=placement.max_per_executor,
+        limits=tuple(limits.values()),
+        calls_per_worker=group.calls_per_worker,
+        gang=group.gang,
+        preemptible=group.preemptible,
+        secrets=stored_secrets(group.secrets.values()),
+        retries=retry.attempts - 1,
+        backoff_ms=round(1_000 * min(retry.backoff_s, retry.backoff_max_s)),
+        backoff_max_ms=round(1_000 * retry.backoff_max_s),
+        timeout_ms=group.timeout_ms,
+        grace_ms=group.grace_ms,
+        fixed_selectors=tuple(selector for selector in group.selectors if _belongs_to_code(selector, group)),
+        fixed_limits=tuple(limit for name, limit in limits.items() if name in own_names),
+    )
+
+
+def _with_id(limit: LimitSpec, project: str, job_id: str) -> LimitSpec:
+    name = limit.name or f"{JOB_PREFIX}{bare(job_id)}/main"
+    return replace(limit, name=limit_id(project, name))
+
+
+def _belongs_to_code(selector: Selector, group: GroupSpec) -> bool:
+    """Whether a selector follows from the image, the app or the Python version of a group."""
+    if group.image and selector.key in (CONTAINERS_LABEL, IMAGES_LABEL):
+        return True
+    if not isinstance(group.work, Python):
+        return False
+    return selector in group.work.program.selectors or (bool(group.work.python) and selector.key == "python")
+
+
+def job_options(spec: JobSpec, names: Iterable[str] = JOB_OPTIONS) -> dict[str, Any]:
+    """Return these fields of `Options` for a job."""
+    values = {name: getattr(spec, JOB_OPTIONS[name]) for name in names}
+    if "labels" in values:
+        values["labels"] = tuple(spec.labels.items())
+    return values
+
+
+def without_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value != getattr(_DEFAULTS, name)}
+
+
+def with_values(overrides: Overrides | None, values: Mapping[str, Any]) -> Overrides | None:
+    """Return overrides that also set these fields of `Options`."""
+    if not values:
+        return overrides
+    overrides = overrides or Overrides()
+    names = tuple(sorted({*overrides.names, *values}))
+    return replace(overrides, names=names, values=replace(overrides.values, **values))
+
+
+def overrides_of(call: model.Call, project: str) -> Overrides | None:
+    """Return the options that a caller has set for the group of a function."""
+    given = call.overrides
+    if given is None:
+        return None
+    options = group_options(given, project)
+    values: dict[str, Any] = {}
+    amounts: dict[str, int] = {}
+    paths, settings = [], _NO_SETTINGS
+    for path in call.explicit:
+        field, _, part = path.partition(".")
+        if path in _NAMES_OF_PATH:
+            values |= {name: getattr(options, name) for name in _NAMES_OF_PATH[path]}
+        elif field == "resources":
+            amounts[part] = given.resources.get(part, 0)  # 0 removes the resource
+        else:
+            paths.append(path)
+            settings = _with_path(settings, given, path)
+    if amounts:
+        values["resources"] = tuple(sorted(amounts.items()))
+    if settings.secrets:
+        values["secrets"] = stored_secrets(settings.secrets.values())
+    if needs_own_process(given):
+        values["calls_per_worker"] = 1
+    overrides = None
+    if paths:
+        overrides = Overrides(payload=msgpack.encode(model.Call(explicit=tuple(paths), overrides=settings)))
+    return with_values(overrides, values)
+
+
+# ---- from rows to a description
+
+
+def with_overrides(group: GroupSpec, options: Options, overrides: Overrides) -> GroupSpec:
+    """Return the group of a template with a caller's options. `options` are those of the template."""
+    options = overridden(options, overrides)
+    backoff_s, backoff_max_s = options.backoff_ms / 1_000, max(options.backoff_ms, options.backoff_max_ms) / 1_000
+    group = replace(
+        group,
+        resources=dict(options.resources),
+        selectors=options.selectors,
+        placement=PlacementPolicy(options.strategy, options.spread_over, options.max_per_executor),
+        calls_per_worker=options.calls_per_worker,
+        gang=options.gang,
+        preemptible=options.preemptible,
+        retry=replace(group.retry, attempts=options.retries + 1, backoff_s=backoff_s, backoff_max_s=backoff_max_s),
+        timeout_ms=options.timeout_ms,
+        grace_ms=options.grace_ms,
+    )
+    if "limits" in overrides.names:
+        uses = (LimitUse(replace(limit, name=bare(limit.name))) for limit in options.limits)
+        group = replace(group, limits=tuple(uses))
+    if overrides.payload:
+        call = _decode_call(overrides.payload)
+        assert call.overrides is not None
+        for path in call.explicit:
+            group = _with_path(group, call.overrides, path)
+    if needs_own_process(group):  # the caller's options may conflict with those of a later version
+        return replace(group, calls_per_worker=1)
+    return group
+
+
+def _with_path(group: GroupSpec, source: GroupSpec, path: str) -> GroupSpec:
+    """Copy a field such as "isolated", or a part of a field such as "env.MODE", from another group."""
+    field, _, part = path.partition(".")
+    value = getattr(source, field)
+    if part:
+        value = _with_part(getattr(group, field), value, part)
+    return replace(group, **{field: value})
+
+
+def _with_part(whole: Any, source: Any, part: str) -> Any:
+    if not isinstance(whole, Mapping):
+        return replace(whole, **{part: getattr(source, part)})
+    merged = {key: value for key, value in whole.items() if key != part}
+    if part in source:
+        merged[part] = source[part]
+    return dict(sorted(merged.items()))
+
+
+def with_job_options(spec: JobSpec, options: Options) -> JobSpec:
+    """The inverse of `job_options`."""
+    fields = {field: getattr(options, name) for name, field in JOB_OPTIONS.items()}
+    fields["labels"] = dict(options.labels)
+    return replace(spec, **fields)

@@ -1,0 +1,259 @@
+"""Decodes what the scheduler stores as bytes: the code and the options of templates, and the arguments of calls.
+
+The payload of a script's function or of a command is a `GroupSpec` without tasks. The payload of a deployed function
+is its `AppFunction`, and the payload of a release is its `AppVersion` without the functions. The caches are keyed by
+these bytes, so they never become outdated.
+
+Every function here also accepts the state of an archived job, and a call whose function a deploy has removed.
+"""
+
+from collections.abc import Hashable
+
+from msgspec import msgpack
+from msgspec.structs import asdict, replace
+
+from tiflow.core.actions.limits import decode_keys
+from tiflow.core.actions.lookup import options_of, template_of
+from tiflow.core.state.calls import Call, Cause, Code, Kind, Request
+from tiflow.core.state.cluster import Release, Template
+from tiflow.core.state.options import FollowUp
+from tiflow.core.state.state import State
+from tiflow.errors import InvalidArgument
+from tiflow.master.work.cache import Cache
+from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.master.work.options import JOB_OPTIONS, with_job_options, with_overrides
+from tiflow.spec import model
+from tiflow.spec.arguments import Arguments, decode_arguments
+from tiflow.spec.deployed.apps import AppFunction, AppVersion, with_code
+from tiflow.spec.deployed.calls import check_arguments, scheduled_arguments
+from tiflow.spec.follow_ups import DEPTH_MAX
+from tiflow.spec.model import MASTER_GROUP, TEXT_CHARS_MAX, GroupSpec, JobSpec, Program, Python
+from tiflow.spec.names import bare
+
+_NOT_OF_GROUPS = frozenset({*JOB_OPTIONS, "on_failure", "on_success"})
+_decode_group = msgpack.Decoder(GroupSpec).decode
+_decode_function = msgpack.Decoder(AppFunction).decode
+_decode_version = msgpack.Decoder(AppVersion).decode
+
+_functions = Cache[bytes, AppFunction]()
+_versions = Cache[bytes, AppVersion]()
+_groups = Cache[Hashable, GroupSpec](64 << 20)
+_overridden_groups = Cache[Hashable, tuple[GroupSpec, GroupSpec]]()  #: with the group of the template
+_mismatches = Cache[Hashable, str]()
+
+
+def is_deployed(function: str) -> bool:
+    """Whether this is the name of a deployed function, and not the name of another template."""
+    return "/" in function
+
+
+def function_of(template: Template) -> AppFunction:
+    """Return the deployed function that a template stands for."""
+    payload = template.payload
+    return _functions.get(payload) or _functions.add(payload, _decode_function(payload), len(payload))
+
+
+def code_of(release: Release) -> AppVersion:
+    """Return a version of an app without its functions."""
+    payload = release.payload
+    return _versions.get(payload) or _versions.add(payload, _decode_version(payload), len(payload))
+
+
+def version_of(state: State, release: Release) -> AppVersion:
+    """Return a version of an app with its functions."""
+    functions = {}
+    for name in release.functions:
+        functions[name.partition("/")[2]] = function_of(state.templates[name, release.version])
+    return replace(code_of(release), functions=functions)
+
+
+# ---- code and options
+
+
+def group_of(state: State, call: Call) -> GroupSpec:
+    """Return the code and the options with which a call runs, without its tasks. Equal calls get the same object."""
+    template, overrides = template_of(state, call), call.request.overrides
+    if template is None:
+        return _removed_function(call)
+    group = group_of_template(state, template)
+    if call.kind is Kind.ITEMS and overrides is not None:
+        overrides = state.calls[call.owner].request.overrides  # only the map has their payload
+    if overrides is None or (not overrides.payload and _NOT_OF_GROUPS.issuperset(overrides.names)):
+        return group
+
+    key = (id(group), overrides)  # the entry keeps the group alive, so no other object can have its id
+    known = _overridden_groups.get(key)
+    if known is None:
+        merged = with_overrides(group, template.options, overrides)
+        size_bytes = len(msgpack.encode(overrides)) + template.size_bytes
+        known = _overridden_groups.add(key, (merged, group), size_bytes)
+    return known[0]
+
+
+def group_of_template(state: State, template: Template) -> GroupSpec:
+    """Return the code and the options of a template."""
+    payload = template.payload
+    if not template.version:
+        return _groups.get(payload) or _groups.add(payload, _decode_group(payload), len(payload))
+    release = state.releases.get((template.name.partition("/")[0], template.version))
+    key = (payload, template.version if release is None else release.payload)
+    group = _groups.get(key)
+    if group is not None:
+        return group
+
+    group = replace(function_of(template).job.groups[0], items=())
+    if release is None:  # the archive keeps a release only for a workflow
+        return _groups.add(key, _with_version(group, template.version), len(payload))
+    return _groups.add(key, with_code(group, code_of(release)), len(payload) + len(release.payload))
+
+
+def _with_version(group: GroupSpec, version: str) -> GroupSpec:
+    assert isinstance(group.work, Python)
+    return replace(group, work=replace(group.work, program=Program(version)))
+
+
+def _removed_function(call: Call) -> GroupSpec:
+    name = bare(call.request.function)
+    if call.kind is Kind.WORKFLOW:
+        return GroupSpec(MASTER_GROUP, Python(name, durable=True, deployed=name))
+    return GroupSpec(MAIN_GROUP, Python(name, deployed=name))
+
+
+# ---- arguments
+
+
+def arguments_of(state: State, call: Call) -> Arguments:
+    """Return the arguments of a call. For some items of a map, return the arguments of the whole map."""
+    if call.kind is Kind.ITEMS:
+        call = state.calls[call.owner]
+    if call.request.arguments:
+        return decode_arguments(call.request.arguments)
+    template = template_of(state, call)
+    if template is None or not template.version:
+        return Arguments()
+    return Arguments(function_of(template).job.groups[0].items)  # a schedule or a follow-up passes no arguments
+
+
+def mismatch_of(template: Template, positional: int, keywords: tuple[str, ...]) -> str:
+    """Return why a deployed function does not take arguments with these positions and names; "" if it does."""
+    key = (template.payload, positional, keywords)
+    mismatch = _mismatches.get(key)
+    if mismatch is not None:
+        return mismatch
+    mismatch = ""
+    try:
+        check_arguments(bare(template.name), function_of(template), model.Call(positional, keywords))
+    except InvalidArgument as error:
+        mismatch = str(error)
+    return _mismatches.add(key, mismatch, len(template.payload) + sum(map(len, keywords)))
+
+
+def refusal_of(state: State, call: Call, arguments: Arguments) -> str:
+    """Return why the version that a call was granted with cannot run the call; "" if it can."""
+    if call.kind is Kind.ITEMS:
+        template, call = template_of(state, call), state.calls[call.owner]
+    else:
+        template = template_of(state, call)
+    # A follow-up receives its cause only if it has a parameter, and a child's arguments come from its parent's code.
+    if template is None or not template.version or call.request.cause is not None or is_child(call):
+        return ""
+    mismatch = mismatch_of(template, arguments.positional, arguments.keywords)
+    if not mismatch:
+        return ""
+    return (
+        f"{mismatch}. The call was made for a version other than {template.version}; deploy a fix, and retry the job"
+    )
+
+
+def is_child(call: Call) -> bool:
+    """Whether a call is a job that belongs to a workflow."""
+    return bool(call.owner and call.request.id)
+
+
+def preview_of(state: State, job: Call) -> str:
+    """Return the arguments of a job as users see them. A deploy may have turned previews off since its start."""
+    text = job.request.preview
+    if job.request.scheduled is not None:
+        text = ", ".join(filter(None, (text, _scheduled_arguments(state, job))))
+    if not text or not group_of(state, job).show_values:
+        return ""
+    return text[:TEXT_CHARS_MAX]
+
+
+def _scheduled_arguments(state: State, job: Call) -> str:
+    template, request = template_of(state, job), job.request
+    if template is None or not template.version or request.scheduled is None:
+        return ""
+    if job.kind is Kind.MAP or request.cause is not None or is_child(job):
+        return ""
+    arguments = arguments_of(state, job)
+    if mismatch_of(template, arguments.positional, arguments.keywords):
+        return ""
+    return scheduled_arguments(function_of(template), arguments.positional, arguments.keywords, request.scheduled)
+
+
+# ---- whole jobs
+
+
+def spec_of(state: State, job: Call, depth: int = 0) -> JobSpec:
+    """Return the description of a job, with its items and its follow-ups. `depth` counts the jobs that it follows."""
+    request, options, arguments = job.request, options_of(state, job), arguments_of(state, job)
+    group = _with_tasks(group_of(state, job), request, arguments)
+    spec = JobSpec(
+        request.id,
+        (group,),
+        project=request.project,
+        open=job.kind in (Kind.WORKFLOW, Kind.SUBMISSIONS),
+        is_call=job.kind is Kind.CALL and (bool(group.items) or group.has_pages),
+        delay_ms=request.delay_ms,
+        start_at_ms=request.start_at_ms,
+        unique=request.unique,
+        arguments=request.preview,
+        parameters=arguments.parameters,
+        scheduled_arguments=_scheduled_arguments(state, job),
+        on_failure=_spec_of_follow_up(state, options.on_failure, request.project, depth + 1),
+        on_success=_spec_of_follow_up(state, options.on_success, request.project, depth + 1),
+    )
+    return with_job_options(spec, options)
+
+
+def spec_of_request(state: State, request: Request, depth: int = 0) -> JobSpec:
+    """Return the description of the job that a request would start now."""
+    template = state.index.current.get(request.function)
+    kind = Kind.CALL
+    if request.items is not None:
+        kind = Kind.MAP
+    elif template is not None and template.is_workflow:
+        kind = Kind.WORKFLOW
+    return spec_of(state, Call(0, request, 0, kind=kind), depth)
+
+
+def _spec_of_follow_up(state: State, follow_up: FollowUp | None, project: str, depth: int) -> JobSpec | None:
+    if follow_up is None or depth > DEPTH_MAX:
+        return None
+    return spec_of_request(state, Request(**asdict(follow_up), project=project), depth)
+
+
+def _with_tasks(group: GroupSpec, request: Request, arguments: Arguments) -> GroupSpec:
+    keys = decode_keys(request.limit_keys)
+    return replace(
+        group,
+        count=1 if request.items is None else request.items,
+        items=arguments.items,
+        attachments=group.attachments + arguments.attachments,
+        limits=tuple(replace(use, keys=keys.get(use.limit.key, ())) for use in group.limits),
+        cause=None if request.cause is None else cause_of(request.cause, request.cause.outcome.message),
+        scheduled=request.scheduled,
+        keys_by_item=arguments.keys_by_item,
+    )
+
+
+def cause_of(cause: Cause, error: str) -> model.Cause:
+    """Return the event that a follow-up receives. `error` is `cause.outcome` in words."""
+    state = "failed"
+    if not cause.job_id:
+        state = "not-started"
+    elif cause.outcome.code is Code.SUCCEEDED:
+        state = "succeeded"
+    times_ms = (cause.submitted_at_ms, cause.started_at_ms, cause.ended_at_ms)
+    return model.Cause(state, cause.job_id, error, cause.schedule, *times_ms)
