@@ -9,29 +9,30 @@ from uuid import UUID
 from tiflow.base.values import check_character
 
 _ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"  # Crockford's base32: sorted, without i, l, o, u
+_TO_DIGITS = str.maketrans(_ALPHABET, "0123456789abcdefghijklmnopqrstuv")  # the digits that `int` reads
 _TIME_CHARS = 7  # 35 bits of seconds: until the year 3058
-_RANDOM_CHARS = 5
+_RANDOM_CHARS = 10
+_SHIFTS = range(5 * (_TIME_CHARS + _RANDOM_CHARS - 1), -1, -5)
 NEW_MS = 10_000
 
 _idle_clients: list[tuple[int, str, int]] = []  # pid, name, number of the last submission
 
 
 def new_id(prefix: str, rng: Random, now_ms: int) -> str:
-    """Return a job id: the prefix, a dash, 12 characters and their `check_character`.
+    """Return a job id: the prefix, a dash, 17 characters and their `check_character`.
 
-    Ids with the same prefix sort by time, in seconds. Two of them from the same second are equal with a probability
-    of 1 in 33 million.
+    Ids with the same prefix sort by time, in seconds, and have 50 random bits. At 2,000 ids per second, two of them
+    are equal about once in 18 years.
     """
     number = (now_ms // 1_000) << (5 * _RANDOM_CHARS) | rng.getrandbits(5 * _RANDOM_CHARS)
-    shifts = range(5 * (_TIME_CHARS + _RANDOM_CHARS - 1), -1, -5)
-    digits = "".join(_ALPHABET[number >> shift & 31] for shift in shifts)
+    digits = "".join([_ALPHABET[number >> shift & 31] for shift in _SHIFTS])
     return f"{prefix}-{digits}{check_character(digits)}"
 
 
 def is_new_id(job_id: str, now_ms: int) -> bool:
     """Whether an id from `new_id` was generated within NEW_MS of this time."""
     time_chars = job_id.rpartition("-")[2][:_TIME_CHARS]
-    seconds = sum(_ALPHABET.index(char) << 5 * at for at, char in enumerate(reversed(time_chars)))
+    seconds = int(time_chars.translate(_TO_DIGITS), 32)
     return abs(now_ms - seconds * 1_000) < NEW_MS
 
 
@@ -39,7 +40,7 @@ def is_new_id(job_id: str, now_ms: int) -> bool:
 def submission_token() -> Iterator[str]:
     """Yield the token of a submission. The submission may be repeated until the block ends. Thread-safe.
 
-    Masters store only the newest submission of each client (`sched.apply.submissions`). Concurrent submissions
+    Masters store only the newest submission of each client (`core.actions.jobs.Token`). Concurrent submissions
     therefore use different client names, and later submissions reuse those names.
     """
     try:

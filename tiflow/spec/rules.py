@@ -160,4 +160,4 @@ def is_generated_id(job_id: str) -> bool:
     return found is not None and found[2] == check_character(found[1])
 
 
-_GENERATED_ID = re.compile("([01][0-9a-hjkmnp-tv-z]{11})(.)")
+_GENERATED_ID = re.compile("([01][0-9a-hjkmnp-tv-z]{16})(.)")

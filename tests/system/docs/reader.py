@@ -39,7 +39,7 @@ PORTS = re.compile(r"(?:(?<=:)|(?<=server )|(?<=port )|(?<=port = ))(8000|102\d\
 VARYING = {
     r"\b\d{4}-\d\d-\d\d[ T]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:?\d\d| [A-Z]{3,4}\b)?": "TIME",
     r"(?<![\w.:/])/(home|tmp|var/tmp)/\S+": "PATH",
-    r"(?<=-)\d[0-9a-z]{12}\b": "ID",
+    r"(?<=-)\d[0-9a-z]{12}(?:[0-9a-z]{5})?\b": "ID",
     r"\b[0-9a-f]{12,}\b": "HEX",
     r"\b(\d+(\.\d+)? ?(ms|s|m|h|d))+\b": "DURATION",
     r"\b\d+(\.\d+)? ?([KMGT]i)?B\b": "SIZE",
