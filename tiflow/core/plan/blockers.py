@@ -50,7 +50,8 @@ def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
     if is_capped or lane in conditions.reservations.by_lane or seats.count_shared(state, demand):
         return Awaited.ROOM, lane
     resources = tuple((name, _rounded(amount)) for name, amount in options.resources)
-    return Awaited.ROOM, (shape, resources, lane.avoided, options.preemptible, _rounded(options.timeout_ms))
+    avoided = lane.avoided, conditions.refusing.get(lane.function)
+    return Awaited.ROOM, (shape, resources, avoided, options.preemptible, _rounded(options.timeout_ms))
 
 
 def _rounded(amount: int) -> int:

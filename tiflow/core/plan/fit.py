@@ -53,6 +53,7 @@ class Reason(Enum):
     RESOURCE = auto()  #: the name of the resource
     MAX_PER_EXECUTOR = auto()
     SHUNNED = auto()  #: the executor is excluded or has lost the call, and another executor suits the call
+    DISK = auto()  #: the project, whose files use too much of the executor's disk
     RESERVED = auto()  #: the uid of the call for which the room is held back
 
 
@@ -75,6 +76,9 @@ class Conditions(Struct, frozen=True):
     #: returns how many bytes of a call's data each executor already has, by uid
     local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
     reservations: Reservations = field(default_factory=Reservations)  #: only the planner changes them
+    #: By function, the executors that have had no room for its data. They are used only if no other executor suits it.
+    refusing: dict[str, frozenset[str]] = {}
+    full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
 
 
 class Demand(Struct, frozen=True):
@@ -244,6 +248,8 @@ def room_on(
     if obstacle is not None:
         return obstacle
     if executor.uid in shunned:
+        if executor.uid in conditions.full.get(demand.lane.project, ()):
+            return Obstacle(Reason.DISK, demand.lane.project)
         return Obstacle(Reason.SHUNNED)
     room = free_room(load, demand)
     if not isinstance(room, int) or executor.uid not in conditions.reservations.by_executor:
@@ -305,14 +311,15 @@ def shunned_executors(state: State, conditions: Conditions, demand: Demand) -> C
     call that was lost repeatedly avoids the other such calls. If it is lost again, the calls beside it succeed
     elsewhere.
     """
-    if not demand.lane.avoided and not state.faults:
-        return ()
-    shunned = set(demand.lane.avoided)
+    full = conditions.full.get(demand.lane.project, ())  # these are never used
+    if not demand.lane.avoided and not state.faults and not conditions.refusing:
+        return full
+    shunned = {*full, *demand.lane.avoided, *conditions.refusing.get(demand.lane.function, ())}
     for faults in state.faults.values():
         if faults.excluded_until_ms and faults.name in state.index.executors:
             shunned.add(state.index.executors[faults.name])
     if len(demand.lane.avoided) >= SUSPECT_LOSSES:
         shunned.update(uid for uid, load in state.index.loads.items() if load.suspects)
     if not shunned or not could_ever_fit(state, conditions, demand, shunned):
-        return ()
+        return full
     return shunned
