@@ -188,8 +188,6 @@ class Executor:
         context.tasks.spawn(Sampler(context, self._runner).run())
         context.tasks.spawn(expiry.warn(self._startup.tls))
         context.tasks.spawn(self._blobs.holder.run())
-        if context.gpus.devices:
-            context.tasks.spawn(self._runner.shortages.run())
         context.tasks.spawn(context.boxes.keep_published())
         if enrollment is not None:
             context.tasks.spawn(enrollment.renew(context, lambda: self._session.is_open))

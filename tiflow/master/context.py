@@ -151,7 +151,10 @@ class Context:
         _ = self.reading_leader
         if self.archive is None:
             return None
-        return await self.archive.job(job_id, uid)
+        archived = await self.archive.job(job_id, uid)
+        if archived is not None:
+            archived.executors = self.state.executors  # the views show their names and addresses
+        return archived
 
 
 def job_not_found(job_id: str) -> NotFound:

@@ -5,6 +5,8 @@ import contextlib
 
 import structlog
 
+from tiflow.core.actions.admin.cluster import name_history
+from tiflow.core.state.state import State
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.api.handlers import Services
@@ -12,7 +14,6 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.clocks import check_clock_for_restore
-from tiflow.sched.state.commands import MarkState
 from tiflow.spec.keys import FENCES_PER_MS
 
 LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds
@@ -51,8 +52,7 @@ class Leadership:
 
     async def _lead(self, term: int) -> None:
         while self._raft.is_leader and self._raft.term == term:
-            self._context.proposer.begin_term()
-            async with contextlib.AsyncExitStack() as stack:
+            async with self._context.proposer.leading(), contextlib.AsyncExitStack() as stack:
                 try:
                     archive = await self._prepare(term, stack)
                 except (Unavailable, OutcomeUnknown) as error:
@@ -65,15 +65,15 @@ class Leadership:
         """Do what must be done before the first request of a term. Return the archive, whose loops run until `stack`
         is left. Raises Unavailable, OutcomeUnknown."""
         context = self._context
-        if any(not history.id for history in context.state.histories):
-            restored_ms = max(context.state.wall_ms, context.state.next_placement // FENCES_PER_MS)
+        if _has_unnamed_history(context.state):
+            restored_ms = max(context.state.clock.wall_ms, context.state.next_uid // FENCES_PER_MS)
             check_clock_for_restore(context.config, context.proposer.wall_ms(), restored_ms)
         await self._services.masters.upgrade.set_first_format()
         context.restoring = True
         try:
             archive = await stack.enter_async_context(self._services.storage.leading(term))
-            if any(not history.id for history in context.state.histories):
-                await context.proposer.propose_internal(MarkState())
+            if _has_unnamed_history(context.state):
+                await context.proposer.propose_internal(name_history)
             await self._services.open_join.decide()
             await context.secrets.fetch_keys()
         finally:
@@ -83,7 +83,7 @@ class Leadership:
     async def _run_leader(self, term: int, archive: Archive) -> None:
         """Lead until the leadership is lost."""
         context = self._context
-        leader = Leader(term, context.replica, archive, context.identity, context.secrets, context.comparison)
+        leader = Leader(term, context.replica, archive, context.identity, context.secrets)
         context.set_leader(leader, archive)
         try:
             async with Scope("backups") as scope:
@@ -91,3 +91,8 @@ class Leadership:
                 await first(leader.run(), self._services.masters.upgrade.run())
         finally:
             context.set_leader(None)
+
+
+def _has_unnamed_history(state: State) -> bool:
+    """Whether the cluster was restored, and has had no leader since."""
+    return any(not history.id for history in state.cluster_row.histories)

@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from tiflow.base.clock import SystemClock
 from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
+from tiflow.core.state.cluster import FORMAT, Bounds
 from tiflow.daemon import eventloop, interpreter
 from tiflow.daemon import log as logging_setup
 from tiflow.daemon.tasks import Scope, first
@@ -32,7 +33,7 @@ from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.context import Context
 from tiflow.master.leadership import Leadership
 from tiflow.master.replica.clocks import Clocks
-from tiflow.master.replica.comparison import Comparison
+from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.master.replica.peers_change import check_same_peers
 from tiflow.master.replica.proposer import Proposer
@@ -49,8 +50,6 @@ from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc.api import Authenticate, Request
 from tiflow.rpc.server import Connections
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import FORMAT
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
 from tiflow.store.local import Store
@@ -116,7 +115,7 @@ class _Master:
         channels = Channels(identity.credentials)
 
         # the replicated state, and the files that are replicated beside the log
-        machine = Machine()
+        machine = Machine(_bounds(config))
         raft_config = _raft_config(config, members)
         directory = Path(raft_config.data_dir)
         peers = Peers(others, channels, lambda: raft.cluster_id)
@@ -126,7 +125,6 @@ class _Master:
         proposer = Proposer(raft, machine, clocks)
         replica = Replica(config, raft_config.name, members, raft, machine, proposer, clocks, channels)
         other_masters = OtherMasters(replica)
-        comparison = Comparison(replica, other_masters, copy.after_replaced_state)
         self._upgrade_timer = UpgradeTimer(directory, machine, clocks.own, config.raft.finalize_after)
 
         # authentication and authorization
@@ -137,7 +135,7 @@ class _Master:
         gate = GrpcGate(callers, authenticator, audit, identity.tls)
 
         # the handlers of requests
-        self.context = context = Context(replica, identity, authenticator, audit, secrets, other_masters, comparison)
+        self.context = context = Context(replica, identity, authenticator, audit, secrets, other_masters)
         open_join = OpenJoinService(context, first_start)
         gate.is_joining_open = open_join.is_open
         blob_files = BlobFiles(str(Path(config.data_dir, "blobs").absolute()), config.raft.disk_reserve_bytes)
@@ -213,7 +211,6 @@ class _Master:
         """Yield the background loops that every master runs, whatever its role."""
         context = self.context
         yield self._raise_fatal_error()
-        yield context.comparison.run()
         yield context.clocks.run()
         yield context.secrets.run()
         yield self._services.storage.run()
@@ -253,6 +250,16 @@ def _check_settings(context: Context) -> None:
         log.warning("not_highly_available", reason=alone)
     if config.security.insecure:
         log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
+
+
+def _bounds(config: MasterConfig) -> Bounds:
+    memory_bytes = config.metadata.memory_max.bytes
+    return Bounds(
+        memory_bytes_max=memory_bytes,
+        project_memory_bytes=int(memory_bytes * config.security.project_share),
+        project_data_bytes=config.data.quota.bytes,
+        ended_kept_ms=config.metadata.retention.ms,
+    )
 
 
 def _members(config: MasterConfig) -> tuple[Member, ...]:

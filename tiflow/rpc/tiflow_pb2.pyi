@@ -361,7 +361,7 @@ class Access(_message.Message):
     def __init__(self, revoked_revision: _Optional[int] = ..., authorities: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker")
+    __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "seat", "devices")
     class SecretsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -385,6 +385,8 @@ class Assignment(_message.Message):
     JOB_KEY_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
+    SEAT_FIELD_NUMBER: _ClassVar[int]
+    DEVICES_FIELD_NUMBER: _ClassVar[int]
     placement: int
     job_id: str
     job_uid: int
@@ -401,7 +403,9 @@ class Assignment(_message.Message):
     job_key: str
     losses: int
     worker: str
-    def __init__(self, placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ...) -> None: ...
+    seat: int
+    devices: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., seat: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")
@@ -480,14 +484,16 @@ class Hold(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Deleted(_message.Message):
-    __slots__ = ("job_uids", "groups", "secrets")
+    __slots__ = ("job_uids", "groups", "secrets", "results")
     JOB_UIDS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     SECRETS_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
     job_uids: _containers.RepeatedScalarFieldContainer[int]
     groups: _containers.RepeatedScalarFieldContainer[str]
     secrets: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[str]] = ..., secrets: _Optional[_Iterable[str]] = ...) -> None: ...
+    results: _containers.RepeatedCompositeFieldContainer[FetchRequest]
+    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[str]] = ..., secrets: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[_Union[FetchRequest, _Mapping]]] = ...) -> None: ...
 
 class Ended(_message.Message):
     __slots__ = ("job_uids", "programs")
@@ -677,18 +683,20 @@ class OutputRequest(_message.Message):
     def __init__(self, job_uid: _Optional[int] = ..., position: _Optional[int] = ..., follow: bool = ..., reader: _Optional[str] = ...) -> None: ...
 
 class OutputPiece(_message.Message):
-    __slots__ = ("group", "index", "stream", "data", "position")
+    __slots__ = ("group", "index", "stream", "data", "position", "job_uid")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
+    JOB_UID_FIELD_NUMBER: _ClassVar[int]
     group: str
     index: int
     stream: str
     data: bytes
     position: int
-    def __init__(self, group: _Optional[str] = ..., index: _Optional[int] = ..., stream: _Optional[str] = ..., data: _Optional[bytes] = ..., position: _Optional[int] = ...) -> None: ...
+    job_uid: int
+    def __init__(self, group: _Optional[str] = ..., index: _Optional[int] = ..., stream: _Optional[str] = ..., data: _Optional[bytes] = ..., position: _Optional[int] = ..., job_uid: _Optional[int] = ...) -> None: ...
 
 class LogChunk(_message.Message):
     __slots__ = ("stream", "data", "attempt", "end", "at_ms")

@@ -40,6 +40,7 @@ EXECUTOR_FAULT = 1_001
 #: alone
 RUN_ALONE = 1_002
 STOPPED_WITH_GANG = 1_003  #: exit code of a task that was canceled only because another member of its gang ended
+TIMED_OUT = 1_004  #: exit code of a task that was stopped because of its `timeout`
 PREEMPTED = "preempted"  #: why the leader stops a task for a more urgent one, and the outcome of that attempt
 CALLS_PER_WORKER_MAX = 4_000
 DEVICE = 1_000  #: the amount of the resource `gpu` that is one whole device
@@ -473,10 +474,9 @@ class Call(Record, frozen=True):
     keywords: Annotated[tuple[str, ...], Length(0, ARGUMENTS_MAX)] = ()  #: names of the other arguments
     #: for each argument, the limit keys derived from it, as in `LimitUse.keys`; empty if it cannot be a key
     keys: tuple[tuple[str, ...], ...] = ()
-    #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"; `apply` merges each of them
+    #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"
     explicit: Annotated[tuple[str, ...], Length(0, CALLER_SETTINGS_MAX)] = ()
     overrides: GroupSpec | None = None  #: holds the values of the `explicit` fields
-    problem: str = ""  #: why the version to which the job is bound cannot run the call; "" if it can
     #: is the same for equal arguments, even if their encodings differ; 0 if it is unknown, or the id was generated
     digest: Annotated[int, Between(0, (1 << 63) - 1)] = 0
 

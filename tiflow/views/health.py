@@ -76,8 +76,7 @@ def diagnose(masters: Sequence[MasterInfo]) -> str:
     if leader.disk in ("low", "full"):
         shortage = disk_shortage(leader)
         return f"the disk of the leader {leader.name} is {shortage}; free space: it accepts no new work"
-    differs = [f"{master.name}: {master.differs}" for master in reachable if master.differs]
-    return "; ".join(differs)
+    return ""
 
 
 def _why_not_formed(reachable: Sequence[MasterInfo], down: Sequence[str]) -> str:

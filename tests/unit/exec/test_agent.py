@@ -98,6 +98,16 @@ def test_a_small_backlog_is_released_if_it_would_delay_other_jobs_for_seconds(ta
     assert ("released" in [kind for kind, *_ in reports(agent)]) == is_released
 
 
+def test_the_tasks_of_a_seat_run_one_after_another_and_do_not_wait_behind_a_long_one():
+    agent = leased(slots=4)
+    (first,) = agent.assign([assignment(number, 1, seat=7) for number in (1, 2, 3)], now=0.0)
+    agent.succeeded(first.slot, first.number, [b"\xc0"], 100, now=0.0)
+    (second,) = agent.batch_ended(first.slot, first.number, now=0.0)
+
+    assert not agent.tick({second.slot: (second.number, 0, 0.0)}, now=0.1)
+    assert reports(agent) == [("succeeded", 1, 0, 1), ("started", 2, 0, 1), ("released", 3, 0, 1)]
+
+
 def test_a_tentative_task_does_not_wait_behind_a_long_one():
     agent = leased()
     (run,) = agent.assign([assignment(1, 1), assignment(2, 1, tentative=True), assignment(3, 1)], now=0.0)

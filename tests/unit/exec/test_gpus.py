@@ -13,7 +13,6 @@ from tiflow.config.executor import load_executor
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.agent.devices import Shortage
 from tiflow.exec.linux.gpus import Gpus, detect
 from tiflow.spec.model import Command, GroupSpec
 from tiflow.spec.validate import check_group
@@ -92,7 +91,7 @@ def test_requests_that_no_device_can_meet_are_refused(fields, message):
 
 
 @given(st.lists(st.sampled_from([0, 250, 400, 600, 1_000, 2_000, 3_000]), max_size=12), st.data())
-def test_no_device_is_overbooked_and_all_tasks_start_in_their_order(needs, data):
+def test_no_device_is_overbooked_and_all_tasks_start(needs, data):
     agent = Agent(4, ("a", "b", "c"))
     agent.grant(10.0, now=0.0)
     specs = [GroupSpec("g", COMMAND, 1, resources={"gpu": need} if need else {}) for need in needs]
@@ -114,13 +113,11 @@ def test_no_device_is_overbooked_and_all_tasks_start_in_their_order(needs, data)
 
     order = [run.assignment.placement for run in started]
     assert sorted(order) == list(range(len(needs)))
-    with_gpu = [number for number in order if needs[number]]
-    assert with_gpu == sorted(with_gpu)
 
 
-def task(placement: int, gpu: int = 1_000) -> Assignment:
+def task(placement: int, gpu: int = 1_000, device: int = 0) -> Assignment:
     spec = GroupSpec("g", COMMAND, 1, resources={"gpu": gpu} if gpu else {})
-    return Assignment(placement, "j", placement, spec, 0, 1, 1)
+    return Assignment(placement, "j", placement, spec, 0, 1, 1, devices=(device,))
 
 
 def members(placement: int, start: int, stop: int) -> Assignment:
@@ -131,28 +128,25 @@ def members(placement: int, start: int, stop: int) -> Assignment:
 def test_members_claim_all_their_devices_or_none_and_then_nothing_delays_them():
     agent, gang = Agent(4, ("a", "b", "c")), members(3, 0, 2)
     agent.grant(10.0, now=0.0)
-    first, _ = agent.assign([task(1, 600), task(2, 600), gang], 0.0)
+    first, _ = agent.assign([task(1, 600), task(2, 600, device=1), gang], 0.0)
     assert agent.claimed(3) is None
-    assert agent.shortages[3] == Shortage(((1, 0), (2, 0)), is_blocked=False, room=0)
 
     agent.command_ended(first.slot, first.number, 0, "", False, 1, 0.0)
     assert agent.claimed(3) == ("a", "c")
     assert not agent.assign([task(4)], 0.0)
     # a blocked task lends its slot, and continues before the peers are ready
     agent.block([(2, 0)], 0.0)
-    agent.release_placement(4, 0.0)
+    agent.revoke([4], 0.0)
     assert len(agent.assign([task(number, 0) for number in (5, 6, 7)], 0.0)) == 2
     agent.block([], 0.0)
 
     assert [run.devices for run in agent.prepared(replace(gang, is_ready=True), 0.0)] == [("a",), ("c",)]
 
 
-def test_members_do_not_wait_for_the_devices_of_their_peers():
+def test_fractions_share_a_device_exactly_if_the_leader_has_given_them_the_same_number():
     agent = Agent(4, ("a", "b"))
     agent.grant(10.0, now=0.0)
-    agent.assign([task(1)], 0.0)
-    agent.block([(1, 0)], 0.0)
 
-    agent.assign([members(2, 0, 1), members(3, 1, 2)], 0.0)
+    runs = agent.assign([task(1, 400, device=1), task(2, 400, device=0), task(3, 600, device=0)], 0.0)
 
-    assert agent.shortages == {3: Shortage(((1, 0),), is_blocked=True, room=1)}
+    assert [run.devices for run in runs] == [("a",), ("b",), ("b",)]

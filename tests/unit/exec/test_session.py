@@ -28,7 +28,7 @@ def idle_runner() -> Any:
     return SimpleNamespace(
         workers=SimpleNamespace(step_calls=StepCalls()),
         preparer=SimpleNamespace(activities=dict, blobs=Mock()),
-        shortages=SimpleNamespace(activities=dict),
+        gpu_gate=SimpleNamespace(activities=dict),
         perform=lambda _: None,
         boxes=list,
         on_change=None,

@@ -52,6 +52,8 @@ class Assignment(Struct, frozen=True):
     losses: int = 0  #: earlier attempts that were lost, or that failed without a known cause
     worker: str = ""  #: name of the process that the tasks share with other calls; "": each task needs a slot
     container: Container | None = None  #: set by the preparation if `spec` has an image
+    seat: int = 0  #: unless this is 0, the tasks of all assignments with this seat run one after another
+    devices: tuple[int, ...] = ()  #: the leader's numbers for the GPUs of the tasks; see `devices`
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

@@ -51,7 +51,7 @@ from tiflow.exec.agent.actions import (
     is_only_here,
 )
 from tiflow.exec.agent.batch_size import Key, Paces
-from tiflow.exec.agent.devices import Holder, Share, Shortage, Warm, choose, shortage
+from tiflow.exec.agent.devices import Holder, Share, Warm, choose
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.exec.agent.shared import STARTED_AFTER_S, Call, Death, SharedProcess, Verdict
 from tiflow.spec.failures import cut
@@ -60,6 +60,7 @@ from tiflow.spec.model import (
     EXECUTOR_FAULT,
     NOT_STARTED,
     STOPPED_WITH_GANG,
+    TIMED_OUT,
     Command,
     KeptResult,
     Python,
@@ -150,7 +151,6 @@ class Agent:
         self.lapsed = False  #: whether the incarnation is over, so that the executor must register again
         self.draining = False
         self.unhealthy = ""  #: why no task may start now, for example a full disk; "": healthy
-        self.shortages: dict[int, Shortage] = {}  #: the placements whose next task has a slot but no GPU
         self.warm_for: Callable[[Assignment], Warm] = lambda _: Warm()  #: asks the pool of worker processes
         #: Asks how many tasks of a batch (slot, number) have ended, including those whose outcomes are on their way.
         self.count_ended: Callable[[int, int], int] = lambda _slot, _number: 0
@@ -221,14 +221,6 @@ class Agent:
             if batch is not None and batch.placement.is_outdated:
                 actions.append(Skip(slot, batch.number))
         return actions
-
-    def release_placement(self, placement_id: int, now: float) -> list[Action]:
-        """Release the waiting tasks of a placement."""
-        actions = self._check_lease(now)
-        placement = self._placements.get(placement_id)
-        if placement is not None:
-            self._end_waiting(placement, "released")
-        return actions + self._fill(now)
 
     def revoke_tasks(
         self, placement_id: int, indexes: Iterable[int], now: float, why: str = "canceled"
@@ -524,7 +516,7 @@ class Agent:
                     batch.next + 1,
                     kind,
                     error=text,
-                    exit_code=0 if batch.reason == "timeout" else exit_code,  # `retry_on` does not apply to timeouts
+                    exit_code=exit_code,
                     final=final,
                     run_us=run_us,
                     **used,
@@ -766,13 +758,12 @@ class Agent:
         holders = {}
         for slot, batch in enumerate(self._batches):
             if batch is not None and batch.devices:
-                task, index = batch.placement.assignment, min(batch.next, batch.stop - 1)
-                holders[slot] = Holder(Share.of(task, batch.devices), task.placement, index, self._is_blocked(batch))
+                task = batch.placement.assignment
+                holders[slot] = Holder(Share.of(task, batch.devices), task.devices)
         for slot, process in self._shared.items():
             if process.devices and process.calls:
-                call = next(iter(process.calls.values()))
-                share = Share.of(call.assignment, process.devices)
-                holders[slot] = Holder(share, call.assignment.placement, call.index, not self._has_slot(process))
+                task = next(iter(process.calls.values())).assignment
+                holders[slot] = Holder(Share.of(task, process.devices), task.devices)
         return holders
 
     def claimed(self, placement_id: int) -> tuple[str, ...] | None:
@@ -820,12 +811,12 @@ class Agent:
         return self.expire() if now >= self.lease_until and self.busy_slots else []
 
     def _fill(self, now: float) -> list[Action]:
-        self.shortages.clear()
         if self._killing or self.draining or self.unhealthy or now >= self.lease_until:
             return []
         actions = self._start_members(now)
         free: int | None = None
         oldest: _Placement | None = None  # the oldest placement that is left without a slot
+        behind_long_tasks: list[_Placement] = []
         for placement in self._placements.values():
             if not (placement.waiting and (placement.assignment.is_ready or placement.assignment.spec.gang)):
                 continue
@@ -853,6 +844,11 @@ class Agent:
                     free -= needs_slot
                 continue
             while placement.waiting and free > 0:
+                ahead = self._batch_on(placement.assignment.seat) if placement.assignment.seat else None
+                if ahead is not None:
+                    if ahead.reported_index == ahead.current:
+                        behind_long_tasks.append(placement)
+                    break
                 devices = self._devices_for(placement.assignment)
                 if devices is None:
                     break
@@ -862,6 +858,8 @@ class Agent:
                 oldest = oldest or placement
                 if not self._shared:  # otherwise later calls may join a process
                     break
+        for placement in behind_long_tasks:  # the leader can give them a seat of their own
+            self._end_waiting(placement, "released")
         if oldest is not None and not actions:
             self._release_backlog(oldest, now)
         return actions
@@ -891,36 +889,28 @@ class Agent:
     ) -> tuple[str, ...] | None:
         """Return the GPUs for the next tasks of an assignment, or None if the tasks must wait.
 
-        The tasks may join `process`, or may be `count` members of a gang.
-
-        A task never overtakes an earlier task that is waiting for devices, or small tasks would starve a large one.
-        The exception is when the earlier task is waiting for devices held by blocked tasks, because the blocked
-        tasks may depend on the later ones."""
+        The tasks may join `process`, or may be `count` members of a gang. The leader has found room for them, so they
+        wait only for tasks whose leases have just ended."""
         need = assignment.spec.resources.get("gpu")
         if not need:
             return ()
+        if process is not None:
+            return process.devices
         holders = [*self.holders().values(), *self._claimants()]
-        if all(earlier.is_blocked for earlier in self.shortages.values()):
-            if process is not None:
-                return process.devices
-            devices = choose(self._devices, need * count, holders, self.warm_for(assignment))
-            if devices:
-                return devices
-        if assignment.spec.gang:  # its members in other placements run at the same time, so they need devices, too
-            key = assignment.job_uid, assignment.group
-            peers = {one.placement for one in self.assignments() if (one.job_uid, one.group) == key}
-            count = sum(len(self._placements[peer].waiting_indexes) for peer in peers)
-            holders = [holder for holder in holders if holder.placement not in peers]
-        self.shortages[assignment.placement] = shortage(self._devices, need, count, holders)
-        return None
+        return choose(self._devices, need * count, assignment.devices, holders, self.warm_for(assignment)) or None
 
     def _claimants(self) -> Iterator[Holder]:
-        """Yield the members that have claimed GPUs. They count as blocked, because they wait for other executors."""
+        """Yield the members of gangs that have claimed GPUs."""
         for placement_id, claim in self._claims.items():
-            placement = self._placements[placement_id]
-            for index, devices in zip(placement.waiting_indexes, claim, strict=False):
-                if devices:
-                    yield Holder(Share.of(placement.assignment, devices), placement_id, index, is_blocked=True)
+            assignment = self._placements[placement_id].assignment
+            for devices in filter(None, claim):
+                yield Holder(Share.of(assignment, devices), assignment.devices)
+
+    def _batch_on(self, seat: int) -> _Batch | None:
+        for batch in self._batches:
+            if batch is not None and batch.placement.assignment.seat == seat:
+                return batch
+        return None
 
     def _free_slots(self) -> int:
         batches = sum(batch is not None and not self._is_blocked(batch) for batch in self._batches)
@@ -1134,6 +1124,8 @@ class Agent:
         run_us: int = 0,
         **used: Unpack[Used],
     ) -> None:
+        if kind == "failed" and batch.reason == "timeout":
+            exit_code = TIMED_OUT
         if batch.placement.ending != "forgotten":
             self.outbox.ended(
                 batch.placement.assignment.placement,

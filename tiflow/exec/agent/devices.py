@@ -1,4 +1,8 @@
-"""Chooses the GPUs of a process. The shares of the running processes on a device never add up to more than one."""
+"""Chooses the GPUs of a process. The shares of the running processes on a device never add up to more than one.
+
+The leader decides which tasks share a device, and numbers the devices to say so. It does not know on which devices
+idle processes keep their models loaded. So the agent maps a number that is not in use to any free device.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -23,9 +27,7 @@ class Holder(NamedTuple):
     """A task that holds devices. It keeps them while it is blocked, because its data is still on them."""
 
     share: Share
-    placement: int
-    task: int
-    is_blocked: bool
+    numbers: tuple[int, ...]  #: `Assignment.devices`
 
 
 class Warm(NamedTuple):
@@ -33,16 +35,6 @@ class Warm(NamedTuple):
 
     own: Sequence[Share] = ()  #: shares of the processes that can run the assignment, best first
     others: Sequence[Share] = ()
-
-
-class Shortage(NamedTuple):
-    """Why the waiting tasks of a placement get no devices."""
-
-    holders: tuple[tuple[int, int], ...]  #: placement and index of some tasks, at least one of which must end first
-    #: Whether all holders are blocked. They may be waiting for the very tasks that need their devices, so those tasks
-    #: must move to another executor.
-    is_blocked: bool
-    room: int  #: how many members of a gang fit beside these blocked tasks; otherwise 0
 
 
 def load_of(shares: Iterable[Share]) -> Counter[str]:
@@ -54,34 +46,25 @@ def load_of(shares: Iterable[Share]) -> Counter[str]:
     return load
 
 
-def choose(devices: Sequence[str], need: int, holders: Iterable[Holder], warm: Warm) -> tuple[str, ...]:
+def choose(
+    devices: Sequence[str], need: int, numbers: tuple[int, ...], holders: Sequence[Holder], warm: Warm
+) -> tuple[str, ...]:
     """Return the devices for a process that needs `need` thousandths, or an empty tuple if too few are free.
 
-    The devices of a warm process of the same program are the first choice. Otherwise a fraction goes to the fullest
-    device on which it fits, which keeps other devices whole. Ties go to devices on which no warm process must end."""
+    A fraction joins the tasks that have the same `numbers`. Otherwise the devices of a warm process of the same
+    program are the first choice, followed by devices on which no warm process must end."""
     amount, count = min(need, DEVICE), max(1, need // DEVICE)
     load = load_of(holder.share for holder in holders)
-    fitting = [device for device in devices if load[device] + amount <= DEVICE]
-    if len(fitting) < count:
+    for holder in holders:
+        if amount < DEVICE and holder.numbers == numbers:
+            return holder.share.devices if load[holder.share.devices[0]] + amount <= DEVICE else ()
+
+    free = [device for device in devices if not load[device]]
+    if len(free) < count:
         return ()
     for share in warm.own:
-        if set(share.devices).issubset(fitting):
+        if set(share.devices).issubset(free):
             return share.devices
     idle = load_of(warm.others)
-
-    def cost(device: str) -> tuple[int, int, int]:
-        evicted = max(0, load[device] + idle[device] + amount - DEVICE)
-        return -load[device], evicted, -idle[device]
-
-    chosen = sorted(fitting, key=cost)[:count]
+    chosen = sorted(free, key=lambda device: (max(0, idle[device] + amount - DEVICE), -idle[device]))[:count]
     return tuple(device for device in devices if device in chosen)
-
-
-def shortage(devices: Sequence[str], need: int, count: int, holders: Sequence[Holder]) -> Shortage:
-    """Explain why `count` processes do not get their devices. Several processes need whole devices."""
-    blocked = [holder for holder in holders if holder.is_blocked]
-    is_blocked, room = not choose(devices, need * count, blocked, Warm()), 0
-    if is_blocked:
-        holders = blocked
-        room = (len(devices) - len(load_of(holder.share for holder in blocked))) * DEVICE // need
-    return Shortage(tuple((holder.placement, holder.task) for holder in holders), is_blocked, room)

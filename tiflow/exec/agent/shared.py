@@ -17,7 +17,7 @@ from msgspec import Struct
 from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.outbox import Outbox
 from tiflow.spec.failures import cut
-from tiflow.spec.model import RUN_ALONE
+from tiflow.spec.model import RUN_ALONE, TIMED_OUT
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 TICK_S = 0.02  #: minimum interval between two checks of the times, because each check visits all calls
@@ -184,7 +184,7 @@ class SharedProcess:
 def _stopped(call: Call) -> Verdict:
     if call.reason != "timeout":
         return Verdict(call.reason)
-    return Verdict("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s")
+    return Verdict("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s", TIMED_OUT)
 
 
 def _run_alone(reason: str) -> Verdict:

@@ -24,6 +24,7 @@ from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
 from tiflow.daemon.eventloop import Wakeup, next_round
 from tiflow.daemon.tasks import first
+from tiflow.exec.agent.outbox import Batch
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
@@ -379,7 +380,7 @@ class Session:
     async def _send(self, stream: _Stream) -> None:
         """Send heartbeats and reports, starting with the unacknowledged batches of the previous stream."""
         for batch in list(self._agent.outbox.in_flight.values()):
-            await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
+            await self._send_events(stream, batch)
         kept_at = progress_at = now()
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the placements
         last_beat_at = float("-inf")
@@ -409,6 +410,8 @@ class Session:
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
                 self._context.progress.read_all(self._runner.boxes())
+                for worker in self._runner.workers.busy.values():
+                    worker.pass_on_told()
             for progress in self._context.progress.take_messages():  # before the ends of their placements
                 await stream.write(pb.ExecutorMessage(progress=progress))
             outbox = self._agent.outbox
@@ -422,7 +425,7 @@ class Session:
                 flush_at = self._flush_at()
                 if now() >= flush_at:
                     self._flushed_at = now()
-                    await stream.write(pb.ExecutorMessage(events=convert.events(outbox.take())))
+                    await self._send_events(stream, outbox.take())
                     continue
                 wait_s = min(wait_s, flush_at - now())
             if self._closing:
@@ -433,6 +436,14 @@ class Session:
             if self._agent.lapsed:
                 raise _Disconnect("the lease is lost")
             await self._wake.wait(max(0.0, wait_s))
+
+    async def _send_events(self, stream: _Stream, batch: Batch) -> None:
+        """Send reports. The last step of a workflow goes first, because the leader ignores it after the report."""
+        steps = self._runner.workers.step_calls
+        if steps.has_told:
+            for calls in steps.take_messages():
+                await stream.write(pb.ExecutorMessage(step_calls=calls))
+        await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
 
     def _beat_time(self) -> float:
         """Return the time from which the interval until the next heartbeat counts.
@@ -462,7 +473,7 @@ class Session:
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = ceil(self._lease_left_s() * 1_000)
         beat.full_projects.extend(self._runner.shares.full_projects)
-        preparing = self._runner.preparer.activities() | self._runner.shortages.activities()
+        preparing = self._runner.preparer.activities() | self._runner.gpu_gate.activities()
         if preparing:
             beat.preparing.update(preparing)
         usage = self._context.usage.take()

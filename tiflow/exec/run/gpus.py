@@ -1,29 +1,20 @@
-"""Enforces the agent's choice of GPUs (`tiflow.exec.agent.devices`), and reports shortages.
+"""Enforces the agent's choice of GPUs (`tiflow.exec.agent.devices`).
 
 Only the exit of a process frees its memory on a GPU. So an idle worker process keeps its share, and `DeviceGate`
 holds a batch back until the processes whose shares it needs are dead. A gang waits for that before it joins its
 round.
-
-The leader only adds up amounts, so it may place a task here that fits no device. `ShortageReporter` tells the leader,
-and releases the task if another executor suits it better.
 """
 
-import asyncio
 from collections.abc import Callable, Iterable
 from itertools import islice
-from typing import NoReturn
 
-from tiflow.errors import TiflowError
-from tiflow.exec.agent.actions import Action, Perform, Run, call_id
+from tiflow.exec.agent.actions import Action, Run, call_id
 from tiflow.exec.agent.devices import Share, load_of
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import ACTIVITIES_MAX
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.rpc import api
 from tiflow.spec.model import DEVICE
-
-ASK_INTERVAL_S = 1.0
 
 
 class DeviceGate:
@@ -61,6 +52,11 @@ class DeviceGate:
         devices = self._agent.claimed(placement)
         return devices is not None and self._evict_for(Share(devices, DEVICE), [])
 
+    def activities(self) -> dict[int, str]:
+        """Return by job uid what `job get` shows after the name of this executor."""
+        waiting = islice(self.held.values(), ACTIVITIES_MAX)
+        return {runs[0].assignment.job_uid: "waits until an idle process has left its GPU" for runs in waiting}
+
     def _has_room(self, run: Run) -> bool:
         share, started = Share.of(run.assignment, run.devices), self._started()
         if run.slot in started or share in self._workers.warm_for(run.assignment).own:
@@ -84,40 +80,3 @@ class DeviceGate:
         devices = overfull([*self._workers.idle_shares(), *self._workers.ending_shares()])
         self._workers.hurry_exits_on(devices)
         return not devices
-
-
-class ShortageReporter:
-    def __init__(self, context: ExecutorContext, perform: Perform, gate: DeviceGate) -> None:
-        self._context = context
-        self._agent = context.agent
-        self._perform = perform
-        self._gate = gate
-
-    def activities(self) -> dict[int, str]:
-        """Return by job uid what `job get` shows after the name of this executor."""
-        waiting = (one for one in self._agent.assignments() if one.placement in self._agent.shortages)
-        found = {one.job_uid: "waits until a GPU has room for a task" for one in waiting}
-        for runs in self._gate.held.values():
-            found[runs[0].assignment.job_uid] = "waits until an idle process has left its GPU"
-        return dict(islice(found.items(), ACTIVITIES_MAX))
-
-    async def run(self) -> NoReturn:
-        while True:
-            await asyncio.sleep(ASK_INTERVAL_S)
-            for placement in list(self._agent.shortages):
-                await self._report(placement)
-
-    async def _report(self, placement: int) -> None:
-        shortage = self._agent.shortages.get(placement)
-        if shortage is None:
-            return
-        holders = shortage.holders[: api.GPU_HOLDERS_MAX]
-        request = api.RefusePlacement(
-            placement, gpu_holders=holders, must_leave=shortage.is_blocked, gang_room=shortage.room
-        )
-        try:
-            leaves = await self._context.masters.call(request)
-        except TiflowError:
-            return  # the next round asks the next leader
-        if leaves and placement in self._agent.shortages:
-            self._perform(self._agent.release_placement(placement, now()))

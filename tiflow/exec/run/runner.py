@@ -24,7 +24,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
 from tiflow.exec.run.driver import Driver, Position, Process, RunningTasks
-from tiflow.exec.run.gpus import DeviceGate, ShortageReporter
+from tiflow.exec.run.gpus import DeviceGate
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.result_copies import ResultCopies
 from tiflow.exec.run.shared import SharedDriver
@@ -57,10 +57,9 @@ class Runner:
         self.workers = self._python_driver.workers
         self._agent.warm_for = self.workers.warm_for
         self._agent.count_ended = self._count_ended
-        self._gpu_gate = DeviceGate(context, self.workers, self._started_slots)
-        self.shortages = ShortageReporter(context, self.perform, self._gpu_gate)
+        self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
-        self.preparer = Preparer(context, self.perform, self._assignments_in_use, self._gpu_gate.secure)
+        self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.gpu_gate.secure)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
         self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed
@@ -89,7 +88,7 @@ class Runner:
             self._is_warm = True
             for driver in self._drivers:
                 driver.warm_up()
-        gate = self._gpu_gate
+        gate = self.gpu_gate
         waiting = deque(actions)
         if gate.held and not agent.killing:
             waiting.extendleft(reversed(gate.retry()))

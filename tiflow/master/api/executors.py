@@ -1,21 +1,19 @@
-"""The handlers that list and drain executors."""
+"""The handlers that list and drain executors, and that answer executors about their leases."""
 
 from msgspec.structs import replace
 
+from tiflow.core.actions import executors, gangs
+from tiflow.core.actions.lookup import call_with_fence
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
-from tiflow.master.views.jobs import executor_info
+from tiflow.master.views.executors import executor_info
 from tiflow.master.views.placed import reserved_rooms
 from tiflow.rpc import api
-from tiflow.sched.apply.executors import find_executor
-from tiflow.sched.state.commands import (
-    DrainExecutor,
-    JoinGang,
-    UndrainExecutor,
-)
 from tiflow.security.principal import Caller
+from tiflow.spec.model import TIMEOUT_MS_MAX
+from tiflow.spec.rules import Between
 from tiflow.views.records import (
     ExecutorInfo,
 )
@@ -35,9 +33,9 @@ class ExecutorService:
         if leader:
             sessions, now_ms = leader.sessions, self._proposer.now_ms()
             ages_ms, census = leader.leases.ages_ms(), leader.blobs.census
-            reserved = reserved_rooms(state, leader.placer.reservations, caller.principal, now_ms)
+            reserved = reserved_rooms(state, leader.conditions.reservations, caller.principal, now_ms)
         else:
-            sessions, now_ms = {}, state.now_ms
+            sessions, now_ms = {}, state.clock.now_ms
             ages_ms, census, reserved = {}, None, {}
         return [
             replace(
@@ -51,37 +49,47 @@ class ExecutorService:
         ]
 
     async def join_gang(self, request: api.JoinGang, caller: Caller) -> tuple[str, int] | None:
-        watchers = self._context.leader.watchers
-        placement = self._context.own_placement(request.placement, caller)
-        if placement is None:
+        context = self._context
+        watchers = context.leader.watchers
+        member = context.own_call(request.placement, caller)
+        if member is None or member.lease is None:
             return None
-        key = (placement.uid, placement.group)
+        owner = member.owner
 
         def address() -> tuple[str, int] | None:
-            round = self._context.state.rounds.get(key)
-            if round is None or round.attempt != placement.attempt or round.unready or round.is_broken:
+            progress = context.state.maps.get(owner)
+            if progress is None or progress.gang is None or call_with_fence(context.state, request.placement) is None:
                 return None
-            return round.host, round.port
+            if progress.gang.unready or progress.gang.breaker is not None:
+                return None
+            return progress.gang.host, progress.gang.port
 
-        round = self._context.state.rounds.get(key)
-        if round is not None and placement.id in round.unready:
-            await self._proposer.propose(JoinGang(placement.id, request.port))
-        await watchers.until(placement.uid, address, api.WAIT_MS_MAX / 1_000)
+        if not member.lease.is_ready:
+            await self._proposer.propose(gangs.join, member.uid, request.placement, request.port)
+        await watchers.until(owner, address, api.WAIT_MS_MAX / 1_000)
         return address()
 
+    async def refuse_placement(self, request: api.RefusePlacement, caller: Caller) -> bool:
+        refusals = self._context.leader.refusals
+        call = self._context.own_call(request.placement, caller)
+        return call is not None and refusals.refuse(call, request.reason)
+
     async def drain_executor(self, request: api.DrainExecutor, caller: Caller) -> ExecutorInfo:
-        return await self._order(DrainExecutor(request.name, request.deadline_ms))
+        leader = self._context.leader
+        if request.deadline_ms is not None:
+            Between(0, TIMEOUT_MS_MAX).check("deadline_ms", request.deadline_ms)
+        await self._proposer.propose(executors.drain, request.name, request.deadline_ms)
+        return self._info(leader, request.name)
 
     async def undrain_executor(self, request: api.UndrainExecutor, caller: Caller) -> ExecutorInfo:
-        return await self._order(UndrainExecutor(request.name))
-
-    async def _order(self, command: DrainExecutor | UndrainExecutor) -> ExecutorInfo:
-        """Apply a command to an executor. Return the current or most recent executor with that name."""
         leader = self._context.leader
-        await self._proposer.propose(command)
-        leader.wake()
+        await self._proposer.propose(executors.undrain, request.name)
+        return self._info(leader, request.name)
+
+    def _info(self, leader: Leader, name: str) -> ExecutorInfo:
+        """Describe the current or most recent executor with this name."""
         state = self._context.state
-        executor = find_executor(state, command.name)
+        executor = executors.find_executor(state, name)
         info = executor_info(state, executor, leader.sessions.get(executor.uid), self._proposer.now_ms())
         return _with_blobs(info, leader)
 

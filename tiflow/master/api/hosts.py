@@ -11,6 +11,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.masking import masked_settings
+from tiflow.core.actions.executors import find_executor
+from tiflow.core.state.cluster import Executor
 from tiflow.daemon.log import recent_lines
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -21,8 +23,6 @@ from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.rpc.host import host_info
 from tiflow.rpc.options import channel_options
 from tiflow.rpc.status import from_rpc_error
-from tiflow.sched.apply.executors import find_executor
-from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
 from tiflow.views.hosts import HostInfo
@@ -57,8 +57,9 @@ class HostService:
 
     async def inspect_executors(self, request: api.InspectExecutors, caller: Caller) -> list[HostInfo]:
         state = self._machine.state
-        names = heapq.nsmallest(api.HOSTS_PER_PAGE, (name for name in state.names if name > request.after))
-        if len(state.names) <= api.HOSTS_PER_PAGE or time.monotonic() > self._reused_until_s:
+        alive = state.index.executors
+        names = heapq.nsmallest(api.HOSTS_PER_PAGE, (name for name in alive if name > request.after))
+        if len(alive) <= api.HOSTS_PER_PAGE or time.monotonic() > self._reused_until_s:
             self._answers, self._reused_until_s = {}, time.monotonic() + REUSE_S
         answers = self._answers
 
@@ -67,11 +68,11 @@ class HostService:
                 answers[executor.uid] = await self._ask_executor(executor)
             return answers[executor.uid]
 
-        return await asyncio.gather(*(ask(state.executors[state.names[name]]) for name in names))
+        return await asyncio.gather(*(ask(state.executors[alive[name]]) for name in names))
 
     async def report_executor(self, request: api.ReportExecutor, caller: Caller) -> HostInfo:
         executor = find_executor(self._machine.state, request.name)
-        if not executor.alive:
+        if not executor.is_alive:
             raise FailedPrecondition(
                 f"executor {executor.name} is gone; read the log on its machine, {executor.address}"
             )

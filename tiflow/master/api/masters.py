@@ -4,6 +4,8 @@ import os
 
 from tiflow import __version__
 from tiflow.base.values import normal_address
+from tiflow.core.actions.admin.cluster import extend_hold
+from tiflow.core.state.cluster import FORMAT
 from tiflow.errors import InvalidArgument, redact
 from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
@@ -11,11 +13,6 @@ from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
 from tiflow.master.sessions.leases import margin_s
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import api
-from tiflow.sched.apply.archiving.prune import has_had_jobs
-from tiflow.sched.state.commands import (
-    FORMAT,
-    SetHold,
-)
 from tiflow.security.principal import Caller
 from tiflow.store.holder import Holder
 from tiflow.views.health import mark_silent
@@ -50,18 +47,16 @@ class MasterService:
         return sorted(mark_silent(masters), key=lambda master: master.name)
 
     def _own_status(self) -> MasterInfo:
-        difference = self._context.comparison.difference
         executors = sorted(self._context.executor_clocks_ms().items(), key=lambda item: -abs(item[1]))
         missing = self._storage.missing()
         state = self._context.state
-        if has_had_jobs(state) or state.schedules or state.apps:  # a new cluster has nothing to copy
+        has_had_jobs = state.calls or state.cluster_row.archive_changes
+        if has_had_jobs or state.schedules or state.apps:  # a new cluster has nothing to copy
             missing += self._holder.awaited_copies
         return _master_info(
             self._raft.status(),
             name=self._context.config.name,
             http_address=self._context.config.http_addr,
-            differs="" if difference is None else str(difference),
-            marks=tuple((mark.revision, mark.digest) for mark in self._context.state.marks),
             missing=missing,
             restoring=self._context.restoring,
             format=FORMAT,
@@ -101,7 +96,7 @@ class MasterService:
     async def hold_cluster(self, request: api.HoldCluster, caller: Caller) -> None:
         masters = tuple(normal_address(address, "new-masters") for address in request.new_masters)
         margin_ms = round(margin_s(request.duration_ms / 1_000) * 1_000)
-        await self._proposer.propose(SetHold(request.duration_ms + margin_ms, masters))
+        await self._proposer.propose(extend_hold, request.duration_ms + margin_ms, masters)
 
     async def raft_snapshot(self, request: api.RaftSnapshot, caller: Caller) -> int:
         return await self._raft.snapshot()

@@ -1,22 +1,24 @@
 """The work that only the leader does. Nothing here survives a term: the next leader rebuilds it from the state.
 
 `leader.Leader` builds the parts and runs their loops. The parts share a `term.Term`, which has the sessions of the
-executors and the scope of the term's background tasks.
+executors and the scope of the term's background tasks. The scheduler itself runs in `replica.proposer`, and this
+package connects it to the executors and to the requests that wait.
 
-From the state to the executors:
+From the state to the executors and clients:
 
-    scheduling_loop.py   the main loop: proposes whatever is due, and then places tasks
-    schedules.py         fires schedules; `items.py` reads their input files from an executor
-    releaser.py          lets the planner see delayed and queued jobs when their turn is near
-    placement.py         asks `tiflow.sched.plan` where tasks should run, and commits the plan
-    dispatch.py          sends committed placements, revocations and deletions to the executors
+    dispatch.py       sends the leases, revocations and deletions that follow from each log entry
+    assignments.py    describes a lease to its executor
+    watchers.py       wakes the requests that wait for a change of a job
 
-From the executors to the state:
+From the executors and clients to the state:
 
-    executors/           reads the sessions, renews and expires leases, and commits the ends of tasks
-    steps.py             answers the processes of workflows
-    progress.py          keeps the progress that tasks report
+    executors/        reads the sessions, renews and expires leases, and commits the ends of tasks
+    steps.py          answers the processes of workflows
+    waits.py          lets tasks that wait for other jobs give up their slots; see also `gpu_deadlocks.py`
+    refusals.py       tells the planner which executors have no room on their disks
+    progress.py       keeps the progress that tasks report, and `builds.py` records their builds
+    pool_leases.py    ends the submitted calls of clients that have gone
+    schedules.py      reads the items of scheduled runs, which `items.py` fetches from an executor
 
-The other modules are small pieces of bookkeeping for these parts. A bug that one job triggers fails only that job
-(`job_faults.py`), because the same job would otherwise stop each new leader in turn.
+A bug that one call triggers fails only that call, because the same call would otherwise stop each new leader in turn.
 """

@@ -1,38 +1,32 @@
 """Records the environment builds that heartbeats report as events of their jobs."""
 
-from contextlib import suppress
+from functools import partial
 
-from tiflow.errors import TiflowError
-from tiflow.master.replica.proposer import Proposer
+from tiflow.core.actions.calls import with_note
+from tiflow.core.state.calls import Event
+from tiflow.core.state.state import State
+from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
-from tiflow.sched.state.commands import NoteBuild
-from tiflow.sched.state.commit import State
 from tiflow.spec.packages import BUILDING
 
-EXECUTORS_MAX = 10  #: maximum number of build events per job and term; more would add no information
-JOBS_MAX = 10_000
+EXECUTORS_MAX = 10  #: maximum number of build events per job; more would add no information
 
 
-class Builds:
-    """The builds that this leader has recorded. A new leader records the running builds again."""
+def note_builds(term: Term, session: Session) -> None:
+    """Propose an event for each build of an executor that has none yet. Nothing depends on these events."""
+    for uid, activity in session.preparing.items():
+        if activity == BUILDING and _is_new(term.state, uid, session.name):
+            term.proposer.enqueue(partial(_note_build, uid=uid, executor=session.name))
 
-    def __init__(self, proposer: Proposer) -> None:
-        self._proposer = proposer
-        self._noted: dict[int, set[str]] = {}  #: names of executors by job uid, oldest first
 
-    def take_new(self, state: State, session: Session) -> list[NoteBuild]:
-        """Return commands for the builds of an executor that have no event yet."""
-        commands = []
-        for uid, activity in session.preparing.items():
-            if activity == BUILDING and uid in state.job_ids:
-                names = self._noted.setdefault(uid, set())
-                if session.name not in names and len(names) < EXECUTORS_MAX:
-                    names.add(session.name)
-                    commands.append(NoteBuild(uid, session.name))
-                if len(self._noted) > JOBS_MAX:
-                    del self._noted[next(iter(self._noted))]
-        return commands
+def _is_new(state: State, uid: int, executor: str) -> bool:
+    job = state.calls.get(uid)
+    if job is None or not job.request.id or job.outcome is not None:
+        return False
+    builders = [note.text for note in job.notes if note.event is Event.BUILDING]
+    return executor not in builders and len(builders) < EXECUTORS_MAX
 
-    async def note(self, command: NoteBuild) -> None:
-        with suppress(TiflowError):  # nothing depends on the event
-            await self._proposer.propose_internal(command)
+
+def _note_build(state: State, *, uid: int, executor: str) -> None:
+    if _is_new(state, uid, executor):
+        state.calls.put(with_note(state, state.calls[uid], Event.BUILDING, text=executor))

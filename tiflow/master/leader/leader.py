@@ -2,44 +2,38 @@
 
 import asyncio
 from collections.abc import Coroutine, Iterator
-from time import monotonic
 from typing import Any, NoReturn
 
 import structlog
 
+from tiflow.core.actions.admin.secrets import is_usable
+from tiflow.core.machine import Applied
+from tiflow.core.plan.fit import Conditions
+from tiflow.core.plan.planner import Planner
+from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import first
 from tiflow.errors import (
-    NoSpace,
-    Rejected,
     TiflowError,
 )
 from tiflow.master.archive.archive import Archive
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.blobs.replicator import BlobReplicator
-from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.executors.registration import Registration
 from tiflow.master.leader.executors.session_reader import SessionReader
-from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.items import ItemReader
-from tiflow.master.leader.job_faults import JobFaults
-from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.progress import ProgressTracker
-from tiflow.master.leader.releaser import Releaser
-from tiflow.master.leader.schedules import ScheduleRunner
-from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S, SchedulingLoop, restore_delay_ms
+from tiflow.master.leader.refusals import Refusals
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
+from tiflow.master.leader.waits import Waits
 from tiflow.master.leader.watchers import Watchers
-from tiflow.master.replica.comparison import Comparison
 from tiflow.master.replica.replica import Replica
-from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.api import Task
 
-BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
+REVIEW_S = 1.0  #: interval at which the leader checks for changes that no log entry announces
 
 log = structlog.get_logger()
 
@@ -55,59 +49,57 @@ class Leader:
         archive: Archive,
         identity: MasterIdentity,
         secrets: SecretStore,
-        comparison: Comparison,
     ) -> None:
         self.term = term = Term(number, replica)
         self.sessions = term.sessions
         self._machine = replica.machine
         self._proposer = replica.proposer
-        self._comparison = comparison
+        self._secrets = secrets
         now_s = asyncio.get_running_loop().time
-        faults = JobFaults(replica.proposer)
         masters = tuple(member.address for member in replica.members)
 
         self.leases = ExecutorLeases(term)
         self.pool_leases = PoolLeases(now_s)
-        self.waits = Waits(replica.raft.cluster_id, now_s)
+        self.waits = Waits(term)
         self.watchers = Watchers()
         self.blobs = BlobReplicator(replica, term.sessions, archive)
         self.progress = ProgressTracker(replica.machine, self.watchers)
         self.items = ItemReader(replica.machine, term.sessions, replica.channels)
 
         # from the state to the executors
-        self.dispatcher = Dispatcher(term, faults, identity, secrets)
-        self.placer = Placer(term, self.dispatcher, faults, self.blobs.catalog.holders, self._is_placement_paused)
-        self._releaser = Releaser(term)
-        self._loop = SchedulingLoop(
-            term,
-            self.leases,
-            self.pool_leases,
-            ScheduleRunner(term, self.items),
-            self.placer,
-            self.dispatcher,
-            self._releaser,
-        )
+        self.conditions = Conditions(term.available, self._is_secret_usable, self.blobs.local_bytes)
+        self.refusals = Refusals(term, self.conditions, self.waits)
+        self.dispatcher = Dispatcher(term, identity, secrets)
+        term.listeners.append(self.dispatcher.follow)
 
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
-        reports = TaskReports(term, self.placer, self.watchers, faults)
         steps = StepRequests(term, self.watchers, archive, self.waits, self.placer)
-        self.session_reader = SessionReader(term, self.leases, reports, steps, self.progress, archive)
+        self.session_reader = SessionReader(term, self.leases, steps, self.progress, archive)
 
-    def wake(self) -> None:
-        """Wake the scheduling loop, because there may be work."""
-        self.term.wake()
+    @property
+    def planner(self) -> Planner:
+        return self._proposer.planner
+
+    def wake_planner(self) -> None:
+        """Try the blocked queues again, because `conditions` have changed."""
+        self._proposer.wake_planner()
 
     async def run(self) -> None:
         """Lead until canceled, or until the leadership is found to be lost."""
         self.leases.table.begin_term(self._machine.state, asyncio.get_running_loop().time())
         self.pool_leases.begin_term(self._machine.state)
         async with self.term.tasks:
+            self._machine.listeners.append(self._follow)
+            self._proposer.start_scheduling(self.conditions, self._grants_from_ms())
             try:
                 await first(*self._loops())
             except TiflowError as error:
                 log.info("leadership_ended", term=self.term.number, reason=str(error))
             finally:
+                self._machine.listeners.remove(self._follow)
+                self.term.available.clear()
+                self.watchers.end_term()
                 redirect = self.term.redirect()
                 for session in list(self.sessions.values()):
                     session.close(redirect)
@@ -115,49 +107,39 @@ class Leader:
 
     def _loops(self) -> Iterator[Coroutine[Any, Any, NoReturn]]:
         """Yield the loops of a term. A loop that returned would end the term, so their type forbids it."""
-        yield self._loop.run()
-        yield self._releaser.run()
+        yield self.leases.expire_lost()
         yield self.leases.grant()
-        yield self._block_tasks()
+        yield self.waits.run()
+        yield self._review()
         yield self.blobs.run()
 
-    def _is_placement_paused(self) -> bool:
-        if self._comparison.undecided:
-            return True
-        return restore_delay_ms(self._machine.state, self.leases, self._proposer.now_ms()) > 0
-
-    def job_deleted(self, uid: int) -> None:
-        """Tell executors to remove the data of a job. An executor that misses the message asks later (`Kept`)."""
-        self.term.spawn(self.dispatcher.send_deleted(pb.Deleted(job_uids=[uid])))
-
-    # ---- tasks that wait for other jobs
-
-    def record_wait(self, task: Task, job_uid: int) -> None:
-        """See `Waits.record_wait` and `GpuRefusals.check_deadlock`."""
-        self.waits.record_wait(self._machine.state, task, job_uid)
-        if self.placer.gpus and (waiter := self.waits.waiter(task, job_uid)):
-            self.placer.gpus.check_deadlock(self._machine.state, waiter, self.waits.awaited(), monotonic())
-
-    async def _block_tasks(self) -> NoReturn:
-        """Block tasks while they wait, so that they hold no slot."""
-        while True:
-            if not (self.waits or self._machine.state.tasks_blocked):
-                self.waits.added.clear()
-                await self.waits.added.wait()
-            await asyncio.sleep(BLOCK_INTERVAL_S)
-            state = self._machine.state
-            changes = self.waits.changes(state)
-            if not changes:
-                continue
-            rows = (state.placements.get(one.placement) for one in changes)
-            executors = {row.executor: None for row in rows if row}
+    def _follow(self, applied: Applied) -> None:
+        for listener in self.term.listeners:
             try:
-                await asyncio.gather(*map(self._proposer.propose_internal, changes))
-            except (NoSpace, Rejected) as error:
-                log.warning("tasks_not_blocked", reason=str(error))
-                await asyncio.sleep(NO_SPACE_PAUSE_S)
-            for uid in executors:
-                session = self.sessions.get(uid)
-                if session is not None:
-                    self.dispatcher.send_blocked(session)
-            self.wake()
+                listener(applied)
+            except Exception:  # the other parts must still see the entry
+                log.exception("listener_failed", throttle=repr(listener))
+        if "secrets" in applied.changes:
+            self.wake_planner()
+        self.watchers.follow(self._machine.state, applied)
+
+    async def _review(self) -> NoReturn:
+        key_ids = set(self._secrets.key_ids)
+        while True:
+            await next_round(REVIEW_S)
+            self.dispatcher.send_access()
+            self.refusals.update()
+            if key_ids != set(self._secrets.key_ids):
+                key_ids = set(self._secrets.key_ids)
+                self.wake_planner()
+
+    def _is_secret_usable(self, name: str) -> bool:
+        return is_usable(self._machine.state, self._secrets.key_ids, name)
+
+    def _grants_from_ms(self) -> int:
+        """Return the log time of the first grant after the jobs of a lost cluster were taken over. An unknown number
+        of its executors may still run these jobs, until their leases have ended."""
+        cluster = self._machine.state.cluster_row
+        if not cluster.restored_from or not cluster.histories:
+            return 0
+        return cluster.histories[-1].named_at_ms + int(self.leases.table.duration_s_max * 1_000)

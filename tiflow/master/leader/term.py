@@ -30,6 +30,7 @@ class Term:
         self.proposer = replica.proposer
         self.clocks = replica.clocks
         self.sessions: dict[str, Session] = {}  #: by the uid of the executor
+        self.available: set[str] = set()  #: the uids of the executors whose sessions take tasks
         self.turns = Turns()  #: spreads the reads and writes of all sessions over iterations of the event loop
         self.tasks = Scope("term")
         self.listeners: list[Listener] = []  #: they receive what each log entry of the term has changed
@@ -37,6 +38,24 @@ class Term:
     @property
     def state(self) -> State:
         return self.machine.state
+
+    def review_session(self, session: Session) -> None:
+        """Update `available` after a session has opened or closed, or its executor's condition may have changed."""
+        uid = session.executor_uid
+        current = self.sessions.get(uid)
+        if current is None or not current.takes_tasks:
+            self.available.discard(uid)
+        elif uid not in self.available:
+            self.available.add(uid)
+            self.proposer.wake_planner()
+
+    def remove_session(self, session: Session) -> bool:
+        """Stop using a session. Return False if it was already removed or replaced."""
+        if self.sessions.get(session.executor_uid) is not session:
+            return False
+        del self.sessions[session.executor_uid]
+        self.available.discard(session.executor_uid)
+        return True
 
     def redirect(self) -> pb.LeaderMessage:
         """Return the message that sends an executor to the next leader, or to any master if none is known."""

@@ -3,14 +3,14 @@
 `replica.Replica` holds the Raft node, the state machine and the parts below, and the higher layers receive it as one
 argument.
 
-`proposer.Proposer` is the only way into the log. It validates commands, gathers those that arrive together into one
-Raft entry (group commit), and returns to each caller its own reply. `retry_defaults.py` fills in the default retry
-policy before a job is proposed.
+`proposer.Proposer` is the only way into the log. While this master leads, it runs the actions that have arrived, the
+timers and the planner, commits their rows as one entry, and returns to each caller its own reply. `ending.py` lists
+the actions that it accepts when the disk is nearly full. `machine.Machine` stores the rows of each entry, and tells
+its listeners what has changed. Followers decide nothing, so their states cannot differ from the leader's.
 
-The other modules guard against masters that disagree:
+The other modules concern the other masters:
 
     clocks.py         measures how far the masters' clocks differ, and decides whether this one can be trusted
-    comparison.py     compares digests of the states, and replaces a state that differs from the majority
     upgrade.py        raises the format of the log once all masters run a release that understands it
     peers_change.py   explains how to add peers to a master that has run alone
     other_masters.py  asks the other masters for their status

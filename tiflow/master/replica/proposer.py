@@ -29,6 +29,7 @@ from tiflow.raft.node import RaftNode
 from tiflow.spec.model import Millis
 
 QUEUE_MAX = 20_000  #: maximum number of queued actions; clients are refused above it
+COMPANY_S = 0.005  #: how long an action that is not urgent waits for others
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry
 IDLE_S_MAX = 1.0  #: an idle leader notices within this time that the wall clock was set, or that the disk has room
 WALL_STEP_MAX_MS = 60_000  #: maximum step by which a new term moves log time toward the wall clock
@@ -66,10 +67,12 @@ class Proposer:
 
     Attributes:
         entry_seconds: The time to make an entry, including its plan.
+        may_archive: Returns whether ended jobs may move to the archive now.
     """
 
     def __init__(self, raft: RaftNode, machine: Machine, clocks: Clocks) -> None:
         self.entry_seconds = Histogram()
+        self.may_archive: Callable[[], bool] = lambda: True
         self._raft = raft
         self._machine = machine
         self._clocks = clocks
@@ -125,11 +128,14 @@ class Proposer:
         the queue is full, which would end sessions or the term. Their number is limited elsewhere."""
         return await self.enqueue(lambda state: action(state, *args, **kwargs), action)
 
-    def enqueue(self, action: Callable[[State], T], wrapped: Callable[..., T] | None = None) -> asyncio.Future[T]:
+    def enqueue(
+        self, action: Callable[[State], T], wrapped: Callable[..., T] | None = None, *, is_urgent: bool = True
+    ) -> asyncio.Future[T]:
         """Queue an action at once, and return the future of its value. Actions run in the order of these calls.
 
         The future has the errors of `propose_internal`, and the caller may drop it. `wrapped` is the function that
-        decides whether the action ends work, if `action` merely calls that function.
+        decides whether the action ends work, if `action` merely calls that function. An action that is not
+        urgent waits a moment for others with which it can share an entry.
         """
         future: asyncio.Future[T] = self._loop.create_future()
         if not self._is_leading:
@@ -137,7 +143,9 @@ class Proposer:
             return future
         self._actions.append(action)
         self._waiters.append((future, wrapped or action))
-        if self._is_idle:
+        if self._is_idle and not is_urgent:
+            self._loop.call_later(COMPANY_S, self._wakeup.set)
+        elif self._is_idle:
             self._is_idle = False
             self._wakeup.set()
         return future
@@ -184,8 +192,12 @@ class Proposer:
 
     def _renew_core(self) -> None:
         state = self._machine.state
-        self._core = leader.Leader(state, self._conditions or Conditions(()), self._trusts_wall_clock)
+        conditions = self._conditions or Conditions(())
+        self._core = leader.Leader(state, conditions, self._trusts_wall_clock, self._may_archive)
         self._expected = state, state.revision
+
+    def _may_archive(self) -> bool:
+        return self.may_archive()
 
     def _trusts_wall_clock(self) -> bool:
         # A schedule must not fill a disk that is nearly full.

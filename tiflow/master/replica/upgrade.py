@@ -16,11 +16,13 @@ import structlog
 
 from tiflow.base.clock import Clock
 from tiflow.config.units import Duration
+from tiflow.core.actions.admin.cluster import raise_format, set_origin
+from tiflow.core.state.cluster import FORMAT
+from tiflow.core.state.state import State
 from tiflow.errors import NoSpace, NotLeader, TiflowError
+from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import FORMAT, SetFormat
 from tiflow.views.records import MasterInfo
 from tiflow.views.upgrade import check_ready, pending_upgrade
 
@@ -58,7 +60,7 @@ class UpgradeTimer:
     def update(self) -> None:
         """Write the file if an upgrade is pending, and delete it afterwards."""
         state = self._machine.state
-        is_pending = state.format < FORMAT and (self._was_pending or state.revision > 0)
+        is_pending = state.cluster_row.format < FORMAT and (self._was_pending or state.revision > 0)
         if is_pending == self._is_saved:
             return
         self._is_saved = is_pending
@@ -100,7 +102,7 @@ class Upgrade:
             format = self._raft.format_of_all
             if format is not None:
                 try:
-                    await self._proposer.propose_internal(SetFormat(format, self._raft.cluster_id))
+                    await self._proposer.propose_internal(_begin_cluster, format, self._raft.cluster_id)
                 except NoSpace as error:
                     reason = str(error)
                 else:
@@ -111,15 +113,15 @@ class Upgrade:
     async def finalize(self, by: str) -> int:
         """Finalize a pending upgrade, and return the format. Raises FailedPrecondition if a master is old or down."""
         await self._raft.barrier()
-        upgrade = pending_upgrade(self._machine.state.format, await self._ask_masters())
+        upgrade = pending_upgrade(self._machine.state.cluster_row.format, await self._ask_masters())
         if upgrade:
             check_ready(upgrade)
             await self._set_format(upgrade.format, by)
-        return self._machine.state.format
+        return self._machine.state.cluster_row.format
 
     async def run(self) -> NoReturn:
         """Finalize an upgrade when `finalize-after` has passed on all masters. Runs until it is canceled."""
-        while (format := self._machine.state.format) < FORMAT:
+        while (format := self._machine.state.cluster_row.format) < FORMAT:
             upgrade = pending_upgrade(format, await self._ask_masters()) if self.timer.left_ms() == 0 else None
             if upgrade is not None and upgrade.finalize_in_ms == 0:
                 try:
@@ -131,5 +133,10 @@ class Upgrade:
             await asyncio.Event().wait()
 
     async def _set_format(self, format: int, by: str) -> None:
-        await self._proposer.propose_internal(SetFormat(format))
+        await self._proposer.propose_internal(raise_format, format)
         log.info("upgrade_finalized", format=format, by=by)
+
+
+def _begin_cluster(state: State, format: int, cluster_id: str) -> None:
+    raise_format(state, format)
+    set_origin(state, cluster_id)

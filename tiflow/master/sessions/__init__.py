@@ -9,7 +9,7 @@ while the executor reconnects. `leases.py` computes when the leader may safely a
 tasks, and `hold.py` extends all leases for a planned stop of the masters. Both are pure: their callers pass the time.
 
 An executor may be faulty or hostile. `message_limits.py` limits a message before it is parsed, and `task_events.py`
-validates the reports about tasks before they enter the log. `tickets.py` uses the key that an executor has sent in
+validates the reports about tasks, and records them. `tickets.py` uses the key that an executor has sent in
 its session to sign the tickets with which others may call that executor. `usage.py` checks and keeps its newest
 measurement of CPU and memory.
 

@@ -8,13 +8,15 @@ leader than for the old one.
 """
 
 from collections.abc import Mapping
+from functools import partial
 from math import ceil
 
+from tiflow.core.actions.admin.cluster import count_down_hold
+from tiflow.core.leader import Action
+from tiflow.core.state.state import State
 from tiflow.master.sessions.leases import Leases, ttl_within_s
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.commands import SetHold
-from tiflow.sched.state.commit import State
 from tiflow.views.records import HoldInfo
 
 PROGRESS_MS = 5_000  #: interval at which the time that is left is logged
@@ -30,27 +32,33 @@ class HoldTimer:
 
     def grant(self, state: State, now_s: float) -> pb.Hold | None:
         """Return the long lease for a heartbeat that has just renewed its lease; None: there is no hold."""
-        if state.hold is None:
+        hold = state.cluster_row.hold
+        if hold is None:
             return None
         ttl_ms = int(ttl_within_s(self._left_s(state, now_s)) * 1_000)
-        return pb.Hold(revision=state.hold.revision, ttl_ms=ttl_ms, masters=state.hold.masters)
+        return pb.Hold(revision=hold.revision, ttl_ms=ttl_ms, masters=hold.masters)
 
-    def progress(self, state: State, now_s: float) -> SetHold | None:
-        """Return the command that counts the hold down, if one is due. Must be called before leases are expired."""
+    def progress(self, state: State, now_s: float) -> Action | None:
+        """Return the action that counts the hold down, if one is due. Must be called before leases are expired."""
+        hold = state.cluster_row.hold
         left_ms = ceil(self._left_s(state, now_s) * 1_000)
-        if state.hold is None or left_ms > max(0, state.hold.left_ms - PROGRESS_MS):
+        if hold is None or left_ms > max(0, hold.left_ms - PROGRESS_MS):
             return None
-        return SetHold(left_ms, counts_down=state.hold.revision)
+        return partial(count_down_hold, revision=hold.revision, left_ms=left_ms)
 
     def info(self, state: State, sessions: Mapping[str, Session], now_s: float) -> HoldInfo | None:
-        if state.hold is None:
+        hold = state.cluster_row.hold
+        if hold is None:
             return None
-        confirmed = {uid for uid, session in sessions.items() if session.hold == state.hold.revision}
-        unconfirmed = sorted(one.name for one in state.executors.values() if one.alive and one.uid not in confirmed)
-        return HoldInfo(round(ttl_within_s(self._left_s(state, now_s)), 1), state.hold.masters, tuple(unconfirmed))
+        confirmed = {uid for uid, session in sessions.items() if session.hold == hold.revision}
+        unconfirmed = sorted(
+            one.name for one in state.executors.values() if one.is_alive and one.uid not in confirmed
+        )
+        return HoldInfo(round(ttl_within_s(self._left_s(state, now_s)), 1), hold.masters, tuple(unconfirmed))
 
     def _left_s(self, state: State, now_s: float) -> float:
-        if state.hold is not None and state.hold.revision != self._revision:
-            self._revision, self._until_s = state.hold.revision, now_s + state.hold.left_ms / 1_000
+        hold = state.cluster_row.hold
+        if hold is not None and hold.revision != self._revision:
+            self._revision, self._until_s = hold.revision, now_s + hold.left_ms / 1_000
             self._leases.hold(self._until_s)
         return max(0.0, self._until_s - now_s)

@@ -12,15 +12,15 @@ only together with a new log format.
 Source: Gray & Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache consistency", 1989.
 """
 
-from bisect import bisect_left
+from bisect import bisect_right
 from math import inf
 
 from msgspec import Struct
 
 from tiflow.config.settings import TTL_PER_STRETCH
-from tiflow.sched.state.commit import State
+from tiflow.core.state.state import State
 
-SMALL_CLUSTER = 100  #: number of executors up to which nothing is stretched or sampled
+SMALL_CLUSTER = 100  #: number of executors up to which nothing is stretched
 STRETCH_MS = 6  #: the stretch for each executor beyond SMALL_CLUSTER
 DRIFT, KILL_S = 0.1, 0.5  #: see `margin_s`
 
@@ -60,7 +60,7 @@ class Leases:
 
     def stretch_ms(self, state: State, dead: int = 0) -> int:
         """Return the stretch for the executors that are alive, and `dead` more."""
-        return min(max(0, len(state.names) + dead - SMALL_CLUSTER) * STRETCH_MS, self._stretch_ms_max)
+        return min(max(0, len(state.index.executors) + dead - SMALL_CLUSTER) * STRETCH_MS, self._stretch_ms_max)
 
     def _duration_s(self, stretch_ms: int) -> float:
         ttl_s = self._ttl_s + TTL_PER_STRETCH * stretch_ms / 1_000
@@ -70,13 +70,12 @@ class Leases:
         """Assume that each executor has just been granted the longest possible lease.
 
         Every executor that counted towards the stretch of that lease is either alive, or ended after the lease's
-        holder
-        registered. The state remembers more dead executors than the largest stretch needs."""
-        ends = [state.executors[uid].mod_revision for uid in state.dead]
-        for uid in state.names.values():
+        holder registered. The state remembers more dead executors than the largest stretch needs."""
+        ends = sorted(executor.ended_before for executor in state.executors.values() if not executor.is_alive)
+        for uid in state.index.executors.values():
             incarnation = state.executors[uid].incarnation
             self.grant(uid, incarnation, now_s)
-            stretch_ms = self.stretch_ms(state, dead=len(ends) - bisect_left(ends, incarnation))
+            stretch_ms = self.stretch_ms(state, dead=len(ends) - bisect_right(ends, incarnation))
             self._leases[uid].inherited_until_s = now_s + self._duration_s(stretch_ms)
 
     def confirm(self, uid: str, left_s: float, now_s: float) -> None:

@@ -6,12 +6,10 @@ from itertools import islice
 
 import structlog
 
-from tiflow.base.bitsets import runs
 from tiflow.base.values import OFFSET_MS_MAX
 from tiflow.daemon.turns import Turns
 from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.model import Placement
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import ERROR_CHARS_MAX
 
@@ -61,8 +59,6 @@ class Session:
         self._delay: asyncio.TimerHandle | None = None
         self._warn_at_s = float("-inf")
         self._ready = asyncio.Event()
-        self.can_propose = asyncio.Event()  #: cleared while a batch of events waits for free disk space
-        self.can_propose.set()
 
     @property
     def congested(self) -> bool:
@@ -71,7 +67,7 @@ class Session:
 
     @property
     def takes_tasks(self) -> bool:
-        return not (self.draining or self.unhealthy or self.congested)
+        return not (self.closed or self.draining or self.unhealthy or self._unsent_bytes > UNSENT_BYTES_MAX)
 
     def take_heartbeat(self, beat: pb.Heartbeat, now_s: float) -> None:
         """Record what a heartbeat says about the executor."""
@@ -163,9 +159,3 @@ def preparations(sessions: Iterable[Session], job_uid: int) -> list[str]:
             line += f" (and {len(executors) - 1} more)"
         lines.append(line)
     return lines
-
-
-def revoked_tasks(placement: Placement, bits: int) -> pb.RevokedTasks:
-    """Return the message that lists some tasks of a placement, which are given as a bit set."""
-    ranges = [pb.TaskRange(start=start, stop=stop) for start, stop in runs(bits, placement.start)]
-    return pb.RevokedTasks(placement=placement.id, ranges=ranges)

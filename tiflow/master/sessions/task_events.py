@@ -1,90 +1,155 @@
-"""Converts task events from executors to log commands. The events are validated and limited in size."""
+"""The actions that record what executors report about tasks. The events are validated and limited in size."""
 
 from msgspec import convert, msgpack
 
 from tiflow.base.counting import array_length
+from tiflow.core.actions import attempts
+from tiflow.core.actions.attempts import FREE_FAULTS, Report
+from tiflow.core.actions.lookup import call_with_fence
+from tiflow.core.state.calls import Call, Code, Outcome
+from tiflow.core.state.state import State
+from tiflow.master.replica.ending import ends_work
+from tiflow.master.work import outcomes, payloads
+from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.admission import BOUNDS
-from tiflow.sched.state.commands import TaskEvent
-from tiflow.spec.failures import cut
+from tiflow.spec.failures import cut, describe
 from tiflow.spec.model import (
     AMOUNT_MAX,
     DURABLE_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
     EXECUTOR_FAULT,
     KEPT_TEXT_CHARS_MAX,
+    NOT_STARTED,
+    RUN_ALONE,
+    TIMED_OUT,
     BatchResult,
     Blob,
-    KeptResult,
-    Result,
-    decode_exception,
-    decode_results,
+    Command,
+    GroupSpec,
 )
 
+EXCEPTION_BYTES_MAX = 2 * DURABLE_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
+
+_CODES = {NOT_STARTED: Code.NOT_STARTED, EXECUTOR_FAULT: Code.EXECUTOR_FAULT, TIMED_OUT: Code.TIMED_OUT}
 _decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 
 
-def task_event(event: pb.TaskEvent) -> TaskEvent:
-    """Convert an event. Unreadable results count as a failure, since another attempt may succeed elsewhere."""
-    if event.results and (problem := _results_problem(event)):
-        error = f"its executor reported results that cannot be read: {problem}"
-        return TaskEvent(
-            event.placement,
-            event.start,
-            event.stop,
-            "failed",
-            error=error[:ERROR_CHARS_MAX],
-            exit_code=EXECUTOR_FAULT,
-        )
-    return TaskEvent(
-        placement=event.placement,
-        start=event.start,
-        stop=event.stop,
-        kind=event.kind,
-        results=event.results,
-        exception=event.exception if _is_valid_exception(event.exception) else b"",
-        error=event.error and cut(event.error[:ERROR_CHARS_MAX]),
-        exit_code=event.exit_code,
-        final=event.final,
-        step=event.step,
-        run_ms=event.run_us // (1_000 * max(1, event.stop - event.start)),
+@ends_work  # the number of reports is limited while the disk is nearly full, because nothing is granted then
+def record_event(state: State, *, executor: str, incarnation: int, event: pb.TaskEvent) -> None:
+    """Record an event, unless it is a repeat, comes too late, or names tasks that the executor does not have."""
+    call = call_with_fence(state, event.placement)
+    if call is None or call.lease is None:
+        return
+    if call.lease.seat.executor != executor or call.lease.seat.incarnation != incarnation:
+        return
+    offset, count = event.start, event.stop - event.start
+    if not call.request.id:
+        offset -= location_of(state, call).index
+    if offset < 0 or count <= 0 or offset + count > call.count:
+        return
+
+    kind = event.kind
+    if kind == "succeeded":
+        outcome: Outcome | None = _success(event, count)
+    elif kind == "started":
+        outcome = None
+    elif kind == "failed":
+        outcome = _failure(call, payloads.group_of(state, call), event)
+    elif kind in ("released", "canceled"):
+        outcome = _interruption(event)
+    else:
+        return
+    report = Report(
+        call.uid,
+        event.placement,
+        outcome,
+        items=((1 << count) - 1) << offset,
+        run_us=min(event.run_us // count, AMOUNT_MAX),
         cpu_us=min(event.cpu_us, AMOUNT_MAX),
         memory_bytes=min(event.memory_bytes, AMOUNT_MAX),
+        step=event.step,
+    )
+    attempts.record(state, executor, report)
+
+
+@ends_work
+def end_lease(state: State, *, fence: int, outcome: Outcome) -> None:
+    """End the attempt of all items of a lease in the name of its executor, which does not run them."""
+    call = call_with_fence(state, fence)
+    if call is not None and call.lease is not None:
+        attempts.record(state, call.lease.seat.executor, Report(call.uid, fence, outcome, call.lease.left))
+
+
+def bug_outcome(error: Exception) -> Outcome:
+    """Return the outcome of a call that runs into a bug of the leader. A retry would meet the same bug."""
+    return Outcome(
+        Code.EXECUTOR_FAULT, message=cut(f"the masters cannot handle this job: {describe(error)}"), is_final=True
     )
 
 
-def _results_problem(event: pb.TaskEvent) -> str:
-    """Return what is wrong with the results of an event; "" if they are valid."""
-    tasks = event.stop - event.start
-    results = array_length(event.results)
-    if results > BOUNDS.placement_tasks_max:  # too expensive to decode
-        return f"{results} results for at most {BOUNDS.placement_tasks_max} tasks"
+def _success(event: pb.TaskEvent, count: int) -> Outcome:
+    """Unreadable results count as a failure, since another attempt may succeed elsewhere."""
+    results = event.results
     try:
-        results = len(_decode_batch(event.results)) if results > 1 else _count_single(event.results)
+        if results and array_length(results) != count:  # checked first, because many results are slow to decode
+            raise ValueError(f"{array_length(results)} results for {count} tasks")
+        if results and count > 1:
+            _decode_batch(results)
+        values, blobs = outcomes.values_of_results(results)
+        if blobs:
+            convert(blobs, tuple[Blob, ...])  # the log could not be read back with an invalid name
     except ValueError as error:
-        return str(error)
-    return "" if results == tasks else f"{results} results for {tasks} tasks"
+        return Outcome(
+            Code.EXECUTOR_FAULT, message=cut(f"its executor reported results that cannot be read: {error}")
+        )
+    return Outcome(Code.SUCCEEDED, values, blobs)
 
 
-def _count_single(data: bytes) -> int:
-    """Raises ValueError."""
-    results = decode_results(data)
-    for result in results:
-        _check_blob(result)
-    return len(results)
+def _failure(call: Call, group: GroupSpec, event: pb.TaskEvent) -> Outcome:
+    values, blobs = _exception_of(event)
+    exit_code = event.exit_code
+    has_exited = isinstance(group.work, Command) and 0 < exit_code < NOT_STARTED
+    code = _CODES.get(exit_code, Code.CRASHED)
+    if code is Code.CRASHED and (values or has_exited):
+        code = Code.RAISED
+
+    retry_on = group.retry.retry_on
+    if event.final:
+        is_final = True
+    elif (
+        not retry_on
+        or values
+        or (exit_code in (NOT_STARTED, EXECUTOR_FAULT) and group.retry.attempts and len(call.lost_on) < FREE_FAULTS)
+        or (isinstance(group.work, Command) and exit_code in retry_on)
+    ):  # the worker has compared an exception with `retry_on`, because it has the class
+        is_final = False
+    else:
+        is_final = has_exited or not group.retry.retries_crashes
+
+    message = cut(event.error[:ERROR_CHARS_MAX]) or f"exit code {exit_code}"
+    if exit_code >= NOT_STARTED:
+        exit_code = 0
+    return Outcome(code, values, blobs, message, exit_code, is_final)
 
 
-def _is_valid_exception(data: bytes) -> bool:
-    if not 0 < len(data) <= 2 * DURABLE_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX:
-        return False
+def _exception_of(event: pb.TaskEvent) -> outcomes.Values:
+    """Return no values if the exception is too large or cannot be read."""
+    if len(event.exception) > EXCEPTION_BYTES_MAX:
+        return (), ()
     try:
-        _check_blob(decode_exception(data))
+        values, blobs = outcomes.values_of_exception(event.exception)
+        convert(blobs, tuple[Blob, ...])
     except ValueError:
-        return False
-    return True
+        return (), ()
+    return values, blobs
 
 
-def _check_blob(result: Result) -> None:
-    """Raises ValueError. The archive could not read back the name of a blob that is invalid."""
-    if isinstance(result, KeptResult) and result.is_blob:
-        convert(result.blob, Blob)
+def _interruption(event: pb.TaskEvent) -> Outcome:
+    """The start of a short attempt is not reported, so only the event shows whether the tasks have begun. An attempt
+    that has begun keeps its number, under which the executor has stored its log."""
+    code = Code.STOPPED
+    if event.exit_code == RUN_ALONE:
+        code = Code.RUN_ALONE
+    elif event.kind == "released" and not event.run_us and not event.error:
+        code = Code.GIVEN_BACK
+    return Outcome(code, message=cut(event.error[:ERROR_CHARS_MAX]))

@@ -11,7 +11,6 @@ from functools import cached_property
 from msgspec.structs import replace
 
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.model import Placement
 from tiflow.spec.model import AMOUNT_MAX
 from tiflow.views.usage import ATTEMPTS_MAX, SAMPLE_AGE_S_MAX, GpuUsage, Usage
 
@@ -38,15 +37,22 @@ class Sample:
             return None
         return tuple(map(_gpu, self._message.gpus[:GPUS_MAX]))
 
-    def of_tasks(self, placement: Placement, resources: dict[str, int], indexes: range) -> Iterator[Usage]:
-        """Yield the usage of the tasks with these indexes that were measured and have not ended."""
+    def of_tasks(
+        self, fence: int, first: int, left: int, resources: dict[str, int], indexes: range
+    ) -> Iterator[Usage]:
+        """Yield the usage of the tasks with these indexes that were measured and have not ended.
+
+        Args:
+            first: The index of the lease's first task.
+            left: The bit set `Lease.left`.
+        """
         if time.monotonic() > self._until_s:
             return
-        for attempt in self._by_placement.get(placement.id, ()):
-            start = max(attempt.start, indexes.start, placement.start) - placement.start
-            stop = min(attempt.stop, indexes.stop, placement.stop) - placement.start
+        for attempt in self._by_placement.get(fence, ()):
+            start = max(attempt.start, indexes.start, first) - first
+            stop = min(attempt.stop, indexes.stop, first + left.bit_length()) - first
             if start < stop and _is_valid(attempt):
-                tasks = ((placement.left & ((1 << stop) - 1)) >> start).bit_count()
+                tasks = ((left & ((1 << stop) - 1)) >> start).bit_count()
                 if tasks:
                     usage = _usage(attempt, resources, tasks=tasks, share=tasks / max(tasks, attempt.calls))
                     if attempt.gpus:

@@ -33,7 +33,7 @@ def running_call(state: State, job_uid: int, group: str, index: int) -> Call | N
     """Return the call whose lease covers a task; None if the task has no lease."""
     call = state.calls.get(job_uid)
     if call is not None and group == MAIN_GROUP and call.kind in (Kind.WORKFLOW, Kind.SUBMISSIONS):
-        key = state.index.owned.last_before((job_uid, index + 1, 0))
+        key = state.index.owned.last_below((job_uid, index + 1, 0))
         if key is None or key[0] != job_uid:
             return None
         call, index = state.calls[key[2]], index - key[1]

@@ -5,19 +5,21 @@ from typing import NoReturn
 
 import structlog
 
-from tiflow.master.leader.term import Term
+from tiflow.core.actions import executors
+from tiflow.daemon.eventloop import until_round_s
+from tiflow.errors import TiflowError
+from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.sessions.hold import HoldTimer
 from tiflow.master.sessions.leases import Leases
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.commands import (
-    ExpireExecutor,
-)
 
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
 #: this fraction of the stretch is added to GRANT_GATHER_S, up to half of the configured interval
 GATHER_PER_STRETCH = 0.04
-EXPIRED_AT_ONCE = 32  #: executors that are expired between two plans
+EXPIRED_AT_ONCE = 32  #: executors that are expired in one log entry
+CHECK_S_MIN, CHECK_S_MAX = 0.005, 1.0  #: the time between two searches for leases that have expired
+LEASE_EXPIRED = "its lease expired"
 
 log = structlog.get_logger()
 
@@ -67,8 +69,7 @@ class ExecutorLeases:
 
     async def grant(self) -> NoReturn:
         """Acknowledge each heartbeat after a majority round that began after the heartbeat arrived. Otherwise a
-        leader
-        that was paused and replaced could renew a lease that its successor is letting expire."""
+        leader that was paused and replaced could renew a lease that its successor is letting expire."""
         while True:
             await self._has_grants.wait()
             await asyncio.sleep(
@@ -82,30 +83,40 @@ class ExecutorLeases:
                 grant.wall_ms = wall_ms
                 session.send(pb.LeaderMessage(lease_grant=grant))
 
-    def expired(self) -> list[tuple[str, int]]:
-        """Return the uids and incarnations of some executors that are alive in the state, but have no lease."""
-        found = []
-        for uid, incarnation in self.table.expired(self._now_s())[:EXPIRED_AT_ONCE]:
-            executor = self._machine.state.executors.get(uid)
-            if executor is not None and executor.alive and executor.incarnation == incarnation:
-                found.append((uid, incarnation))
-            else:
-                self.table.forget(uid, incarnation)
-        return found
+    async def expire_lost(self) -> NoReturn:
+        """End the executors whose leases have expired, and count a hold down."""
+        while True:
+            try:
+                await self._expire_due()
+            except TiflowError as error:  # leases are still renewed, for example while the disk is full
+                log.warning("expiry_delayed", throttle="expiry", reason=str(error))
+                await asyncio.sleep(NO_SPACE_PAUSE_S)
+            wait_s, next_s = until_round_s(CHECK_S_MAX), self.table.next_s()
+            if next_s is not None:
+                wait_s = min(wait_s, next_s - self._now_s())
+            await asyncio.sleep(max(wait_s, CHECK_S_MIN))
 
-    async def expire(self, command: ExpireExecutor) -> None:
+    async def _expire_due(self) -> None:
+        count_down = self.hold.progress(self._machine.state, self._now_s())
+        lost = self.table.expired(self._now_s())[:EXPIRED_AT_ONCE]
+        await asyncio.gather(*(self.expire(uid, incarnation, LEASE_EXPIRED) for uid, incarnation in lost))
+        if count_down is not None:
+            await self._proposer.enqueue(count_down)
+
+    async def expire(self, uid: str, incarnation: int, reason: str, *, has_shut_down: bool = False) -> None:
         """End an incarnation of an executor, which makes its tasks wait for another executor."""
-        executor = self._machine.state.executors.get(command.uid)
-        await self._proposer.propose_internal(command)
-        self.table.forget(command.uid, command.incarnation)
-        name = executor.name if executor else command.uid
-        if command.goodbye:
-            log.info("executor_expired", executor=name, reason=command.reason)
-        else:
-            log.warning("executor_expired", executor=name, reason=command.reason)
-        session = self._term.sessions.get(command.uid)
-        # the session may belong to a newer incarnation
-        if session is not None and session.incarnation == command.incarnation:
-            del self._term.sessions[command.uid]
+        session = self._term.sessions.get(uid)
+        if session is not None and session.incarnation == incarnation:
+            session.draining = True
+            self._term.review_session(session)
+        executor = self._machine.state.executors.get(uid)
+        if executor is not None and executor.is_alive and executor.incarnation == incarnation:
+            await self._proposer.propose_internal(executors.expire, uid, incarnation, has_shut_down=has_shut_down)
+            write_log = log.info if has_shut_down else log.warning
+            write_log("executor_expired", executor=executor.name, reason=reason)
+        self.table.forget(uid, incarnation)
+
+        session = self._term.sessions.get(uid)
+        if session is not None and session.incarnation == incarnation:  # it may belong to a newer incarnation
+            self._term.remove_session(session)
             session.close(pb.LeaderMessage(expired=pb.Expired()))
-        self._term.wake()

@@ -4,28 +4,26 @@ import asyncio
 
 import structlog
 
+from tiflow.core.actions import executors
+from tiflow.core.state.cluster import Executor
 from tiflow.errors import (
     AlreadyExists,
     FailedPrecondition,
     Unavailable,
 )
-from tiflow.master.leader.dispatch import Dispatcher, interruption
+from tiflow.master.leader.dispatch import Dispatcher, leased_calls
 from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.term import Term
-from tiflow.master.sessions.session import Session, revoked_tasks
+from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.executors import copy_error
-from tiflow.sched.plan.duties import recalled
-from tiflow.sched.state.commands import (
-    RegisterExecutor,
-)
-from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.signed import KEY_BYTES
-from tiflow.spec.deployed.calls import OUTDATED
-from tiflow.spec.failures import CANCELED, DRAINED
-from tiflow.spec.model import PREEMPTED
+from tiflow.spec.model import IMAGES_LABEL, IMAGES_LABEL_CHARS_MAX, LABEL_CHARS_MAX, LABELS_MAX, TOKEN_CHARS_MAX
+from tiflow.spec.rules import Between, Length, check_id
+from tiflow.spec.validate import check_resources
 
+SLOTS_MAX = 10_000
+ADDRESS_CHARS_MAX = 300
 SILENT_S = 3.0  #: an executor without a heartbeat for this time may be dead, although its lease has not expired
 
 log = structlog.get_logger()
@@ -59,7 +57,7 @@ class Registration:
         if hello.gone:
             return self._open_final_report(hello)
         if hello.cluster_id not in ("", self._raft.cluster_id):
-            if hello.cluster_id != self._machine.state.restored_from:
+            if hello.cluster_id != self._machine.state.cluster_row.restored_from:
                 raise FailedPrecondition(_wrong_cluster(self._raft.cluster_id, hello.cluster_id))
             if hello.incarnation:  # an incarnation of the lost cluster: its tasks must stop
                 session = Session(hello.uid, hello.incarnation, self._term.number)
@@ -67,7 +65,7 @@ class Registration:
                 return session
         executor = self._machine.state.executors.get(hello.uid)
         if hello.incarnation:
-            known = executor is not None and executor.alive and executor.incarnation == hello.incarnation
+            known = executor is not None and executor.is_alive and executor.incarnation == hello.incarnation
             if not known or not self._leases.renew(hello.uid, hello.incarnation):
                 session = Session(hello.uid, hello.incarnation, self._term.number)
                 session.close(pb.LeaderMessage(expired=pb.Expired()))
@@ -76,8 +74,9 @@ class Registration:
         else:
             executor = await self._register(hello, caller)
             self._leases.renew(executor.uid, executor.incarnation)
-        old = self._sessions.pop(hello.uid, None)
+        old = self._sessions.get(hello.uid)
         if old is not None:
+            self._term.remove_session(old)
             old.close()
         session = Session(executor.uid, executor.incarnation, self._term.number, executor.name, self._turns)
         session.draining, session.relay, session.merges = hello.draining, caller.forwarded, hello.reads_more
@@ -88,14 +87,13 @@ class Registration:
         log.info(
             "session_opened", executor=executor.name, incarnation=executor.incarnation, held=len(hello.held), **origin
         )
-        self._term.wake()
+        self._term.review_session(session)
         return session
 
     def close_session(self, session: Session) -> None:
         """Close a session whose stream has ended. The lease continues, because the executor may reconnect."""
         session.close()
-        if self._sessions.get(session.executor_uid) is session:
-            del self._sessions[session.executor_uid]
+        if self._term.remove_session(session):
             log.info("session_closed", executor_uid=session.executor_uid, incarnation=session.incarnation)
 
     def _open_final_report(self, hello: pb.Hello) -> Session:
@@ -106,19 +104,19 @@ class Registration:
             raise FailedPrecondition(_wrong_cluster(self._raft.cluster_id, hello.cluster_id))
         session = Session(hello.uid, hello.incarnation, self._term.number)
         executor = self._machine.state.executors.get(hello.uid)
-        if executor is None or not executor.alive or executor.incarnation != hello.incarnation:
+        if executor is None or not executor.is_alive or executor.incarnation != hello.incarnation:
             session.close(pb.LeaderMessage(expired=pb.Expired()))
             return session
         old = self._sessions.get(hello.uid)
         if old is not None and old.incarnation == hello.incarnation:  # stop placing tasks on the executor
-            del self._sessions[hello.uid]
+            self._term.remove_session(old)
             old.close()
         session.final_report = True
         return session
 
     async def _register(self, hello: pb.Hello, caller: Caller) -> Executor:
         state = self._machine.state
-        command = RegisterExecutor(
+        executor = Executor(
             uid=hello.uid,
             boot_id=hello.boot_id,
             name=hello.name,
@@ -130,29 +128,28 @@ class Registration:
             location=hello.location,
             key_id=caller.principal.key_id,
         )
+        _check_executor(executor)
         old = state.executors.get(hello.uid)
         try:
             # reject it here, so that the repeated attempts of a cloned executor stay out of the log
-            if old is not None and old.alive and old.address != hello.address:
-                raise copy_error(old, command)
-            executor = await self._proposer.propose_internal(command)
+            if old is not None and old.is_alive and old.address != hello.address:
+                raise executors.copy_error(old, hello.address)
+            return await self._proposer.propose_internal(executors.register, executor)
         except AlreadyExists as error:
-            holder = self._sessions.get(state.names.get(hello.name, hello.uid))
+            holder = self._sessions.get(state.index.executors.get(hello.name, hello.uid))
             if holder is None or asyncio.get_running_loop().time() - holder.beat_at_s > SILENT_S:
                 raise LeaseNotEnded(f"waiting for an old lease to expire: {error}") from None
             raise
-        assert isinstance(executor, Executor)
-        return executor
 
     def _welcome(self, session: Session, executor: Executor, held: set[int]) -> None:
         state = self._machine.state
-        placements = [p for p in state.placements_on(executor.uid) if p.incarnation == executor.incarnation]
+        leased = leased_calls(state, session)
         lineage = state.lineage(self._raft.cluster_id)
         session.send(
             pb.LeaderMessage(
                 welcome=pb.Welcome(
                     cluster_id=self._raft.cluster_id,
-                    replaces=state.restored_from,
+                    replaces=state.cluster_row.restored_from,
                     histories=[pb.History(id=one.id, after=one.after) for one in lineage],
                     store_dir=f"cluster-{lineage[-1].id}",
                     incarnation=executor.incarnation,
@@ -162,35 +159,28 @@ class Registration:
                     stretch_ms=self._leases.stretch_ms,
                     masters=self._masters,
                     access=self._dispatcher.access(),
-                    unknown=sorted(held - {p.id for p in placements}),
+                    unknown=sorted(held - {call.lease.fence for call in leased if call.lease}),
                 )
             )
         )
-        self._dispatcher.assign(session, [p for p in placements if p.id not in held])
-        self._dispatcher.send_blocked(session)
-        recall = recalled(state, self._proposer.now_ms()).get(executor.uid, ())
-        ending: dict[str, list[int]] = {}
-        for p in placements:
-            job = state.jobs[p.job_id]
-            if job.closed:
-                reason = CANCELED
-            elif p.id in recall:
-                reason = DRAINED
-            else:
-                reason = interruption(state, job, p)
-            if p.spec is not None and not reason:
-                reason = OUTDATED
-            if reason:
-                ending.setdefault(reason, []).append(p.id)
-        for reason, ids in ending.items():
-            revoke = pb.Revoke(term=self._term.number, placements=sorted(ids), reason=reason)
-            session.send(pb.LeaderMessage(revoke=revoke))
-        tasks = [revoked_tasks(p, p.revoked) for p in placements if p.revoked]
-        if tasks:
-            session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks)))
-        tasks = [revoked_tasks(p, p.preempted) for p in placements if p.preempted]
-        if tasks:
-            session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks, reason=PREEMPTED)))
+        self._dispatcher.send_all(session, leased, held)
+
+
+def _check_executor(executor: Executor) -> None:
+    """Raise InvalidArgument unless the fields that an executor has sent about itself are valid."""
+    for name in ("uid", "boot_id"):
+        Length(1, TOKEN_CHARS_MAX).check(name, getattr(executor, name))
+    for name in ("version", "location"):
+        Length(0, TOKEN_CHARS_MAX).check(name, getattr(executor, name))
+    check_id("name", executor.name)
+    Length(1, ADDRESS_CHARS_MAX).check("address", executor.address)
+    Between(1, SLOTS_MAX).check("slots", executor.slots)
+    Length(0, LABELS_MAX).check("labels", executor.labels)
+    for key, value in executor.labels.items():
+        check_id("labels", key)
+        chars_max = IMAGES_LABEL_CHARS_MAX if key == IMAGES_LABEL else LABEL_CHARS_MAX
+        Length(0, chars_max).check(f"labels.{key}", value)
+    check_resources(executor.capacity, "capacity")
 
 
 def _wrong_cluster(own: str, other: str) -> str:

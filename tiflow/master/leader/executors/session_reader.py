@@ -9,7 +9,8 @@ from tiflow.errors import (
     TiflowError,
 )
 from tiflow.master.archive.archive import Archive
-from tiflow.master.leader.builds import Builds
+from tiflow.master.leader.builds import note_builds
+from tiflow.master.leader.dispatch import leased_calls
 from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.progress import ProgressTracker
@@ -17,13 +18,11 @@ from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.commands import (
-    ExpireExecutor,
-)
 
 KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
 KEPT_PAUSE_S = 0.005
 BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
+PENDING_PAUSE_S = 0.005
 
 log = structlog.get_logger()
 
@@ -33,7 +32,6 @@ class SessionReader:
         self,
         term: Term,
         leases: ExecutorLeases,
-        reports: TaskReports,
         steps: StepRequests,
         progress: ProgressTracker,
         archive: Archive,
@@ -41,15 +39,13 @@ class SessionReader:
         self._term = term
         self._machine = term.machine
         self._leases = leases
-        self._reports = reports
         self._steps = steps
         self._progress = progress
         self._archive = archive
-        self._builds = Builds(term.proposer)
 
     async def read(self, session: Session, messages: AsyncIterator[pb.ExecutorMessage]) -> None:
         """Process the messages of an executor until its stream ends."""
-        pending: set[asyncio.Task[None]] = set()
+        reports = TaskReports(self._term, session)
         answering: asyncio.Task[None] | None = None
         async for message in messages:
             await self._term.turns.wait()
@@ -59,27 +55,26 @@ class SessionReader:
             if kind == "heartbeat":
                 self._take_heartbeat(session, message.heartbeat)
             elif kind == "events":
-                if len(pending) >= BATCHES_PENDING_MAX:  # stop reading until a batch is committed
-                    await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-                task = self._term.spawn_for(session, self._reports.commit(session, message.events))
-                pending.add(task)
-                task.add_done_callback(pending.discard)
+                if len(reports.pending) >= BATCHES_PENDING_MAX:  # stop reading until a batch is committed
+                    await _until_pending(session, reports, BATCHES_PENDING_MAX - 1)
+                reports.take(message.events)
             elif kind == "step_calls":
                 self._steps.take(session, message.step_calls.calls)
             elif kind == "progress":
                 self._progress.take(session, message.progress.tasks)
             elif kind == "draining":
                 session.draining = True
+                self._term.review_session(session)
             elif kind == "held":
-                placed = self._machine.state.on_executor.get(session.executor_uid, ())
-                if not session.matches(placed, message.held.placements):
+                fences = [call.lease.fence for call in leased_calls(self._machine.state, session) if call.lease]
+                if not session.matches(fences, message.held.placements):
                     log.error("session_diverged", executor_uid=session.executor_uid)
                     session.close()  # the executor reconnects with a Hello and receives its complete state
             elif kind == "kept":
                 if answering is None or answering.done():  # each may be large; the executor asks again later
                     answering = self._term.spawn_for(session, self._answer_kept(session, message.kept.job_uids))
             elif kind == "goodbye":
-                await asyncio.gather(*pending)  # commit the last results first
+                await _until_pending(session, reports, 0)  # commit the last results first
                 if not session.closed:
                     await self._expire_session(session)
                 return
@@ -87,9 +82,9 @@ class SessionReader:
     def _take_heartbeat(self, session: Session, beat: pb.Heartbeat) -> None:
         session.take_heartbeat(beat, asyncio.get_running_loop().time())
         self._leases.take_heartbeat(session, beat)
+        self._term.review_session(session)
         if session.preparing:
-            for command in self._builds.take_new(self._machine.state, session):
-                self._term.spawn(self._builds.note(command))
+            note_builds(self._term, session)
 
     async def _answer_kept(self, session: Session, uids: Sequence[int]) -> None:
         for start in range(0, len(uids), KEPT_AT_ONCE):
@@ -105,6 +100,11 @@ class SessionReader:
 
     async def _expire_session(self, session: Session) -> None:
         reason = "its agent died and its tasks were killed" if session.final_report else "it was shut down"
-        command = ExpireExecutor(session.executor_uid, session.incarnation, reason, goodbye=not session.final_report)
-        await self._leases.expire(command)
+        has_shut_down = not session.final_report
+        await self._leases.expire(session.executor_uid, session.incarnation, reason, has_shut_down=has_shut_down)
         session.close(pb.LeaderMessage(expired=pb.Expired()))
+
+
+async def _until_pending(session: Session, reports: TaskReports, most: int) -> None:
+    while len(reports.pending) > most and not session.closed:  # noqa: ASYNC110  rare, and cheaper than an event
+        await asyncio.sleep(PENDING_PAUSE_S)

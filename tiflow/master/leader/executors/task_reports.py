@@ -1,91 +1,78 @@
-"""Commits what executors report about their tasks, and acknowledges each batch of reports."""
+"""Commits what an executor reports about its tasks, and acknowledges each batch of reports."""
 
 import asyncio
+from collections import deque
+from functools import partial
 
 import structlog
-from msgspec.structs import replace
 
-from tiflow.errors import (
-    NoSpace,
-    OutcomeUnknown,
-    Rejected,
-    Unavailable,
-)
-from tiflow.master.leader.job_faults import JobFaults
-from tiflow.master.leader.placement import Placer
-from tiflow.master.leader.term import Term
-from tiflow.master.leader.watchers import Watchers
+from tiflow.errors import NoSpace, Rejected
+from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.sessions.session import Session
-from tiflow.master.sessions.task_events import task_event
+from tiflow.master.sessions.task_events import bug_outcome, end_lease, record_event
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.commands import (
-    TaskEvent,
-    TaskEvents,
-)
-
-NO_SPACE_PAUSE_S = 1.0
 
 log = structlog.get_logger()
 
 
 class TaskReports:
-    def __init__(
-        self,
-        term: Term,
-        placer: Placer,
-        watchers: Watchers,
-        faults: JobFaults,
-    ) -> None:
+    """The reports of one session.
+
+    Attributes:
+        pending: The batches that are not committed yet, oldest first. An acknowledgement covers all earlier batches,
+            so only the oldest batch may be acknowledged.
+    """
+
+    def __init__(self, term: Term, session: Session) -> None:
+        self.pending: deque[pb.Events] = deque()
         self._term = term
-        self._machine = term.machine
-        self._placer = placer
-        self._watchers = watchers
-        self._faults = faults
+        self._session = session
+        self._is_waiting_for_space = False
 
-    async def commit(self, session: Session, events: pb.Events) -> None:
-        """Propose a batch of events and acknowledge it once it is committed. Batches are proposed and acknowledged in
-        order."""
-        state = self._machine.state
-        # `apply` ignores events about other executors' tasks, but the code that runs before it would not
-        uid, placed = session.executor_uid, state.placements.get
-        own = [one for one in events.events if (row := placed(one.placement)) is None or row.executor == uid]
-        command = TaskEvents(uid, session.incarnation, tuple(map(task_event, own)))
-        self._placer.times.record(state, own)
-        await session.can_propose.wait()
-        try:
-            self._placer.place_next(command)
-            await self._propose_events(session, command)
-        except (Unavailable, OutcomeUnknown):
-            session.close(self._term.redirect())  # the executor reconnects and sends the batch again
-            return
-        except Rejected as error:
-            # acknowledge the batch, or the executor would resend it forever
-            log.error("events_rejected", throttle="events", executor_uid=session.executor_uid, reason=str(error))
-        has_tasks = session.executor_uid in self._machine.state.on_executor  # if so, the executor will report again
-        session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=events.seq)), urgent=has_tasks)
-        self._term.wake()
+    def take(self, batch: pb.Events) -> None:
+        self.pending.append(batch)
+        if not self._is_waiting_for_space:
+            self._propose(batch)
 
-    def _uid_of(self, event: TaskEvent) -> int:
-        placement = self._machine.state.placements.get(event.placement)
-        return placement.uid if placement is not None else 0
+    def _propose(self, batch: pb.Events) -> None:
+        """Each event is an action of its own, so an event that fails does not undo the others."""
+        session, enqueue = self._session, self._term.proposer.enqueue
+        record = partial(record_event, executor=session.executor_uid, incarnation=session.incarnation)
+        replies = []
+        for event in batch.events or [pb.TaskEvent()]:  # an empty batch is acknowledged in its turn too
+            replies.append(enqueue(partial(record, event=event)))
+        replies[-1].add_done_callback(partial(self._acknowledge, batch, replies))
 
-    async def _propose_events(self, session: Session, command: TaskEvents) -> None:
-        """Propose events, and retry while the disk is full. Later batches of the session wait in the meantime.
-        Closing the session instead would make the executor lose its lease."""
-        waited = False
-        try:
-            while True:
-                try:
-                    await self._faults.propose(
-                        command.events, lambda events: replace(command, events=events), self._uid_of
-                    )
-                    return
-                except NoSpace:
-                    if session.closed or not (waited or session.can_propose.is_set()):
-                        raise
-                    waited = True
-                    session.can_propose.clear()
-                    await asyncio.sleep(NO_SPACE_PAUSE_S)
-        finally:
-            if waited:
-                session.can_propose.set()
+    def _acknowledge(self, batch: pb.Events, replies: list[asyncio.Future[None]], _: object) -> None:
+        session = self._session
+        for event, reply in zip(batch.events, replies, strict=False):
+            error = reply.exception()
+            if error is None:
+                continue
+            if isinstance(error, NoSpace):
+                self._wait_for_space()
+                return
+            if not isinstance(error, Rejected):
+                session.close(self._term.redirect())  # the executor reconnects and sends the batch again
+                return
+            # The executor would send the event forever, or would receive its tasks again if the event were ignored.
+            log.error("event_rejected", throttle="events", executor_uid=session.executor_uid, reason=str(error))
+            self._term.proposer.enqueue(partial(end_lease, fence=event.placement, outcome=bug_outcome(error)))
+
+        if self.pending and self.pending[0] is batch:
+            self.pending.popleft()
+            load = self._term.machine.state.index.loads.get(session.executor_uid)
+            has_tasks = load is not None and bool(load.seats)  # if so, the executor will report again
+            session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq)), urgent=has_tasks)
+
+    def _wait_for_space(self) -> None:
+        """Propose all pending batches again later. Closing the session would make the executor lose its lease."""
+        if not self._is_waiting_for_space and not self._session.closed:
+            self._is_waiting_for_space = True
+            self._term.spawn(self._propose_again())
+
+    async def _propose_again(self) -> None:
+        await asyncio.sleep(NO_SPACE_PAUSE_S)
+        self._is_waiting_for_space = False
+        for batch in self.pending:
+            self._propose(batch)

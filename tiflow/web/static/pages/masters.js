@@ -28,10 +28,9 @@ const snapshot = () =>
     },
   });
 
-function troubleOf({ error, differs, learner, silent }) {
+function troubleOf({ error, learner, silent }) {
   if (error) return error.match(/connection refused|deadline exceeded|no route to host/i)?.[0] ?? error;
   if (silent) return "it runs, but does not answer the leader; check its disk, its log and the Raft port";
-  if (differs) return differs;
   return learner ? "it lost its data and will vote again once it has caught up" : "";
 }
 

@@ -1,0 +1,80 @@
+"""Describes a lease to the executor that holds it."""
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.core.actions.lookup import key_of
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.state import State
+from tiflow.errors import InvalidArgument
+from tiflow.master.work import payloads, steps
+from tiflow.master.work.locations import location_of
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.data.items import items_slice
+from tiflow.spec.model import GRACE_MS, Attachment
+
+_encode = msgpack.Encoder().encode
+
+
+def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, str]]:
+    """Return the assignment for the lease of a call, and the sources of the secrets that it still lacks, by variable.
+
+    Raises:
+        InvalidArgument: The version of a deployed function that was granted does not take the call's arguments.
+    """
+    lease = call.lease
+    assert lease is not None
+    arguments = payloads.arguments_of(state, call)
+    if call.version:
+        refusal = payloads.refusal_of(state, call, arguments)
+        if refusal:
+            raise InvalidArgument(refusal)
+
+    job, _, index = location_of(state, call)
+    first = call.position if call.kind is Kind.ITEMS else 0  # among the items of the arguments
+    group = payloads.group_of(state, call)
+    if (
+        call.kind is Kind.WORKFLOW
+    ):  # its `grace` is for the cleanup; the steps in its process use the default for tasks
+        group = replace(group, grace_ms=min(group.grace_ms, GRACE_MS))
+    elif job.kind is Kind.WORKFLOW:
+        group = steps.group_of_step(state, call, group)
+    if arguments.attachments:
+        needed = [one for one in arguments.attachments if one.is_for(first, first + call.count)]
+        group = replace(group, attachments=(*group.attachments, *(_shifted(one, index - first) for one in needed)))
+
+    seat = lease.seat
+    message = pb.Assignment(
+        placement=lease.fence,
+        job_id=job.request.id,
+        job_uid=job.uid,
+        job_key=key_of(state, job),
+        project=job.request.project,
+        group=_encode(group),
+        start=index,
+        stop=index + call.count,
+        attempt=call.attempt,
+        failures=call.failures,
+        losses=len(call.lost_on),
+        devices=seat.devices,
+    )
+    if seat.sharing_key and group.calls_per_worker > 1:
+        message.worker = str(seat.id)
+    elif seat.sharing_key:
+        message.tentative = state.index.loads[seat.executor].seats[seat.id].items > 1
+        # The calls of a seat may spread over the executor's idle slots, unless they would then exceed a bound.
+        project = state.projects.get(job.request.project)
+        if seat.resources or (project is not None and project.slots_max):
+            message.seat = seat.id
+    if arguments.items:
+        message.items = items_slice(arguments.items, first, first + call.count)
+    if lease.left != (1 << call.count) - 1:
+        message.left = lease.left.to_bytes((call.count + 7) // 8, "little")
+    return message, group.secrets
+
+
+def _shifted(attachment: Attachment, offset: int) -> Attachment:
+    """Return an attachment whose range counts tasks of the job instead of items of the arguments."""
+    if not attachment.stop or not offset:
+        return attachment
+    return replace(attachment, start=attachment.start + offset, stop=attachment.stop + offset)

@@ -1,0 +1,257 @@
+"""Tracks tasks that wait for other jobs or for room. The leader keeps this in memory and uses monotonic time.
+
+A client that runs in a task sends the identity of the task when it follows a job or submits calls. While it does so
+and the job has unfinished tasks, the waiting task is blocked: it holds no slot, so that the tasks it waits for can
+run. Only the result is logged (`Lease.blocked`). A new leader keeps tasks blocked until clients have had time to
+contact it.
+
+A task is *stalled* while it holds a value for which there is no room. It is blocked, too, so that other projects can
+use its slot.
+"""
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, NoReturn
+
+import structlog
+from msgspec import Struct
+
+from tiflow.core.actions import attempts, limits
+from tiflow.core.actions.lookup import call_with_fence, options_of
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.state import State
+from tiflow.errors import NoSpace, ResourceExhausted
+from tiflow.master.leader.gpu_deadlocks import GpuDeadlocks, queued_calls
+from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
+from tiflow.master.work.locations import location_of, running_call
+from tiflow.rpc.api import Task
+
+#: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
+WAIT_TTL_S = 7.0
+STALL_TTL_S = 15.0  #: the same for a stalled task, from the end of its pause
+STALL_PAUSE_S_MIN, STALL_PAUSE_S_MAX = 1.0, 10.0  #: the pause between two tries of a stalled task
+BLOCK_DELAY_S = 0.05  #: a task must wait this long before it is blocked, in seconds
+BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
+
+log = structlog.get_logger()
+
+
+class _Wait(Struct):
+    fence: int
+    bit: int  #: the task among the items of its lease
+    until_s: float
+    idle_s: float  #: when the awaited job was last seen without unfinished tasks
+    is_refused: bool = False  #: whether the task cannot give up its slot, although the job may need that slot
+
+
+class _Stall(Struct):
+    job_uid: int
+    bit: int
+    reason: str
+    since_s: float
+    until_s: float
+    frees_slot: bool
+
+
+class Blocking(NamedTuple):
+    """The arguments of `attempts.set_blocked`."""
+
+    uid: int
+    fence: int
+    items: int
+    is_stalled: bool
+
+
+class Waits:
+    """The tasks that wait for other jobs. `clock` returns monotonic seconds."""
+
+    def __init__(self, term: Term, clock: Callable[[], float] = time.monotonic) -> None:
+        self._term = term
+        self._clock = clock
+        self._gpus = GpuDeadlocks()
+        self._began_s = clock()
+        self._waits: dict[tuple[Task, int], _Wait] = {}  #: by the task and the uid of the awaited job
+        self._stalls: dict[tuple[int, int], _Stall] = {}  #: by fence and index
+        self._added = asyncio.Event()
+        self._blocked: set[int] = set()  #: the fences of all leases that may have blocked items
+        for fence, uid in term.state.index.fences.items():
+            lease = term.state.calls[uid].lease
+            if lease is not None and lease.blocked:
+                self._blocked.add(fence)
+
+    # ---- tasks that wait for room
+
+    def record_stall(self, call: Call, index: int, reason: str, *, frees_slot: bool = True) -> float:
+        """Record that a task waits for room. Return the seconds until its next try, which grow with its wait."""
+        assert call.lease is not None
+        now_s, known = self._clock(), self._stalls.get((call.lease.fence, index))
+        since_s = now_s if known is None else known.since_s
+        pause_s = min(max(STALL_PAUSE_S_MIN, (now_s - since_s) / 4), STALL_PAUSE_S_MAX)
+        job, _, first = location_of(self._term.state, call)
+        if first <= index < first + call.count:
+            until_s = now_s + pause_s + STALL_TTL_S
+            stall = _Stall(job.uid, 1 << (index - first), reason, since_s, until_s, frees_slot)
+            self._stalls[call.lease.fence, index] = stall
+            self._added.set()
+        return pause_s
+
+    def end_stall(self, fence: int, index: int) -> None:
+        self._stalls.pop((fence, index), None)
+
+    def stalled_jobs(self) -> set[int]:
+        """Return the uids of the jobs that have a stalled task."""
+        return {stall.job_uid for stall in self._stalls.values()}
+
+    def stall_reason(self, job_uid: int) -> str:
+        """Return why the first stalled task of a job waits; "" if no task is stalled."""
+        for (fence, _), stall in self._stalls.items():
+            if stall.job_uid == job_uid and fence in self._term.state.index.fences:
+                return stall.reason
+        return ""
+
+    # ---- tasks that wait for jobs
+
+    def caller_of(self, task: Task) -> Call | None:
+        """Return the call in which a client runs; None if that attempt has ended, or runs in another cluster."""
+        if task.cluster_id != self._term.raft.cluster_id:
+            return None
+        call = running_call(self._term.state, task.job_uid, task.group, task.index)
+        if call is None or call.attempt != task.attempt:
+            return None
+        return call
+
+    def record_wait(self, task: Task, job_uid: int) -> None:
+        """Record that a client in `task` follows a job.
+
+        Raises:
+            ResourceExhausted: Too many tasks already wait.
+            FailedPrecondition: The job waits for a limit or a GPU that the task holds.
+        """
+        state, now_s, caller = self._term.state, self._clock(), self.caller_of(task)
+        if caller is None or caller.lease is None:
+            return
+        wait = self._waits.get((task, job_uid))
+        if wait is None or wait.fence != caller.lease.fence:
+            bit = 1 << (task.index - location_of(state, caller).index)
+            self._waits[task, job_uid] = _Wait(caller.lease.fence, bit, now_s + WAIT_TTL_S, now_s)
+            self._added.set()
+            return
+
+        wait.until_s = now_s + WAIT_TTL_S
+        if job_uid != task.job_uid:
+            _check_limits(state, caller, job_uid)
+        if wait.is_refused:
+            raise ResourceExhausted(
+                f"task {task.index} of group {task.group} cannot wait for other tasks: the limit of waiting tasks on "
+                "its executor (100 plus one per slot) is reached, and no slot is free; let fewer tasks wait at a time"
+            )
+        if caller.lease.seat.devices:
+            self._gpus.check(state, caller, self._awaited(), now_s)
+
+    def _awaited(self) -> dict[int, set[int]]:
+        """Return the uids of the jobs that tasks wait for, by the fence of the task."""
+        found: defaultdict[int, set[int]] = defaultdict(set)
+        for (_, job_uid), wait in self._waits.items():
+            found[wait.fence].add(job_uid)
+        return found
+
+    # ---- blocking
+
+    async def run(self) -> NoReturn:
+        """Block tasks while they wait, so that they hold no slot."""
+        while True:
+            if not (self._waits or self._stalls or self._blocked):
+                self._added.clear()
+                await self._added.wait()
+            await asyncio.sleep(BLOCK_INTERVAL_S)
+            await self._commit(self.changes())
+
+    async def _commit(self, changes: list[Blocking]) -> None:
+        replies = [self._term.proposer.enqueue(partial(attempts.set_blocked, **one._asdict())) for one in changes]
+        errors = await asyncio.gather(*replies, return_exceptions=True)
+        for error in errors:
+            if isinstance(error, NoSpace):
+                log.warning("tasks_not_blocked", throttle="blocking", reason=str(error))
+                await asyncio.sleep(NO_SPACE_PAUSE_S)
+                return
+
+    def changes(self) -> list[Blocking]:
+        """Return the changes that block exactly the tasks that wait, as far as their executors have room."""
+        state, now_s = self._term.state, self._clock()
+        wanted, stalled = self._waiting_items(now_s)
+        changes, refused = [], set()
+        self._blocked = set()
+        for fence, items in wanted.items():
+            call = call_with_fence(state, fence)
+            if call is None or call.lease is None:
+                continue
+            lease, is_stalled = call.lease, fence in stalled
+            if now_s < self._began_s + WAIT_TTL_S:
+                items, is_stalled = items | lease.blocked, is_stalled or lease.is_stalled
+            if not attempts.may_block(state, lease, items):
+                refused.add(fence)
+                items, is_stalled = items & lease.blocked, lease.is_stalled
+            if items or lease.blocked:
+                self._blocked.add(fence)
+            if (items, is_stalled) != (lease.blocked, lease.is_stalled):
+                changes.append(Blocking(call.uid, fence, items, is_stalled))
+
+        for (_, job_uid), wait in self._waits.items():  # a job whose tasks are all running will end anyway
+            wait.is_refused = wait.fence in refused and _has_tasks_without_lease(state, job_uid)
+        return changes
+
+    def _waiting_items(self, now_s: float) -> tuple[dict[int, int], set[int]]:
+        """Forget the waits that are over. Return the items to block by fence, and the fences of stalled tasks."""
+        state = self._term.state
+        wanted = dict.fromkeys(self._blocked, 0)
+        stalled = set()
+        for (fence, index), stall in list(self._stalls.items()):
+            if now_s >= stall.until_s or not _is_running(state, fence, stall.bit):
+                del self._stalls[fence, index]
+            elif stall.frees_slot:
+                wanted[fence] = wanted.get(fence, 0) | stall.bit
+                stalled.add(fence)
+        for (task, job_uid), wait in list(self._waits.items()):
+            if now_s >= wait.until_s or not _is_running(state, wait.fence, wait.bit):
+                del self._waits[task, job_uid]
+            elif not _has_unfinished_tasks(state, job_uid):
+                wait.idle_s = now_s
+            elif now_s >= wait.idle_s + BLOCK_DELAY_S:
+                wanted[wait.fence] = wanted.get(wait.fence, 0) | wait.bit
+        return wanted, stalled
+
+
+def _is_running(state: State, fence: int, bit: int) -> bool:
+    call = call_with_fence(state, fence)
+    return call is not None and call.lease is not None and bool(call.lease.left & bit)
+
+
+def _has_unfinished_tasks(state: State, uid: int) -> bool:
+    """Whether a job has unfinished tasks. The submissions of a client may have none for a while."""
+    job = state.calls.get(uid)
+    if job is None or job.outcome is not None:
+        return False
+    return job.kind is not Kind.SUBMISSIONS or job.is_paused or state.maps[uid].unfinished > 0
+
+
+def _has_tasks_without_lease(state: State, uid: int) -> bool:
+    job = state.calls.get(uid)
+    if job is None or job.outcome is not None:
+        return False
+    if job.kind is Kind.MAP:
+        return state.maps[uid].unfinished > state.index.owned_running[uid]
+    if job.kind is Kind.CALL:
+        return job.lease is None
+    return bool(queued_calls(state, job))
+
+
+def _check_limits(state: State, caller: Call, job_uid: int) -> None:
+    """Raise FailedPrecondition if a job waits for a limit that the caller, or its workflow, holds."""
+    if not state.index.held or job_uid not in state.calls:
+        return
+    for call in queued_calls(state, state.calls[job_uid]):
+        if not call.holds:
+            limits.check_not_held(state, caller, limits.buckets_of(options_of(state, call), call.keys))
