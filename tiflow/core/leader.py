@@ -29,6 +29,7 @@ TIMERS_MAX = 100
 #: Chores may write this many rows, plus a multiple of what the requests have written, so that they never fall behind.
 CHORE_WRITES_MIN, CHORE_WRITES_PER_WRITE = 300, 4
 ARCHIVE_EVERY_MS = 1_000
+ARCHIVE_PAUSE_MS = 100  #: how long archiving waits for the leader's disk before it asks again
 DEADLOCK_SLICE_EVERY_MS = 250
 #: A new leader counts only the time that the log has recorded against a rate, so an idle log must still advance.
 IDLE_MS_MAX = 10_000
@@ -53,13 +54,19 @@ class Leader:
 
     Args:
         trusts_wall_clock: Returns whether delays, sleeps and schedules may end now. It is asked only if one is due.
+        may_archive: Returns whether the leader's disk can take more archived jobs now.
     """
 
     def __init__(
-        self, state: State, conditions: Conditions, trusts_wall_clock: Callable[[], bool] = lambda: True
+        self,
+        state: State,
+        conditions: Conditions,
+        trusts_wall_clock: Callable[[], bool] = lambda: True,
+        may_archive: Callable[[], bool] = lambda: True,
     ) -> None:
         self.is_granting = True  #: change it with `set_granting`
         self._trusts_wall_clock = trusts_wall_clock
+        self._may_archive = may_archive
         self._state = state
         self._conditions = conditions
         self.planner = Planner(state, conditions)
@@ -125,6 +132,9 @@ class Leader:
         return Proposal(entry if is_needed else None, replies, transaction.bugs)
 
     def _archive(self, transaction: Transaction) -> None:
+        if not self._may_archive():
+            self._next_archive_ms = self._state.clock.now_ms + ARCHIVE_PAUSE_MS
+            return
         has_more = transaction.run(archive.archive_batch).value
         self._next_archive_ms = 0 if has_more else self._state.clock.now_ms + ARCHIVE_EVERY_MS
 

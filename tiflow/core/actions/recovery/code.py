@@ -24,8 +24,10 @@ def code_of(state: State, job: Call) -> Rows:
     if template is None:
         return {}
     rows: Rows = {"templates": [template]}
-    if job.is_pinned and job.version:
-        release = state.releases[template.name.partition("/")[0], job.version]
+    release = None
+    if job.is_pinned:  # the release is missing while its project is being deleted
+        release = state.releases.get((template.name.partition("/")[0], job.version))
+    if release is not None:
         rows["releases"] = [release]
         rows["templates"] = [state.templates[function, job.version] for function in release.functions]
     for follow_up in (options.on_failure, options.on_success):
