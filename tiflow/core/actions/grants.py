@@ -22,7 +22,7 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
     Likewise, a million timers may be due after an outage, and the planner must not overtake them.
     """
     if call.kind is Kind.ITEMS:
-        calls.stop_if_overdue(state, call.owner)
+        _update_map(state, call.owner)
     elif (call.expires_at_ms or call.deadline_at_ms) and calls.stop_if_overdue(state, call.uid):
         return True
     follows_owner = call.owner and not call.request.id
@@ -61,6 +61,19 @@ def _must_finish_rows_first(state: State, items: Call) -> bool:
     if index.owned_calls[items.owner] - index.owned_running[items.owner] <= 1:
         return False
     return index.usage[name].memory_bytes >= memory_quota(state, find_project(state, name)) * Level.ADDED // 8
+
+
+def _update_map(state: State, uid: int) -> None:
+    """Stop or pause a map whose timer or chore has not had its turn yet. Items follow only their own map."""
+    calls.stop_if_overdue(state, uid)
+    owner = state.calls[uid]
+    if not owner.owner or owner.request.id:
+        return
+    stop = calls.stop_by_owner(state, owner)
+    if stop is not None:
+        calls.stop(state, owner, stop)
+    elif calls.is_held_by_owner(state, owner):
+        calls.reconsider(state, owner)
 
 
 def _can_be_gang(state: State, call: Call, options: Options) -> bool:

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from tests.unit.core.support import Cluster
+from tiflow.core import leader
 from tiflow.core.actions import jobs, maps, retries, submissions
 from tiflow.core.actions.inputs import Source
 from tiflow.core.state.calls import Code, Phase, Request
@@ -120,3 +121,17 @@ def test_a_client_that_stays_connected_keeps_only_its_newest_failures(monkeypatc
 
     assert [page.start for page in client.cluster.state.pages.values()] == [2, 3]
     assert client.cluster.state.maps[client.job].failed == 4
+
+
+@pytest.mark.parametrize("halt", [jobs.cancel, partial(jobs.set_paused, is_paused=True)])
+def test_a_submitted_map_starts_nothing_after_its_job_was_halted_while_chores_are_behind(halt, monkeypatch) -> None:
+    client = Client()
+    cluster = client.cluster
+    client.submit(0, items=3)
+    (item,) = cluster.running()
+    monkeypatch.setattr(leader, "CHORE_WRITES_MIN", 0)
+    monkeypatch.setattr(leader, "CHORE_WRITES_PER_WRITE", 0)
+
+    cluster.commit(partial(halt, job_id=cluster.id_of(client.job)), cluster.reporting(item))
+
+    assert not cluster.running()
