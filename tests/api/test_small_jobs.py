@@ -17,12 +17,13 @@ from tiflow.rpc.channel import Call
 HOLD_COMMITS = """
 import asyncio, os
 from tiflow.master.leader.executors.task_reports import TaskReports
-propose = TaskReports._propose_events
-async def held(self, *arguments):
-    while os.path.exists({hold!r}):
-        await asyncio.sleep(0.01)
-    await propose(self, *arguments)
-TaskReports._propose_events = held
+propose = TaskReports._propose
+def held(self, batch):
+    if os.path.exists({hold!r}) or self.pending[0] is not batch:
+        asyncio.get_running_loop().call_later(0.01, held, self, batch)
+    else:
+        propose(self, batch)
+TaskReports._propose = held
 """
 
 

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 from tiflow.config.master import MasterConfig
 from tiflow.master.context import Context
+from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.replica import Replica
 from tiflow.raft.api import Member
-from tiflow.sched.apply.machine import Machine
 
 
 def lone_replica(machine: Machine, raft: Any = None, proposer: Any = None, config: Any = None) -> Replica:
@@ -19,5 +19,5 @@ def lone_replica(machine: Machine, raft: Any = None, proposer: Any = None, confi
 
 
 def context_of(replica: Replica) -> Context:
-    """Return a context without TLS, in which the masters' states do not differ."""
-    return Context(replica, Mock(tls=None), Mock(), Mock(), Mock(), Mock(), Mock(difference=None))
+    """Return a context without TLS."""
+    return Context(replica, Mock(tls=None), Mock(), Mock(), Mock(), Mock())

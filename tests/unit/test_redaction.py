@@ -10,7 +10,7 @@ from tiflow.base import shared_store
 from tiflow.base.values import show
 from tiflow.daemon.log import lines
 from tiflow.errors import NotFound, redact
-from tiflow.master.sessions.task_events import task_event
+from tiflow.master.sessions.task_events import _interruption
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec import failures, packages
 from tiflow.spec.model import ERROR_CHARS_MAX, Packages
@@ -84,7 +84,7 @@ def test_no_error_has_the_secret_wherever_it_is_cut(padding: int):
         failures.describe(ValueError(text)),
         failures.traceback_of(stored.value),
         packages.describe(Packages((text,))),
-        task_event(pb.TaskEvent(error=text.replace("//", "//user:"))).error,
+        _interruption(pb.TaskEvent(error=text.replace("//", "//user:"))).message,
         log.getvalue(),
     ):
         assert shown

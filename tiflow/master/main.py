@@ -115,7 +115,7 @@ class _Master:
         channels = Channels(identity.credentials)
 
         # the replicated state, and the files that are replicated beside the log
-        machine = Machine(_bounds(config))
+        machine = Machine(bounds_of(config))
         raft_config = _raft_config(config, members)
         directory = Path(raft_config.data_dir)
         peers = Peers(others, channels, lambda: raft.cluster_id)
@@ -252,7 +252,7 @@ def _check_settings(context: Context) -> None:
         log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
 
 
-def _bounds(config: MasterConfig) -> Bounds:
+def bounds_of(config: MasterConfig) -> Bounds:
     memory_bytes = config.metadata.memory_max.bytes
     return Bounds(
         memory_bytes_max=memory_bytes,

@@ -13,9 +13,6 @@ from threading import Event
 import tiflow
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 
-#: makes the masters compare their states twice per second
-OFTEN = "import tiflow.master.leader.scheduling_loop as leader; leader.MARK_EVERY_S = 0.5"
-
 
 def lead(cluster: Cluster, name: str) -> None:
     """Transfer the leadership to a master. Retry, because a master that has just started is not connected yet."""
@@ -62,16 +59,16 @@ def restart(cluster: Cluster, name: str, release: str) -> None:
 
 def roll_masters(cluster: Cluster, release: str) -> None:
     """Restart the masters with a release, one at a time, while jobs run. Each master leads once, and all masters
-    must keep the same state. They must have been started with `OFTEN`."""
+    must be able to apply its entries."""
     client, stop = cluster.client(), Event()
     with ThreadPoolExecutor() as pool:
         submitted = pool.submit(_load, client, stop)
         try:
             for name in cluster.masters:
-                restart(cluster, name, f"{release}\n{OFTEN}")
+                restart(cluster, name, release)
                 lead(cluster, name)
-                known = _newest_mark(cluster)
-                eventually(lambda known=known: _newest_mark(cluster) > known, within_s=30)
+                wanted = cluster.status()[name].commit_index + 10
+                eventually(lambda wanted=wanted: _applied_by_all(cluster) >= wanted, within_s=30)
             client.admin.raft_snapshot()  # the next release to start has to read it
         finally:
             stop.set()
@@ -88,10 +85,5 @@ def _load(client: tiflow.Client, stop: Event) -> list[str]:
     return ids
 
 
-def _newest_mark(cluster: Cluster) -> int:
-    """Return the newest revision for which all masters have reported a digest, or 0. The digests must be equal."""
-    masters = cluster.client().admin.raft_status()
-    assert not any(master.differs for master in masters), masters
-    newest = max(set.intersection(*(set(dict(master.marks)) for master in masters)), default=0)
-    assert not newest or len({dict(master.marks)[newest] for master in masters}) == 1, masters
-    return newest
+def _applied_by_all(cluster: Cluster) -> int:
+    return min(master.applied_index for master in cluster.client().admin.raft_status())

@@ -10,14 +10,15 @@ from signal import SIGTERM
 import pytest
 
 import tiflow
-from tests.support.cluster import Cluster, eventually, leader_overview
-from tests.system.upgrade.releases import OFTEN, changed, cli, lead, patch, restart, roll_masters
-from tiflow.sched.apply.machine import Machine, UnreadableEntry
-from tiflow.sched.state.commands import FORMAT
+from tests.support.cluster import REPOSITORY, Cluster, eventually, leader_overview
+from tests.system.upgrade.releases import changed, cli, lead, patch, restart, roll_masters
+from tiflow.core.entries import UnreadableEntry
+from tiflow.core.machine import Machine
+from tiflow.core.state.cluster import FORMAT
 from tiflow.views.upgrade import pending_upgrade
 
 NEXT = (
-    ("sched/state/commands.py", r"^FORMAT: Final = (\d+)", "FORMAT: Final = 99"),
+    ("core/state/cluster.py", r"^FORMAT = (\d+)", "FORMAT = 99"),
     ("spec/model.py", r"^OUTPUTS_MAX = .*", "OUTPUTS_MAX = 1_000"),
     ("spec/model.py", r"^from tiflow\.spec\.record import Record", "from tiflow.spec.record import Record, Since"),
     (
@@ -26,32 +27,33 @@ NEXT = (
         "    haste: Annotated[int, Since(99)] = 0\n    open_files: ",
     ),
 )
-#: edits so that handlers set a field of the state that this release does not have
+#: edits so that an action sets a field of the state that this release does not have
 STATE = (
     (
-        "sched/state/model.py",
+        "core/state/calls.py",
         r"^from tiflow\.spec\.record import Record",
         "from typing import Annotated\nfrom tiflow.spec.record import Record, Since",
     ),
+    ("core/state/calls.py", r"^    retry_token: ", "    seen: Annotated[int, Since(99)] = 0\n    retry_token: "),
     (
-        "sched/state/model.py",
-        r"^    spec_bytes: int = 0\b",
-        "    seen: Annotated[int, Since(99)] = 0\n    spec_bytes: int = 0",
+        "core/actions/jobs.py",
+        r"^        priority=options.priority,",
+        "        priority=options.priority,\n        seen=7 * (state.cluster_row.format == 99),",
     ),
-    ("sched/apply/jobs.py", r"^        spec_bytes=spec_bytes,", "        spec_bytes=spec_bytes,\n        seen=7,"),
 )
-APPLY = """
+APPLY = f"""
 import sys
-from tiflow.sched.state.commands import SetFormat, SubmitJob, encode_command, join_commands
-from tiflow.sched.apply.machine import Machine
-from tiflow.spec.model import Command, GroupSpec, JobSpec
-machine = Machine()
+sys.path.append({str(REPOSITORY)!r})
+from tests.unit.core.support import Cluster
+from tiflow.core.actions.admin.cluster import raise_format
+
+cluster = Cluster()
+cluster.function()
 for format, id in ((1, "a"), (99, "b"))[: int(sys.argv[1])]:
-    submit = SubmitJob(JobSpec(id, (GroupSpec("g", Command(("true",))),)), id, 7)
-    entry = join_commands(7, 7, [encode_command(SetFormat(format)), encode_command(submit)])
-    assert all(reply.error is None for reply in machine.apply(entry))
-assert [job.seen for job in machine.state.jobs.values()] == [0, 7][: int(sys.argv[1])]
-sys.stdout.buffer.write(b"".join(machine.snapshot()))
+    cluster.run(raise_format, format)
+    cluster.start(id=id)
+assert [job.seen for job in cluster.state.calls.values()] == [0, 7][: int(sys.argv[1])]
+sys.stdout.buffer.write(b"".join(cluster.machine.snapshot()))
 """
 OUTPUTS = [f"{number}.txt" for number in range(150)]
 HOUR_MS = 3_600_000
@@ -87,7 +89,7 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
 
 
 def test_new_fields_of_the_state_are_set_only_when_all_masters_support_them(next_release: Path):
-    """Otherwise an older master could not read the snapshot, and the states would differ."""
+    """Otherwise an older master could not read the snapshot."""
     program = f"{patch(next_release)}\n{APPLY}"
 
     def snapshot(jobs: int) -> bytes:
@@ -95,13 +97,13 @@ def test_new_fields_of_the_state_are_set_only_when_all_masters_support_them(next
 
     older = Machine()
     older.restore(snapshot(1))
-    assert list(older.state.jobs) == ["a"]
-    with pytest.raises(UnreadableEntry, match="needs a newer tiflow"):
+    assert list(older.state.index.jobs) == ["a"]
+    with pytest.raises(UnreadableEntry, match=r"needs a newer tiflow|upgrade it"):
         older.restore(snapshot(2))
 
 
 def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., Cluster], next_release: Path):
-    cluster = new_cluster(masters=3, executors=2, patches=dict.fromkeys(("m1", "m2", "m3"), OFTEN))
+    cluster = new_cluster(masters=3, executors=2)
 
     for release in (patch(next_release), ""):
         roll_masters(cluster, release)

@@ -2,19 +2,18 @@
 
 from random import Random
 
-from tests.unit.sched.support import Cluster
+from tests.unit.core.support import Cluster
+from tiflow.core.actions.admin.cluster import extend_hold
 from tiflow.master.sessions.hold import HoldTimer
 from tiflow.master.sessions.leases import Leases, margin_s
-from tiflow.sched.state.commands import FORMAT, SetFormat, SetHold
 
 
 def test_long_leases_end_before_any_leader_expires_them_and_holds_end_despite_elections():
     for seed in range(30):
-        random, cluster = Random(seed), Cluster()
-        cluster.apply(SetFormat(FORMAT))
+        random, cluster = Random(seed), Cluster(checks=False)
         now_s = safe_s = 0.0
         for term in range(30):
-            cluster.machine.restore(b"".join(cluster.machine.snapshot()))
+            cluster.elect()
             cluster.now_ms += 60_000
             leases, offset_s = Leases(1), random.uniform(-1e4, 1e4)
             timer = HoldTimer(leases)
@@ -23,11 +22,11 @@ def test_long_leases_end_before_any_leader_expires_them_and_holds_end_despite_el
                 progress = timer.progress(cluster.state, now_s + offset_s)
                 assert leases.next_s() - offset_s >= safe_s - 1e-6
                 if term < 10 and random.random() < 0.2:  # overtakes the countdown
-                    cluster.apply(SetHold(random.choice((2_000, 30_000))))
+                    cluster.run(extend_hold, random.choice((2_000, 30_000)))
                 if (hold := timer.grant(cluster.state, now_s + offset_s)) and (ttl_s := hold.ttl_ms / 1_000):
                     safe_s = max(safe_s, now_s + ttl_s + margin_s(ttl_s))
                 if progress:
-                    cluster.apply(progress)
+                    cluster.run(progress)
                 now_s += random.uniform(0, 4)
         assert safe_s
-        assert cluster.state.hold is None
+        assert cluster.state.cluster_row.hold is None

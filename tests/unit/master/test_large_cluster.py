@@ -7,15 +7,13 @@ from random import Random
 
 import pytest
 
-from tests.unit.master.test_full_queue import Stage
+from tests.support.leader import Stage
+from tiflow.core.actions import executors
 from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.master.sessions.leases import Leases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
-from tiflow.sched.state.commands import ExpireExecutor, SubmitJob
-from tiflow.sched.state.room import Room
 from tiflow.security.principal import STRANGER, Caller
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
 
 
 @pytest.fixture
@@ -29,15 +27,6 @@ async def stage() -> AsyncIterator[Stage]:
     await stage.end()
 
 
-async def place(stage: Stage, id: str, count: int, *selectors: Selector) -> set[str]:
-    """Submit a job, and return the executors of its tasks."""
-    spec = JobSpec(id, (GroupSpec("g", Command(("true",)), count, selectors=selectors),))
-    job = await stage.proposer.propose(SubmitJob(spec, id, stage.proposer.now_ms()))
-    stage.leader.wake()
-    await stage.until(lambda: not stage.machine.state.waiting)
-    return {row.executor for row in stage.machine.state.placements_of(job.uid)}
-
-
 async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has_shrunk(stage: Stage):
     state, pace = stage.machine.state, Pace()
     stage.heartbeat(1)
@@ -45,8 +34,8 @@ async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has
     ttl_s = pace.take_grant(stage.received[-1].lease_grant)
     assert 1_000 / pace.interval_s < 200
     assert not any(uid == "u1" for uid, _ in stage.leader.leases.table.expired(stage.session.beat_at_s + 55 + ttl_s))
-    ends = [ExpireExecutor(one.uid, one.incarnation, "") for one in state.executors.values() if one.uid != "u1"]
-    await asyncio.gather(*map(stage.proposer.propose, ends))
+    others = [one for one in state.executors.values() if one.uid != "u1"]
+    await asyncio.gather(*(stage.proposer.propose(executors.expire, one.uid, one.incarnation) for one in others))
     await stage.leader.registration.open_session(
         pb.Hello(uid="new", boot_id="b", name="new", address="h:1", slots=1), Caller(STRANGER)
     )
@@ -60,18 +49,6 @@ async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has
 
     assert expired(6) == expired(ttl_s * 1.1) == expired(22, left_s=20) == {"new"}
     assert expired(30) == expired(6, left_s=4) == {"new", "u1"}
-
-
-async def test_plans_use_samples_but_spread_tasks_and_find_every_slot(stage: Stage, monkeypatch: pytest.MonkeyPatch):
-    rooms, room_of = [], Room.of
-    monkeypatch.setattr(Room, "of", lambda *arguments: rooms.append(1) or room_of(*arguments))
-
-    await place(stage, "small", 1)
-    assert len(rooms) < 20
-    assert await place(stage, "special", 1, Selector("id", "eq", ("x900",))) == {"x900"}
-    assert len(await place(stage, "wide", 600)) == 600
-    await place(stage, "rest", 2_000 - 602)
-    assert max(stage.machine.state.tasks_running.values()) == 2
 
 
 async def test_few_sessions_write_in_one_iteration(stage: Stage):

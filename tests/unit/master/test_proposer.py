@@ -1,114 +1,171 @@
+"""The leader's loop: which actions share an entry, and what their callers learn if the entry is not committed."""
+
 import asyncio
-import threading
-from typing import Any
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.unit.sched.test_apps import with_function
-from tiflow.errors import NotFound, NotLeader, OutcomeUnknown
+from tests.support.leader import FixedClocks, LoneRaft
+from tiflow.core.actions import executors, jobs, templates
+from tiflow.core.plan.fit import Conditions
+from tiflow.core.state.calls import Phase, Request
+from tiflow.core.state.cluster import Executor, Template
+from tiflow.core.state.state import Clock
+from tiflow.errors import NoSpace, NotFound, NotLeader, OutcomeUnknown, ResourceExhausted, Unavailable
+from tiflow.master.replica import proposer as module
+from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import WALL_STEP_MAX_MS, LogTime, Proposer
 from tiflow.raft.api import Member
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import (
-    CancelJob,
-    RegisterExecutor,
-    SubmitJob,
-    decode_entry,
-)
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.raft.storage.disk import DiskSpace
+
+LOW = DiskSpace(state="low", free_bytes=50, reserve_bytes=100)
 
 
-class LoneRaft:
-    """A single member that commits immediately, unless `fail` is set, and records the entries."""
+class World:
+    def __init__(self) -> None:
+        self.machine, self.clocks = Machine(), FixedClocks()
+        self.raft = LoneRaft(self.machine)
+        self.proposer = Proposer(self.raft, self.machine, self.clocks)  # type: ignore[arg-type]
 
-    def __init__(self, machine: Machine) -> None:
-        self.machine = machine
-        self.is_leader = True
-        self.leader: Member | None = None
-        self.entries: list[bytes] = []
-        self.fail: Exception | None = None
+    async def register(self, number: int) -> Executor:
+        return await self.proposer.propose(executors.register, Executor(f"u{number}", f"e{number}", "h:1", 1, "b"))
 
-    async def propose(self, entry: bytes) -> Any:
-        await asyncio.sleep(0)
-        if self.fail is not None:
-            raise self.fail
-        self.entries.append(entry)
-        return self.machine.apply(entry)
+    async def start(self, job_id: str, delay_ms: int = 0) -> None:
+        await self.proposer.propose(templates.put_template, Template("f"))
+        token = jobs.Token(job_id, 1, self.proposer.now_ms())
+        await self.proposer.propose(jobs.start, Request("f", id=job_id, delay_ms=delay_ms), token)
 
+    def phase(self, job_id: str) -> Phase:
+        state = self.machine.state
+        return state.calls[state.index.jobs[job_id]].phase
 
-class FixedClock:
-    def now_ms(self) -> int:
-        return 1_000_000
-
-
-def _executor(number: int) -> RegisterExecutor:
-    return RegisterExecutor(f"u{number}", "boot", f"e{number}", "127.0.0.1:1", 1)
+    async def until(self, job_id: str, phase: Phase) -> None:
+        async with asyncio.timeout(30):
+            while self.phase(job_id) is not phase:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
 
 
-async def _proposer() -> tuple[Proposer, LoneRaft]:
-    machine = Machine()
-    raft = LoneRaft(machine)
-    proposer = Proposer(raft, machine, FixedClock())  # type: ignore[arg-type]
-    proposer.begin_term()
-    return proposer, raft
+@asynccontextmanager
+async def leading() -> AsyncIterator[World]:
+    world = World()
+    async with world.proposer.leading():
+        world.proposer.start_scheduling(Conditions({"u1"}))
+        yield world
 
 
-async def test_concurrent_commands_share_an_entry_and_each_caller_gets_its_own_reply():
-    proposer, raft = await _proposer()
-
-    replies = await asyncio.gather(*(proposer.propose(_executor(n)) for n in range(100)))
-
-    assert [reply.name for reply in replies] == [f"e{n}" for n in range(100)]
-    assert sum(len(decode_entry(entry).commands) for entry in raft.entries) == 100
-    assert len(raft.entries) <= 4
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "IDLE_S_MAX", 0.01)
+    monkeypatch.setattr(module, "RETRY_PAUSE_S", 0.001)
 
 
-@pytest.mark.parametrize("clients", [1, 10])
-async def test_clients_that_submit_one_after_the_other_share_entries(monkeypatch, clients):
-    for name in ("GATHER_FACTOR", "GATHER_GAP_S", "GATHER_S_MAX"):
-        monkeypatch.setattr(f"tiflow.master.replica.proposer.{name}", 1e9)
-    proposer, raft = await _proposer()
-
-    async def submit_jobs(client: int) -> None:
-        for number in range(5):
-            spec = JobSpec(f"j{client}-{number}", (GroupSpec("g", Command(("true",))),))
-            await proposer.propose(SubmitJob(spec, spec.id, proposer.now_ms()))
-            for _ in range(10 * client):
-                await asyncio.sleep(0)
-
-    await asyncio.gather(*map(submit_jobs, range(clients)))
-
-    assert [len(decode_entry(entry).commands) for entry in raft.entries] == [clients] * 5
-
-
-async def test_a_rejection_only_reaches_its_own_caller():
-    proposer, _ = await _proposer()
-
-    refused, accepted = await asyncio.gather(
-        proposer.propose(CancelJob("nope")), proposer.propose(_executor(1)), return_exceptions=True
-    )
+async def test_concurrent_actions_share_an_entry_and_each_caller_gets_its_own_reply():
+    async with leading() as world:
+        refusal = world.proposer.propose(jobs.cancel, "nope")
+        refused, *replies = await asyncio.gather(refusal, *map(world.register, range(100)), return_exceptions=True)
 
     assert isinstance(refused, NotFound)
-    assert accepted.name == "e1"
+    assert [reply.name for reply in replies] == [f"e{number}" for number in range(100)]
+    assert len(world.raft.entries) == 1
 
 
-async def test_an_unknown_outcome_is_reported_to_every_caller_of_the_entry():
-    proposer, raft = await _proposer()
-    raft.fail = OutcomeUnknown("leadership was lost")
+async def test_an_idle_leader_logs_nothing():
+    async with leading() as world:
+        await asyncio.sleep(0.05)
 
-    replies = await asyncio.gather(*(proposer.propose(_executor(n)) for n in range(3)), return_exceptions=True)
-
-    assert [type(reply) for reply in replies] == [OutcomeUnknown] * 3
+    assert not world.raft.entries
 
 
-async def test_a_follower_returns_the_address_of_the_leader():
-    proposer, raft = await _proposer()
-    raft.is_leader, raft.leader = False, Member("m2", "127.0.0.1:2")
+async def test_a_lost_entry_fails_all_its_callers_and_its_grants_are_planned_again():
+    async with leading() as world:
+        await world.start("j")
+        world.raft.fail = OutcomeUnknown("leadership was lost")
+        replies = await asyncio.gather(*map(world.register, range(3)), return_exceptions=True)
+        assert [type(reply) for reply in replies] == [OutcomeUnknown] * 3
 
-    with pytest.raises(NotLeader) as caught:
-        await proposer.propose(_executor(1))
+        world.raft.fail = None
+        await world.register(1)
+        await world.until("j", Phase.RUNNING)
 
-    assert caught.value.leader == "127.0.0.1:2"
+
+async def test_actions_that_raft_has_no_room_for_are_proposed_again_in_order():
+    async with leading() as world:
+        world.raft.fail = ResourceExhausted("too many proposals")
+        pending = []
+        for number in range(5):
+            pending.append(asyncio.create_task(world.register(number)))
+            await asyncio.sleep(0.002)
+        world.raft.fail = None
+
+        incarnations = [executor.incarnation for executor in await asyncio.gather(*pending)]
+
+    assert incarnations == sorted(incarnations)
+
+
+async def test_at_the_end_of_a_term_only_the_entry_in_flight_has_an_unknown_outcome():
+    async with leading() as world:
+        world.raft.open.clear()
+        in_flight = asyncio.create_task(world.register(1))
+        await asyncio.sleep(0.01)
+        queued = asyncio.create_task(world.register(2))
+        await asyncio.sleep(0)
+        world.raft.is_leader, world.raft.leader = False, Member("m2", "h:2")
+
+    replies = await asyncio.gather(in_flight, queued, world.register(3), return_exceptions=True)
+    assert [type(reply) for reply in replies] == [OutcomeUnknown, NotLeader, NotLeader]
+    assert replies[-1].leader == "h:2"
+
+
+async def test_clients_are_refused_while_the_queue_is_full_but_the_leader_is_not(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "QUEUE_MAX", 2)
+    async with leading() as world:
+        own = [world.proposer.enqueue(lambda state: state.revision) for _ in range(3)]
+        with pytest.raises(Unavailable, match="queued for the log"):
+            await world.register(1)
+        await asyncio.gather(*own)
+
+
+async def test_a_nearly_full_disk_admits_only_actions_that_end_work_and_grants_nothing():
+    async with leading() as world:
+        await world.register(1)
+        for job_id in "abc":
+            await world.start(job_id)
+        world.raft.disk = LOW
+
+        with pytest.raises(NoSpace):
+            await world.start("d")
+        await world.proposer.propose(jobs.cancel, "b")
+        await world.proposer.propose(executors.expire, "u1", world.machine.state.executors["u1"].incarnation)
+        assert [world.phase(job_id) for job_id in "abc"] == [Phase.QUEUED, Phase.CANCELED, Phase.QUEUED]
+
+        world.raft.disk = DiskSpace()
+        await world.register(1)
+        await asyncio.sleep(0.05)
+        assert Phase.RUNNING in (world.phase("a"), world.phase("c"))
+
+
+async def test_nothing_is_granted_before_the_given_time():
+    async with leading() as world:
+        from_ms = world.proposer.now_ms() + 100
+        world.proposer.start_scheduling(Conditions({"u1"}), from_ms)
+        await world.register(1)
+        await world.start("j")
+        await world.until("j", Phase.RUNNING)
+
+    assert world.machine.state.clock.now_ms >= from_ms
+
+
+async def test_a_step_of_the_wall_clock_ends_a_delay_only_if_the_clock_is_trusted():
+    async with leading() as world:
+        await world.start("j", delay_ms=3_600_000)
+        world.clocks.trusted = False
+        world.clocks.wall_ms += 3_600_000
+        await asyncio.sleep(0.05)
+        assert world.phase("j") is Phase.DELAYED
+
+        world.clocks.trusted = True
+        await world.until("j", Phase.QUEUED)
 
 
 @pytest.mark.parametrize(
@@ -121,14 +178,7 @@ async def test_a_follower_returns_the_address_of_the_leader():
     ],
 )
 def test_log_time_starts_between_the_state_and_the_wall_clock(state_ms: int, wall_ms: int, at_start_ms: int):
-    time = LogTime(state_ms, wall_ms, monotonic_s=10.0)
+    time = LogTime(Clock(state_ms, measured_ms=300), wall_ms, monotonic_s=10.0)
 
-    assert time.now_ms(10.0) == at_start_ms
-    assert time.now_ms(11.5) == at_start_ms + 1_500
-
-
-async def test_a_deploy_is_not_checked_in_the_event_loop(monkeypatch):
-    proposer, _ = await _proposer()
-    monkeypatch.setattr("tiflow.master.replica.proposer.admit", lambda state, command: threading.current_thread())
-
-    assert await proposer.admit(with_function()) is not threading.current_thread()
+    assert time.read(10.0, 1) == Clock(at_start_ms, 1, 300)
+    assert time.read(11.5, 2) == Clock(at_start_ms + 1_500, 2, 1_800)

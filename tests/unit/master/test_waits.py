@@ -1,145 +1,202 @@
+"""Tasks that wait for other jobs give up their slots, unless they could wait forever."""
+
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
 import pytest
 
-from tests.unit.master.test_clients import Clock, pool
-from tests.unit.sched.support import Cluster
+from tests.unit.core.support import Cluster
+from tiflow.core.actions import attempts, submissions
+from tiflow.core.state.calls import Phase, Request
 from tiflow.errors import FailedPrecondition, ResourceExhausted
-from tiflow.master.leader import blocked_tasks as waits
-from tiflow.master.leader.blocked_tasks import Waits
+from tiflow.master.leader import waits
+from tiflow.master.leader.gpu_deadlocks import INDIRECT_DEADLOCK_S
+from tiflow.master.leader.refusals import AVOIDED_S, Refusals
+from tiflow.master.leader.waits import Waits
 from tiflow.rpc.api import Task
-from tiflow.sched.state.commands import AddGroup, BlockTasks
-from tiflow.spec.limits import LimitSpec, LimitUse
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.limits import LimitSpec
+
+GPU = (("gpu", 1_000),)
 
 
-class World:
-    """An executor with two slots runs two tasks. Each task has a pool with one call."""
+class World(Cluster):
+    def __init__(self, slots: int = 1, **bounds: Any) -> None:
+        super().__init__(**bounds)
+        self.now_s = 0.0
+        self.function()
+        self.join(slots=slots, capacity=dict(GPU))
+        self.begin_term()
+        self.now_s += waits.WAIT_TTL_S  # the term began long ago
 
-    def __init__(self) -> None:
-        self.cluster, self.clock = Cluster(), Clock()
-        self.executor = self.cluster.register("e1", slots=2)
-        self.parents = self.cluster.submit("parents", count=2)
-        self.pools = [pool(self.cluster, f"pool-{index}") for index in range(2)]
-        self.placement = self.cluster.place(self.parents, self.executor, 0, 2)
-        self.waits = Waits("here", self.clock)
-        self.clock.now_s += waits.WAIT_TTL_S  # the term began long ago
+    def begin_term(self) -> None:
+        raft = SimpleNamespace(cluster_id="here")
+        self.term: Any = SimpleNamespace(state=self.state, raft=raft, sessions={}, proposer=Mock())
+        self.waits = Waits(self.term, lambda: self.now_s)
 
-    def add_calls(self) -> None:
-        for job in self.pools:
-            self.cluster.apply(AddGroup(job.uid, 1, GroupSpec("g", Command(("true",)))))
+    def wait(self, waiter: int, awaited: int, index: int = 0, *, cluster_id: str = "here", attempt: int = 1) -> None:
+        self.waits.record_wait(Task(cluster_id, waiter, "main", index, attempt), awaited)
 
-    def record_wait(self, index: int, *, cluster_id: str = "here", attempt: int = 1) -> None:
-        task = Task(cluster_id=cluster_id, job_uid=self.parents.uid, group="g", index=index, attempt=attempt)
-        self.waits.record_wait(self.cluster.state, task, self.pools[index].uid)
-
-    def log_changes(self, after_s: float = waits.BLOCK_DELAY_S) -> list[tuple[int, ...]]:
-        """Apply the changes that the leader would log, and return the blocked tasks of each."""
-        self.clock.now_s += after_s
-        changes = self.waits.changes(self.cluster.state)
+    def log_changes(self, after_s: float = waits.BLOCK_DELAY_S) -> list[int]:
+        """Commit the changes that the leader would log, and return the blocked items of each."""
+        self.now_s += after_s
+        changes = self.waits.changes()
         for change in changes:
-            assert change.placement == self.placement.id
-            self.cluster.apply(change)
-        return [change.tasks for change in changes]
+            self.run(attempts.set_blocked, *change)
+        return [change.items for change in changes]
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
+def test_a_task_is_blocked_while_it_waits_for_calls_that_have_not_ended():
+    world = World()
+    parent, calls = world.start(), world.start(client="c")
+    world.wait(parent, calls)
+    assert world.log_changes() == [], "there are no calls yet"
+
+    call = world.run(submissions.submit, calls, 0, Request("f"))
+    assert world.log_changes(0.01) == [], "they may end at once"
+    assert world.log_changes() == [1]
+    assert world.log_changes() == []
+
+    world.report(call)
+    assert world.log_changes() == [0]
 
 
-def test_a_task_cannot_wait_for_a_deferred_call_that_needs_its_own_limit():
-    cluster, known = Cluster(), Waits("here", Clock())
-    cluster.limit(front_jobs_max=2)
-    cluster.register()
-    holder, *_, last = (cluster.submit(id, limits=(LimitUse(LimitSpec("mail", 1)),)) for id in "abcd")
-    cluster.schedule()
-    task = Task(cluster_id="here", job_uid=holder.uid, group="g", index=0, attempt=1)
-    known.record_wait(cluster.state, task, last.uid)
+def test_an_item_of_a_map_is_found_by_its_index():
+    world = World(slots=2)
+    parents, child = world.start(items=2), world.start()
+    world.wait(parents, child, index=1)
+
+    assert world.log_changes() == [1]
+    assert [call.position for call in world.running() if call.lease.blocked] == [1]
+    assert world[child].phase is Phase.RUNNING
+
+
+def test_a_silent_client_no_longer_waits():
+    world = World()
+    world.wait(world.start(), world.start())
+
+    assert world.log_changes() == [1]
+    assert world.log_changes(waits.WAIT_TTL_S) == [0]
+
+
+def test_a_new_leader_keeps_tasks_blocked_until_clients_had_time_to_contact_it():
+    world = World()
+    world.wait(world.start(), world.start())
+    world.log_changes()
+
+    world.begin_term()
+
+    assert world.log_changes(waits.WAIT_TTL_S - 1) == []
+    assert world.log_changes(2) == [0]
+
+
+def test_tasks_of_another_cluster_or_of_an_ended_attempt_are_not_blocked():
+    world = World()
+    parent, child = world.start(), world.start()
+    world.wait(parent, child, cluster_id="there")
+    world.wait(parent, child, attempt=2)
+
+    assert world.log_changes() == []
+
+
+def test_a_wait_above_the_limit_fails_unless_the_awaited_tasks_are_running():
+    world = World(blocked_max=0)
+    first, second, third = world.start(), world.start(), world.start()
+    world.wait(first, second)
+    assert world.log_changes() == [1]
+
+    world.wait(second, first)
+    world.wait(second, third)
+    assert world.log_changes() == []
+
+    world.wait(second, first)
+    with pytest.raises(ResourceExhausted, match="no slot is free"):
+        world.wait(second, third)
+
+
+def test_a_task_cannot_wait_for_a_call_that_needs_its_own_limit():
+    world = World()
+    world.function("mail", limits=(LimitSpec("default:mail", 1),))
+    holder, last = world.start("mail"), world.start("mail")
+    world.wait(holder, last)
 
     with pytest.raises(FailedPrecondition, match="which its caller holds"):
-        known.record_wait(cluster.state, task, last.uid)
+        world.wait(holder, last)
 
 
-def test_a_task_is_blocked_while_it_waits_for_calls_that_have_not_ended(world: World):
-    world.record_wait(1)
-    assert world.log_changes() == [], "the pool has no calls yet"
-    world.add_calls()
-    assert world.log_changes(0.01) == [], "they may end at once"
-    assert world.log_changes() == [(1,)]
-    assert world.log_changes() == []
-    assert world.cluster.state.active(world.executor.uid) == 1
-
-    row = world.cluster.place(world.pools[1], world.executor, 0, 1)
-    assert world.log_changes() == []
-    world.cluster.event(row, "succeeded")
-    assert world.log_changes() == [()]
-
-
-def test_a_silent_client_no_longer_waits(world: World):
-    world.add_calls()
-    world.record_wait(0)
-    assert world.log_changes() == [(0,)]
-
-    assert world.log_changes(waits.WAIT_TTL_S) == [()]
-    assert not world.waits
-
-
-def test_a_new_leader_keeps_tasks_blocked_until_clients_had_time_to_contact_it(world: World):
-    world.cluster.apply(BlockTasks(world.placement.id, (0, 1)))
-    world.add_calls()
-    world.waits = Waits("here", world.clock)
-
-    assert world.log_changes() == []
-    world.clock.now_s += waits.WAIT_TTL_S - 1
-    world.record_wait(1)
-    assert world.log_changes(2) == [(1,)]
-
-
-def test_tasks_of_another_cluster_or_of_an_ended_attempt_are_not_blocked(world: World):
-    world.add_calls()
-    world.record_wait(0, cluster_id="there")
-    world.record_wait(1, attempt=2)
-
-    assert world.log_changes() == []
-
-
-def test_a_job_that_a_task_submits_inherits_a_higher_priority(world: World):
-    uid = world.cluster.submit("urgent", priority=90).uid
-
-    def inherited(priority: int, cluster_id: str = "here") -> int:
-        task = Task(cluster_id, uid, "g", 0, 1)
-        return world.waits.inherit_priority(world.cluster.state, task, JobSpec("inner", (), priority)).priority
-
-    assert (inherited(50), inherited(95)) == (90, 95)
-    assert inherited(50, "there") == 50
-
-
-def test_a_wait_above_the_limit_fails_unless_the_tasks_it_waits_for_are_placed(
-    world: World, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr(waits, "blocked_max", lambda *_: 1)
-    world.add_calls()
-    world.record_wait(0)
-    assert world.log_changes() == [(0,)]
-    row = world.cluster.place(world.pools[1], world.executor, 0, 1)
-    world.record_wait(1)
-    assert world.log_changes() == []
-    world.record_wait(1)
-
-    world.cluster.event(row, "released")
-    assert world.log_changes() == []
-    with pytest.raises(ResourceExhausted, match="no slot is free"):
-        world.record_wait(1)
-
-
-def test_a_task_that_waits_for_room_is_blocked_tries_less_and_less_often_and_says_why(world):
-    assert world.waits.record_stall(world.placement, 0, "it is full") == waits.STALL_PAUSE_S_MIN
-    assert world.log_changes() == [(0,)]
+def test_a_task_that_waits_for_room_is_blocked_tries_less_and_less_often_and_says_why():
+    world = World()
+    uid = world.start()
+    assert world.waits.record_stall(world[uid], 0, "it is full") == waits.STALL_PAUSE_S_MIN
+    assert world.log_changes() == [1]
     assert world.log_changes(waits.STALL_TTL_S) == []
-    assert world.waits.record_stall(world.placement, 0, "it is still full") > 3 * waits.STALL_PAUSE_S_MIN
-    assert world.cluster.state.usage["default"].stalled == 1
-    assert [one.reason for one in world.waits.explain(world.cluster.state, world.parents.uid)] == ["it is still full"]
 
-    world.waits.end_stall(world.placement.id, 0)
+    assert world.waits.record_stall(world[uid], 0, "it is still full") > 3 * waits.STALL_PAUSE_S_MIN
+    assert world[uid].lease.is_stalled
+    assert world.waits.stall_reason(uid) == "it is still full"
 
-    assert world.log_changes() == [()]
-    assert world.cluster.state.usage["default"].stalled == 0
+    world.waits.end_stall(world[uid].lease.fence, 0)
+    assert world.log_changes() == [0]
+    assert not world[uid].lease.is_stalled
+
+
+def test_a_wait_for_a_job_that_needs_the_own_gpu_is_a_deadlock_unless_there_is_another_gpu():
+    world = World(slots=4)
+    world.function("gpu", resources=GPU)
+    outer, other, inner = world.start("gpu"), world.start("gpu"), world.start("gpu")
+    world.join("e1", capacity=dict(GPU))
+    world.wait(outer, inner)
+    world.log_changes()
+    world.wait(outer, inner)
+
+    world.wait(other, inner)
+    world.log_changes()
+    world.wait(outer, inner)  # only the youngest task gives up
+    with pytest.raises(FailedPrecondition, match="deadlock: this task keeps its GPU"):
+        world.wait(other, inner)
+
+
+def test_an_indirect_cycle_is_a_deadlock_only_if_nothing_in_it_works_for_a_while():
+    world = World(slots=4)
+    world.function("gpu", resources=GPU)
+    outer, middle, leaf = world.start("gpu"), world.start(items=2), world.start("gpu")
+
+    def keep_waiting(duration_s: float, *indexes: int) -> None:
+        for _ in range(int(duration_s)):
+            for index in indexes:
+                world.wait(middle, leaf, index)
+            world.wait(outer, middle)
+            world.log_changes(1)
+
+    keep_waiting(2 * INDIRECT_DEADLOCK_S, 0)
+    keep_waiting(INDIRECT_DEADLOCK_S, 0, 1)
+    with pytest.raises(FailedPrecondition, match="deadlock"):
+        keep_waiting(3, 0, 1)
+
+
+def test_a_call_tries_each_executor_that_has_no_room_for_it_once():
+    world = World()
+    refusals = Refusals(world.term, world.conditions, world.waits, lambda: world.now_s)
+    uid = world.start()
+    world.join("e1")
+
+    assert refusals.refuse(world[uid], "no room")
+    world.report(uid, attempts.Code.GIVEN_BACK)
+    assert world[uid].lease.seat.executor == "e1"
+
+    world.now_s += 2 * AVOIDED_S
+    refusals.update()
+    assert not world.conditions.refusing
+    assert not refusals.refuse(world[uid], "no room")
+
+
+def test_a_project_gets_nothing_on_an_executor_whose_disk_it_has_filled():
+    world = World()
+    world.conditions.full["default"] = {"e0"}
+    uid = world.start()
+    assert world[uid].phase is Phase.QUEUED
+
+    world.conditions.full.clear()
+    world.leader.planner.wake_all()
+    world.settle()
+    assert world[uid].phase is Phase.RUNNING

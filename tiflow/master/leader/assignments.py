@@ -33,12 +33,13 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, st
     job, _, index = location_of(state, call)
     first = call.position if call.kind is Kind.ITEMS else 0  # among the items of the arguments
     group = payloads.group_of(state, call)
-    if (
-        call.kind is Kind.WORKFLOW
-    ):  # its `grace` is for the cleanup; the steps in its process use the default for tasks
+    if call.kind is Kind.WORKFLOW:
+        # Its `grace` is for the cleanup. The steps in its process use the default for tasks.
         group = replace(group, grace_ms=min(group.grace_ms, GRACE_MS))
     elif job.kind is Kind.WORKFLOW:
         group = steps.group_of_step(state, call, group)
+    if arguments.functions:
+        group = replace(group, work=replace(group.work, functions=arguments.functions))
     if arguments.attachments:
         needed = [one for one in arguments.attachments if one.is_for(first, first + call.count)]
         group = replace(group, attachments=(*group.attachments, *(_shifted(one, index - first) for one in needed)))

@@ -185,8 +185,8 @@ class Dispatcher:
             if lease is None or not lease.blocked:
                 continue
             for start, stop in runs(lease.blocked, location_of(state, call).index):
-                for index in range(start, stop):
-                    tasks.append(pb.BlockedTask(placement=lease.fence, index=index, stalled=lease.is_stalled))
+                task = partial(pb.BlockedTask, placement=lease.fence, stalled=lease.is_stalled)
+                tasks += [task(index=index) for index in range(start, stop)]
         session.send(pb.LeaderMessage(blocked=pb.Blocked(term=self._term.number, tasks=tasks)))
 
     # ---- worker processes that are no longer needed. An executor that misses a message keeps them for `keep_warm`.

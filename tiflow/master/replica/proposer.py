@@ -18,6 +18,7 @@ from tiflow.core.leader import Action
 from tiflow.core.plan.fit import Conditions
 from tiflow.core.plan.planner import Planner
 from tiflow.core.state.state import Clock, State
+from tiflow.core.transaction import Transaction
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.histogram import Histogram
 from tiflow.daemon.tasks import Scope
@@ -36,8 +37,8 @@ WALL_STEP_MAX_MS = 60_000  #: maximum step by which a new term moves log time to
 
 T = TypeVar("T")
 P = ParamSpec("P")
-#: the future of a reply, and the function that the caller has passed
-_Waiter: TypeAlias = tuple[asyncio.Future[Any], Callable[..., Any]]
+#: the future of a reply, the action, and the function that decides whether the action ends work
+_Waiter: TypeAlias = tuple[asyncio.Future[Any], Action, Callable[..., Any]]
 
 log = structlog.get_logger()
 
@@ -102,6 +103,12 @@ class Proposer:
         """Return the time of this master's wall clock, which its entries contain."""
         return self._clocks.now_ms()
 
+    def clock(self) -> Clock:
+        """Return the times that an entry would have now; on a follower, those of the newest entry."""
+        if self._time is None or not self._is_leading:
+            return self._machine.state.clock
+        return self._time.read(self._loop.time(), self.wall_ms())
+
     def log_time_ms(self, wall_at_ms: Millis) -> Millis:
         """Convert a time of the wall clock. Log time never goes back, so it stays ahead of corrected clocks."""
         return max(1, wall_at_ms + self.now_ms() - self.wall_ms())
@@ -128,6 +135,16 @@ class Proposer:
         the queue is full, which would end sessions or the term. Their number is limited elsewhere."""
         return await self.enqueue(lambda state: action(state, *args, **kwargs), action)
 
+    def dry_run(self, action: Callable[[State], T]) -> T:
+        """Run an action and undo it at once. Return its value, or raise its error."""
+        transaction = Transaction(self._machine.state, self.clock())
+        reply = transaction.run(action)
+        transaction.finish()
+        if reply.error is not None:
+            raise reply.error
+        value: T = reply.value
+        return value
+
     def enqueue(
         self, action: Callable[[State], T], wrapped: Callable[..., T] | None = None, *, is_urgent: bool = True
     ) -> asyncio.Future[T]:
@@ -142,7 +159,7 @@ class Proposer:
             _fail(future, self._not_leader())
             return future
         self._actions.append(action)
-        self._waiters.append((future, wrapped or action))
+        self._waiters.append((future, action, wrapped or action))
         if self._is_idle and not is_urgent:
             self._loop.call_later(COMPANY_S, self._wakeup.set)
         elif self._is_idle:
@@ -170,9 +187,8 @@ class Proposer:
                 yield
         finally:
             self._is_leading = False
-            self._actions.clear()
             _fail_all(self._waiters, self._not_leader())
-            self._waiters.clear()
+            self._set_queue([])
 
     def start_scheduling(self, conditions: Conditions, grants_from_ms: Millis = 0) -> None:
         """Let the timers of the wall clock fire, and let the planner grant calls from this log time on."""
@@ -236,13 +252,18 @@ class Proposer:
     def _refuse_for_space(self) -> None:
         """Fail the queued actions that must not use the reserve of the disk."""
         has_reserve = not self._raft.disk.exhausted
-        for _ in range(len(self._actions)):
-            action, (future, function) = self._actions.popleft(), self._waiters.popleft()
+        admitted = []
+        for waiter in self._waiters:
+            future, _, function = waiter
             if has_reserve and is_ending(function):
-                self._actions.append(action)
-                self._waiters.append((future, function))
+                admitted.append(waiter)
             else:
                 _fail(future, self._raft.no_space())
+        self._set_queue(admitted)
+
+    def _set_queue(self, waiters: list[_Waiter]) -> None:
+        self._waiters = deque(waiters)
+        self._actions = deque(action for _, action, _ in waiters)
 
     async def _commit_entry(self, clock: Clock, is_disk_short: bool) -> None:
         state = self._machine.state
@@ -260,40 +281,38 @@ class Proposer:
             return
         self.entry_seconds.observe(perf_counter() - began_s)
 
-        waiters = []
-        for _ in proposal.replies:
-            waiters.append(self._waiters.popleft())
+        waiters = [self._waiters.popleft() for _ in proposal.replies]
         self._expected = state, state.revision + 1
         try:
             applied = await self._raft.propose(proposal.entry, use_reserve=is_disk_short)
         except asyncio.CancelledError:
             _fail_all(waiters, OutcomeUnknown("this master lost leadership before the entry was committed"))
             raise
-        except ResourceExhausted as error:
-            await self._give_up(waiters, Unavailable(str(error)))
-            return
+        except ResourceExhausted:
+            applied = None
         except TiflowError as error:
             await self._give_up(waiters, error)
             return
-        if applied is None:
-            await self._give_up(waiters, Unavailable("an entry of an earlier leader came first; try again"))
+        if applied is None:  # Raft is overloaded, or an entry of an earlier loop came first
+            self._expected = None
+            self._set_queue([*waiters, *self._waiters])
+            await asyncio.sleep(RETRY_PAUSE_S)
             return
 
-        for (future, _), reply in zip(waiters, proposal.replies, strict=True):
+        for (future, _, _), reply in zip(waiters, proposal.replies, strict=True):
             if reply.error is not None:
                 _fail(future, reply.error)
             elif not future.done():
                 future.set_result(reply.value)
 
     async def _give_up(self, waiters: list[_Waiter], error: TiflowError) -> None:
-        """Handle an entry that was not applied. The queued actions fail too, so that none overtakes an earlier one."""
+        """Fail the actions of an entry. The queued actions fail too, so that none overtakes an earlier action."""
         self._expected = None
         _fail_all(waiters, error)
         if isinstance(error, OutcomeUnknown):
             error = self._not_leader()
         _fail_all(self._waiters, error)
-        self._actions.clear()
-        self._waiters.clear()
+        self._set_queue([])
         await asyncio.sleep(RETRY_PAUSE_S)
 
 
@@ -304,5 +323,5 @@ def _fail(future: asyncio.Future[Any], error: TiflowError) -> None:
 
 
 def _fail_all(waiters: Iterable[_Waiter], error: TiflowError) -> None:
-    for future, _ in waiters:
+    for future, _, _ in waiters:
         _fail(future, error if isinstance(error, NotLeader) else type(error)(*error.args))

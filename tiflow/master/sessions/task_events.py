@@ -82,9 +82,8 @@ def end_lease(state: State, *, fence: int, outcome: Outcome) -> None:
 
 def bug_outcome(error: Exception) -> Outcome:
     """Return the outcome of a call that runs into a bug of the leader. A retry would meet the same bug."""
-    return Outcome(
-        Code.EXECUTOR_FAULT, message=cut(f"the masters cannot handle this job: {describe(error)}"), is_final=True
-    )
+    message = cut(f"the masters cannot handle this job: {describe(error)}")
+    return Outcome(Code.EXECUTOR_FAULT, message=message, is_final=True)
 
 
 def _success(event: pb.TaskEvent, count: int) -> Outcome:
@@ -113,23 +112,26 @@ def _failure(call: Call, group: GroupSpec, event: pb.TaskEvent) -> Outcome:
     if code is Code.CRASHED and (values or has_exited):
         code = Code.RAISED
 
-    retry_on = group.retry.retry_on
-    if event.final:
-        is_final = True
-    elif (
-        not retry_on
-        or values
-        or (exit_code in (NOT_STARTED, EXECUTOR_FAULT) and group.retry.attempts and len(call.lost_on) < FREE_FAULTS)
-        or (isinstance(group.work, Command) and exit_code in retry_on)
-    ):  # the worker has compared an exception with `retry_on`, because it has the class
-        is_final = False
-    else:
-        is_final = has_exited or not group.retry.retries_crashes
-
+    # Only the worker has the class of an exception, so it has compared the exception with `retry_on`.
+    is_final = event.final or (not values and _is_excluded(call, group, exit_code))
     message = cut(event.error[:ERROR_CHARS_MAX]) or f"exit code {exit_code}"
     if exit_code >= NOT_STARTED:
         exit_code = 0
     return Outcome(code, values, blobs, message, exit_code, is_final)
+
+
+def _is_excluded(call: Call, group: GroupSpec, exit_code: int) -> bool:
+    """Whether `retry_on` excludes a failure without an exception."""
+    retry = group.retry
+    if not retry.retry_on:
+        return False
+    if exit_code in (NOT_STARTED, EXECUTOR_FAULT) and retry.attempts and len(call.lost_on) < FREE_FAULTS:
+        return False  # the executor is probably to blame, so this attempt uses up no retry
+    if isinstance(group.work, Command) and exit_code in retry.retry_on:
+        return False
+    if isinstance(group.work, Command) and 0 < exit_code < NOT_STARTED:
+        return True
+    return not retry.retries_crashes
 
 
 def _exception_of(event: pb.TaskEvent) -> outcomes.Values:

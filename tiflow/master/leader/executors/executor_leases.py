@@ -6,12 +6,14 @@ from typing import NoReturn
 import structlog
 
 from tiflow.core.actions import executors
+from tiflow.core.state.cluster import Ending
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import TiflowError
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.sessions.hold import HoldTimer
 from tiflow.master.sessions.leases import Leases
 from tiflow.master.sessions.session import Session
+from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import tiflow_pb2 as pb
 
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
@@ -19,7 +21,6 @@ GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majori
 GATHER_PER_STRETCH = 0.04
 EXPIRED_AT_ONCE = 32  #: executors that are expired in one log entry
 CHECK_S_MIN, CHECK_S_MAX = 0.005, 1.0  #: the time between two searches for leases that have expired
-LEASE_EXPIRED = "its lease expired"
 
 log = structlog.get_logger()
 
@@ -99,11 +100,11 @@ class ExecutorLeases:
     async def _expire_due(self) -> None:
         count_down = self.hold.progress(self._machine.state, self._now_s())
         lost = self.table.expired(self._now_s())[:EXPIRED_AT_ONCE]
-        await asyncio.gather(*(self.expire(uid, incarnation, LEASE_EXPIRED) for uid, incarnation in lost))
+        await asyncio.gather(*(self.expire(uid, incarnation, Ending.LEASE_EXPIRED) for uid, incarnation in lost))
         if count_down is not None:
             await self._proposer.enqueue(count_down)
 
-    async def expire(self, uid: str, incarnation: int, reason: str, *, has_shut_down: bool = False) -> None:
+    async def expire(self, uid: str, incarnation: int, ending: Ending) -> None:
         """End an incarnation of an executor, which makes its tasks wait for another executor."""
         session = self._term.sessions.get(uid)
         if session is not None and session.incarnation == incarnation:
@@ -111,9 +112,12 @@ class ExecutorLeases:
             self._term.review_session(session)
         executor = self._machine.state.executors.get(uid)
         if executor is not None and executor.is_alive and executor.incarnation == incarnation:
-            await self._proposer.propose_internal(executors.expire, uid, incarnation, has_shut_down=has_shut_down)
+            has_shut_down, has_agent_died = ending is Ending.SHUT_DOWN, ending is Ending.AGENT_DIED
+            await self._proposer.propose_internal(
+                executors.expire, uid, incarnation, has_shut_down=has_shut_down, has_agent_died=has_agent_died
+            )
             write_log = log.info if has_shut_down else log.warning
-            write_log("executor_expired", executor=executor.name, reason=reason)
+            write_log("executor_expired", executor=executor.name, reason=ENDINGS[ending])
         self.table.forget(uid, incarnation)
 
         session = self._term.sessions.get(uid)

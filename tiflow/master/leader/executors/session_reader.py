@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import structlog
 
+from tiflow.core.state.cluster import Ending
 from tiflow.errors import (
     TiflowError,
 )
@@ -99,9 +100,8 @@ class SessionReader:
                 return
 
     async def _expire_session(self, session: Session) -> None:
-        reason = "its agent died and its tasks were killed" if session.final_report else "it was shut down"
-        has_shut_down = not session.final_report
-        await self._leases.expire(session.executor_uid, session.incarnation, reason, has_shut_down=has_shut_down)
+        ending = Ending.AGENT_DIED if session.final_report else Ending.SHUT_DOWN
+        await self._leases.expire(session.executor_uid, session.incarnation, ending)
         session.close(pb.LeaderMessage(expired=pb.Expired()))
 
 

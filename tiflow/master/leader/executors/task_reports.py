@@ -38,9 +38,8 @@ class TaskReports:
         """Each event is an action of its own, so an event that fails does not undo the others."""
         session, enqueue = self._session, self._term.proposer.enqueue
         record = partial(record_event, executor=session.executor_uid, incarnation=session.incarnation)
-        replies = []
-        for event in batch.events or [pb.TaskEvent()]:  # an empty batch is acknowledged in its turn too
-            replies.append(enqueue(partial(record, event=event)))
+        events = batch.events or [pb.TaskEvent()]  # an empty batch is acknowledged in its turn too
+        replies = [enqueue(partial(record, event=event)) for event in events]
         replies[-1].add_done_callback(partial(self._acknowledge, batch, replies))
 
     def _acknowledge(self, batch: pb.Events, replies: list[asyncio.Future[None]], _: object) -> None:

@@ -1,0 +1,213 @@
+"""What the leader sends to an executor, and how it records the executor's reports."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tests.support.leader import Stage
+from tiflow.core.actions import executors, jobs, maps
+from tiflow.core.actions.admin.cluster import name_history
+from tiflow.core.state.calls import Code, Phase
+from tiflow.core.state.cluster import History
+from tiflow.core.state.state import State
+from tiflow.master.leader.executors.session_reader import BATCHES_PENDING_MAX
+from tiflow.master.sessions.session import UNSENT_BYTES_MAX
+from tiflow.raft.storage.disk import DiskSpace
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.model import NOT_STARTED, TIMED_OUT, RetryPolicy
+
+
+@pytest.fixture
+async def stage() -> AsyncIterator[Stage]:
+    stage = await Stage().begin(2, gpu=1_000)
+    yield stage
+    await stage.end()
+
+
+def revocations(stage: Stage) -> list[pb.Revoke]:
+    return [one.revoke for one in stage.received if one.HasField("revoke")]
+
+
+async def reconnect(stage: Stage, *held: int) -> None:
+    stage.received.clear()
+    await stage.connect(pb.Hello(uid="u1", incarnation=stage.session.incarnation, held=held))
+    await stage.until(lambda: any(one.HasField("blocked") for one in stage.received))
+
+
+async def test_a_free_slot_is_filled_in_the_entry_of_the_report(stage: Stage):
+    await stage.start("k")
+    entries = len(stage.raft.entries)
+
+    await stage.report(stage.event(0))
+
+    assert len(stage.assignments("k")) == len(stage.raft.entries) - entries == 1
+
+
+async def test_executors_learn_of_cancellations_drains_and_ends(stage: Stage):
+    await stage.proposer.propose(maps.cancel_items, stage.job.uid, 0, 1, stops_running=True)
+    await stage.proposer.propose(executors.drain, "e1", 0)
+    await stage.until(lambda: len(revocations(stage)) == 2)
+    first, second = (one.placement for one in stage.assignments())
+    assert [(list(one.placements), one.reason) for one in revocations(stage)] == [
+        ([first], "canceled"),
+        ([second], "drained"),
+    ]
+
+    await stage.proposer.propose(jobs.cancel, "j")
+    await stage.report(stage.event(0, "canceled"), stage.event(1, "canceled"))
+    await stage.until(lambda: list(stage.received[-1].ended.job_uids) == [stage.job.uid])
+
+
+async def test_a_new_session_receives_what_it_has_missed_and_assignments_come_before_revocations(stage: Stage):
+    first, second = (one.placement for one in stage.assignments())
+    stage.leader.registration.close_session(stage.session)
+    await stage.proposer.propose(jobs.cancel, "j")
+
+    await reconnect(stage, first, 7)
+
+    kinds = [one.WhichOneof("body") for one in stage.received]
+    assert kinds == ["welcome", "assignments", "blocked", "revoke", "revoke"]
+    assert list(stage.received[0].welcome.unknown) == [7]
+    assert [one.placement for one in stage.assignments()] == [second]
+
+
+async def test_a_lease_from_before_a_restore_is_replaced_unless_it_is_running(stage: Stage):
+    def restore(state: State) -> None:
+        state.cluster.put(replace(state.cluster_row, histories=(History("c1"), History(""))))
+        name_history(state)
+
+    first, second = (one.placement for one in stage.assignments())
+    await stage.proposer.propose(restore)
+
+    await reconnect(stage, first)
+    await stage.until(stage.assignments)
+
+    assert [(one.start, one.placement > second) for one in stage.assignments()] == [(1, True)]
+
+
+@pytest.mark.parametrize(
+    ("retry_on", "fields", "code", "is_retried"),
+    [
+        ((), {"exit_code": 3}, Code.RAISED, True),
+        ((), {"exit_code": 3, "final": True}, Code.RAISED, False),
+        ((3,), {"exit_code": 3}, Code.RAISED, True),
+        ((4,), {"exit_code": 3}, Code.RAISED, False),
+        ((4,), {"exit_code": -9}, Code.CRASHED, False),
+        ((4,), {"exit_code": TIMED_OUT}, Code.TIMED_OUT, False),
+        ((4,), {"exit_code": NOT_STARTED}, Code.NOT_STARTED, True),
+    ],
+)
+async def test_a_failure_is_retried_as_its_policy_says(stage: Stage, retry_on, fields: Any, code, is_retried):
+    job = await stage.start("k", retry=RetryPolicy(2, 100.0, retry_on=retry_on))
+    await stage.report(stage.event(0))
+
+    await stage.report(stage.event(0, "failed", "k", **fields))
+
+    job = stage.state.calls[job.uid]
+    assert (job.attempts[-1].code, job.outcome is None) == (code, is_retried)
+
+
+@pytest.mark.parametrize(("run_us", "attempt"), [(0, 1), (500, 2)])
+async def test_a_task_that_is_released_after_it_has_begun_gets_a_new_attempt(stage: Stage, run_us: int, attempt: int):
+    await stage.report(stage.event(0, "released", run_us=run_us))
+
+    assert stage.assignments()[-1].attempt == attempt
+
+
+async def test_events_about_other_tasks_are_ignored_and_unreadable_results_fail_the_attempt(stage: Stage):
+    beyond, backwards, unknown = stage.event(0), stage.event(0), stage.event(0)
+    beyond.stop, backwards.start, unknown.placement = (1 << 32) - 1, 1, 5
+
+    await stage.report(beyond, backwards, unknown, stage.event(0, "exploded"))
+    assert stage.state.index.leased.size == 2
+
+    await stage.report(stage.event(0, results=msgpack.encode([b"", b""])), stage.event(1, results=b"\x91\xc1"))
+    assert stage.state.maps[stage.job.uid].succeeded == 0
+    assert stage.state.index.leased.size == 0
+
+
+@pytest.mark.parametrize("broken", ["sessions.task_events._success", "leader.dispatch.assignment_of"])
+async def test_a_bug_fails_only_the_call_that_meets_it(stage: Stage, monkeypatch: pytest.MonkeyPatch, broken: str):
+    job = await stage.start("k")
+    if broken.endswith("_success"):
+        await stage.report(stage.event(0))
+    monkeypatch.setattr(f"tiflow.master.{broken}", Mock(side_effect=KeyError("a bug")))
+
+    await stage.report(stage.event(0, job_id="k" if stage.assignments("k") else "j"))
+    await stage.until(lambda: stage.state.calls[job.uid].phase is Phase.FAILED)
+
+    assert "cannot handle this job" in stage.state.calls[job.uid].outcome.message
+    assert not stage.session.closed
+
+
+async def test_reports_wait_for_a_full_disk_while_the_lease_is_renewed(stage: Stage, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tiflow.master.leader.executors.task_reports.NO_SPACE_PAUSE_S", 0.2)
+    stage.raft.disk = DiskSpace(state="full")
+    stage.send(1, stage.event(0))
+    stage.heartbeat(1)
+    await stage.until(stage.leases)
+    assert stage.acks() == []
+
+    stage.raft.disk = DiskSpace()
+    stage.send(2, stage.event(1))
+    await stage.until(lambda: stage.acks() == [1, 2])
+
+    assert stage.state.calls[stage.job.uid].phase is Phase.SUCCEEDED
+    assert not stage.session.closed
+
+
+async def test_the_leader_stops_reading_events_that_it_cannot_log(stage: Stage):
+    stage.raft.open.clear()
+    for seq in range(100):
+        stage.send(seq, stage.event(0, "started"))
+
+    await asyncio.sleep(0.05)
+    assert stage.sent.qsize() >= 100 - BATCHES_PENDING_MAX - 2
+
+    stage.raft.open.set()
+    await stage.until(lambda: stage.acks() == list(range(100)))
+
+
+async def test_an_executor_that_is_unhealthy_or_reads_slowly_gets_no_new_tasks(stage: Stage):
+    await stage.start("k")
+    stage.heartbeat(1, unhealthy="its disk hangs")
+    await stage.report(stage.event(0))
+    assert not stage.assignments("k")
+    stage.heartbeat(2)
+    await stage.until(lambda: stage.assignments("k"))
+
+    stage.tasks.pop().cancel()  # stop reading
+    large = pb.Assignment(items=bytes(UNSENT_BYTES_MAX))
+    stage.session.send(pb.LeaderMessage(assignments=pb.Assignments(assignments=[large])))
+    stage.heartbeat(3)
+    await stage.until(lambda: not stage.leader.term.available)
+    assert not stage.session.closed
+
+
+async def test_the_leader_holds_one_list_of_kept_jobs_per_executor(stage: Stage):
+    asked, may_answer = list[int](), asyncio.Event()
+
+    async def deleted(uids: list[int]) -> list[int]:
+        asked.extend(uids)
+        await may_answer.wait()
+        return []
+
+    async def send(*uids: int) -> None:
+        for uid in uids:
+            stage.sent.put_nowait(pb.ExecutorMessage(kept=pb.Kept(job_uids=[uid])))
+        stage.heartbeat(uids[0])
+        await stage.until(lambda: uids[0] in stage.leases())
+
+    stage.archive.deleted = deleted
+    await send(1, 2, 3)
+    assert asked == [1]
+
+    may_answer.set()
+    await stage.until(lambda: not stage.leader.term.tasks)
+    await send(4)
+    assert asked == [1, 4]
