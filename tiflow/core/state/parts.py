@@ -44,6 +44,13 @@ class Map(Record, frozen=True):
     first_error: str = ""
     acknowledged: int = 0  #: the client has received the answers to all submissions at lower positions
 
+    # These fields sum up the items that have ended, so that a view need not read all results.
+    cpu_us: int = 0
+    memory_bytes: int = 0  #: the peak of a single attempt
+    version: str = ""  #: of the newest attempt
+    attempted: int = 0  #: the position after the last item that has had an attempt
+    failed_revision: int = 0  #: the revision at which an item last failed; see `Acknowledgement`
+
     @property
     def unfinished(self) -> int:
         return self.count - self.succeeded - self.failed - self.canceled
@@ -143,6 +150,9 @@ class Step(Record, frozen=True):
     job_id: str = ""
     signal: str = ""  #: the token of the signal that the step has received
     canceled_by: int = 0  #: the number of the step with which the function has canceled this step
+    #: If the step was skipped, the number of the step that has failed. Only that step has the exception, however many
+    #: steps depend on it.
+    cause: int = 0
     #: The highest number that a step had when this step ended. Only steps with higher numbers can be reactions of the
     #: function to the outcome. 0 if the step was recorded together with its outcome.
     newest_at_end: int = 0

@@ -33,7 +33,7 @@ def read(state: State, uid: int, fence: int, after: int) -> Update | None:
     if workflow is None or workflow.lease is None or workflow.kind is not Kind.WORKFLOW:
         return None
     executor = state.executors[workflow.lease.seat.executor]
-    if is_outdated(workflow) or workflow.is_paused or executor.name in state.drains:
+    if is_outdated(state, workflow) or workflow.is_paused or executor.name in state.drains:
         return None
     progress = state.workflows[uid]
     if after > progress.order:
@@ -50,13 +50,17 @@ def read(state: State, uid: int, fence: int, after: int) -> Update | None:
     return Update(steps, has_more, progress.cancel_order, renewals, len(workflow.lost_on), crashed_step, crash)
 
 
-def is_outdated(workflow: Call) -> bool:
+def is_outdated(state: State, workflow: Call) -> bool:
     """Whether the running process of a workflow may begin no further steps.
 
     That includes a process which began before a cancellation, because the replay that cleans up would take a
-    different step under the same number.
+    different step under the same number. It also includes a process which began before a restore, because that
+    process may know steps which the cluster has lost.
     """
     assert workflow.lease is not None
+    histories = state.cluster_row.histories
+    if histories and workflow.lease.fence < histories[-1].first_fence:
+        return True
     return workflow.stop is not None or workflow.lease.fence < workflow.cleanup_from
 
 

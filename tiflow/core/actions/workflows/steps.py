@@ -6,10 +6,10 @@ from tiflow.core.actions import calls, inputs
 from tiflow.core.actions.lookup import newest_step
 from tiflow.core.actions.quotas import Level, check_quota
 from tiflow.core.state import sizes
-from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Outcome, Phase
+from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Phase
 from tiflow.core.state.parts import Step
 from tiflow.core.state.state import State
-from tiflow.spec.steps import ANY, StepSpec
+from tiflow.spec.steps import ANY, END, StepSpec
 
 
 def new_step(state: State, workflow: Call, spec: StepSpec) -> Step:
@@ -114,7 +114,31 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
         return  # the call had no chance to use its retries, so a retry of the workflow must repeat the step
     if is_unexpected and outcome.code in CANCELLATIONS and call.uid < workflow.cleanup_from:
         outcome = Outcome(Code.OWNER_CANCELED)
+    if outcome.code is Code.INPUT_FAILED:
+        step = replace(step, cause=_cause_of_skip(state, step))
+    if step.cause:
+        outcome = Outcome(Code.INPUT_FAILED, caused_by=outcome.caused_by)
+    elif call.kind is Kind.WORKFLOW:
+        outcome = _recorded_outcome(state, call.uid, outcome)
     end_step(state, replace(step, attempts=call.attempts), outcome)
+
+
+def _cause_of_skip(state: State, step: Step) -> int:
+    """Return `Step.cause`; 0 if the input that has failed is not a step."""
+    for number in step.spec.needs:
+        needed = state.steps.get((step.uid, number))
+        if needed is not None and needed.outcome is not None and needed.outcome.code is not Code.SUCCEEDED:
+            return needed.cause or number
+    return 0
+
+
+def _recorded_outcome(state: State, uid: int, reported: Outcome) -> Outcome:
+    """Return the outcome of a child for its parent. A large value in a report may exist only on one executor or in a
+    shared store, so the child also records such a value in its END step, where each replay can read it."""
+    end = newest_step(state, uid)
+    if end is not None and end.spec.kind == END and end.outcome is not None and end.outcome.code is reported.code:
+        return end.outcome
+    return reported
 
 
 def _has_interrupted_its_calls(state: State, workflow: Call) -> bool:
