@@ -41,6 +41,10 @@ class Process(Protocol):
     def ask(self, request: bytes) -> bytes:
         """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader."""
 
+    def tell(self, request: bytes) -> None:
+        """Leave an encoded `StepRequest` for the leader, without waiting; b"" withdraws it. The executor sends it
+        within a second, and in any case before it reports the end of the task, even if this process dies."""
+
     def mark_step(self, number: int) -> None:
         """Blame this step if the process dies from now on. With 0, blame the workflow itself."""
 

@@ -37,9 +37,9 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
     pickled: Data = b""
     step: int = 0  #: the step number; 0 for the workflow function itself
     path: str = ""  #: see `StepSpec.path`
-    inputs: int = 0  #: how many of the first steps that it needs are among its arguments
+    inputs: int = 0  #: the number of steps whose futures are among its arguments
     is_child: bool = False
-    earlier: int = 0  #: attempts of this step that already ran in the workflow's own processes
+    earlier: int = 0  #: attempts of this step that were lost with the workflow's own processes
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()

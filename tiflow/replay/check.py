@@ -5,7 +5,7 @@ from typing import Any, Never
 
 from tiflow.python.running import Process
 from tiflow.replay.ledger import Ledger, difference
-from tiflow.spec.steps import END, Step, StepReply, StepSpec, Verdict
+from tiflow.spec.steps import END, FinishedStep, Step, StepReply, StepSpec, Verdict
 
 
 class CheckLedger(Ledger):
@@ -26,7 +26,7 @@ class CheckLedger(Ledger):
         self.steps.setdefault(spec.number, Step(spec, 0, 0, 0))
         return spec
 
-    def send(self, **fields: Any) -> Never:
+    def send(self, *finished: FinishedStep, **fields: Any) -> Never:
         self.check_complete(f"a wait for an earlier step at {self.callers.note()}")
         self.conclude(Verdict())
 

@@ -27,7 +27,7 @@ from tiflow.replay.perform import perform, run
 from tiflow.replay.replay import Replay
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, CheckedRun
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun
 from tiflow.spec.notifications import EVENT_VARIABLE
 from tiflow.spec.steps import JOB_CANCELED, Outcome, Step, StepRequest, Verdict
 
@@ -38,7 +38,7 @@ def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], i
         arguments = convert(item, Arguments)
     except ValueError as error:
         raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
-    run_item = _run_step if arguments.step else run_job
+    run_item = run_step if arguments.step else run_job
     with closing(Store(process, attempt)) as store:
         if checked := attempt.spec.checks:
             return _run_check(checked, process, attempt, function, arguments, store)
@@ -80,7 +80,8 @@ def run_job(
             else:
                 replay.record_end(lambda: store.failure(raised))
             raise CallFailed(raised, final=True) from None
-        if item.is_child or replay.unclaimed_signals():  # a parent takes the outcome from this step
+        is_large = len(result) > DURABLE_INLINE_BYTES_MAX
+        if (item.is_child and is_large) or replay.unclaimed_signals():  # a parent takes the value from this step
             replay.record_end(lambda: store.success(result))
         return result
     except running.Leaving as leaving:
@@ -121,7 +122,7 @@ def _run_check(
     """The function sees the identity of the checked run, because it may have passed that to its steps."""
 
     def report(verdict: Verdict) -> None:
-        ask(process, StepRequest(outcome=Outcome(msgpack.encode(verdict))))
+        ask(process, StepRequest(report=Outcome(msgpack.encode(verdict))))
 
     ledger = CheckLedger(process, Ledger(process, is_first_attempt=False).steps.values(), report)
     identity = {
@@ -177,30 +178,27 @@ def _takes_argument(function: Callable[..., Any]) -> bool:
     return any(one.kind < one.KEYWORD_ONLY for one in inspect.signature(function).parameters.values())
 
 
-def _run_step(
+def run_step(
     process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
 ) -> bytes:
-    """Run a step. A small outcome is returned as the task's result, which is faster. Others are recorded first."""
-    known: list[Step] = []
-    while (item.inputs or attempt.number > 1) and len(known) <= item.inputs:
-        known += ask(process, StepRequest(len(known))).steps
-    if known and known[0].outcome is not None:  # an earlier attempt was lost just after it recorded the outcome
-        outcome = known[0].outcome
-    else:
-        retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
-        inputs = known[1 : 1 + item.inputs]
-        number = 1 + item.earlier
-        if known:  # attempts in a group are numbered after the attempts that ran in the workflow's process
-            number += attempt.number - known[0].attempt
-        outcome = perform(
-            function, item.step, item.path, number, store.read(item.pickled), inputs, retry, process, attempt, store
-        )
-        if process.stopped:
-            raise TaskStopped
-        if not outcome.error and isinstance(outcome.data, bytes) and len(outcome.data) <= RESULT_INLINE_BYTES_MAX:
-            return outcome.data
-        ask(process, StepRequest(outcome=outcome))
-    if outcome.error:
-        has_trace = outcome.data and isinstance(outcome.data, bytes)
-        raise CallFailed(Raised.decode(store.read(outcome.data)) if has_trace else Raised(outcome.error), final=True)
-    return b""
+    """Run a step as an ordinary task. Only a large outcome takes another way, because every replay must be able to
+    read it, whereas an executor may keep a large result or exception for itself."""
+    inputs: list[Step] = []
+    while len(inputs) < item.inputs:
+        inputs += ask(process, StepRequest(len(inputs))).steps
+    retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
+    number, pickled = item.earlier + attempt.number, store.read(item.pickled)
+    outcome = perform(function, item.step, item.path, number, pickled, inputs, retry, process, attempt, store)
+    if process.stopped:
+        raise TaskStopped
+
+    data = outcome.data
+    if not isinstance(data, bytes) or len(data) > DURABLE_INLINE_BYTES_MAX:
+        ask(process, StepRequest(report=outcome))
+        data = b""  # the leader ignores the report that follows
+    if not outcome.error:
+        return data
+    raised = Raised(outcome.error)
+    if outcome.data and isinstance(outcome.data, bytes):
+        raised = Raised.decode(outcome.data)
+    raise CallFailed(raised, final=True)

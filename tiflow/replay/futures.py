@@ -18,7 +18,19 @@ from tiflow.replay.data import Store
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import ANY, CALL, CANCEL, FORCE, SIGNAL, SLEEP, TIMEOUT, outcome_if_skipped
+from tiflow.spec.steps import (
+    ANY,
+    CALL,
+    CANCEL,
+    FORCE,
+    SIGNAL,
+    SLEEP,
+    TIMEOUT,
+    Outcome,
+    Step,
+    StepSpec,
+    outcome_if_skipped,
+)
 
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 
@@ -152,7 +164,7 @@ class Waiter:
         spec = self._ledger.next(kind, name, sum(needs), duration_ms)
         if spec.number not in self._ledger.steps:
             self._flush()
-            self._ledger.send(begin=(replace(spec, needs=needs),))
+            self._ledger.send(begin=replace(spec, needs=needs), linger_ms=self._ledger.linger_ms)
         return spec.number
 
     def cancel(self, future: StepFuture, *, force: bool) -> None:
@@ -337,6 +349,12 @@ class Waiter:
                 if future.number:
                     self._give_back(future.number, future)
             raise
+
+    def value_of_unconfirmed(self, spec: StepSpec, outcome: Outcome) -> Any:
+        """Return the value of a call that has just succeeded in this process, as a replay will load it."""
+        self.seen[spec.number] = self._ledger.count
+        self.was_read.add(spec.number)
+        return value_of(Step(spec, 0, 0, 0, outcome), self._store)
 
     def read(self, number: int) -> tuple[Any, BaseException | None]:
         """Return the value and the exception of a step that has ended."""

@@ -18,7 +18,6 @@ from tiflow.replay.callers import Callers
 from tiflow.spec.model import Millis
 from tiflow.spec.record import share_defaults
 from tiflow.spec.steps import (
-    ANY,
     CALL,
     CANCELED,
     CONTINUE,
@@ -30,6 +29,8 @@ from tiflow.spec.steps import (
     NAME_CHARS_MAX,
     REQUEST_BYTES_MAX,
     Crash,
+    FinishedStep,
+    Outcome,
     Renewal,
     Step,
     StepReply,
@@ -53,20 +54,17 @@ def ask(process: Process, request: StepRequest) -> StepReply:
     share_defaults(request)
     data = _encode(request)
     if len(data) > REQUEST_BYTES_MAX:
+        spec = request.begin or request.calls[0].spec
         process.leave(
-            f"step {request.begin[0].number}, {request.begin[0].name}: its function has {len(data)} bytes with the "
-            f"globals that it uses, and the limit is {REQUEST_BYTES_MAX}; pass large values as arguments"
+            f"step {spec.number}, {spec.name}: its function has {len(data)} bytes with the globals that it uses, and "
+            f"the limit is {REQUEST_BYTES_MAX}; pass large values as arguments"
         )
     reply = _decode_reply(process.ask(data))
     if reply.must_exit:
         process.leave()
-    if reply.error and not ((reply.is_full or reply.is_taken) and request.begin):
-        process.leave(_rejection(request, reply))
+    if reply.error and not reply.is_taken:
+        process.leave(reply.error)
     return reply
-
-
-def _rejection(request: StepRequest, reply: StepReply) -> str:
-    return "".join(f"step {one.number}, {_shown(one)}: " for one in request.begin[:1]) + reply.error
 
 
 class Ledger:
@@ -84,6 +82,7 @@ class Ledger:
         self._process = process
         self._order = 0
         self._renewals: tuple[Renewal, ...] = ()
+        self._unconfirmed: tuple[FinishedStep, ...] = ()  #: the newest step, if it may not be durable yet
         self.crash: Crash | None = None  #: see `StepReply`
         self.losses = 0  #: see `StepReply`
         self.cancel_order = 0  #: see `StepReply`. It never changes, because canceling a job stops its process
@@ -142,7 +141,7 @@ class Ledger:
         self._counts.clear()
         spec = self.next(CANCELED)
         if known is None:
-            self.send(begin=(spec,), outcome=JOB_CANCELED)
+            self.record(spec, JOB_CANCELED)
         raise Canceled(JOB_CANCELED.error)
 
     def order_of(self, number: int) -> int:
@@ -165,12 +164,12 @@ class Ledger:
             self._replay_s = time.process_time() - self._began_s
         known = self.steps.get(self.count)
         if known is not None and (known.spec.kind, known.spec.name, known.spec.digest) != (kind, spec.name, digest):
-            instead = _shown(spec)
+            instead = spec.describe()
             if (known.spec.kind, known.spec.name) == (kind, spec.name):
                 instead += " with other arguments"
             self.diverge(known, instead)
         if known is None and self.must_raise and kind in (CALL, JOB):  # it was submitted, but not yet sent
-            self.send(begin=(spec,), outcome=JOB_CANCELED)
+            self.record(spec, JOB_CANCELED)
         return spec
 
     def check_complete(self, instead: str) -> None:
@@ -183,20 +182,33 @@ class Ledger:
     def diverge(self, recorded: Step, instead: str) -> None:
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {_RULE}")
 
-    def send(self, **fields: Any) -> str:
-        """Send a `StepRequest`, and read all changes. If the job or its project is full, wait for room. Return the
-        error if the id of a child is taken, and otherwise ""."""
-        while True:
-            request = StepRequest(self._order, **fields)
-            reply = ask(self._process, request)
-            if not reply.error:
-                break
-            if reply.is_taken:
-                return reply.error
-            first = request.begin[0].number
-            if reply.need is None and not any(number < first for number in self.running()):
-                self._process.leave(_rejection(request, reply))
-            self.send(awaits=ANY, linger_ms=self.linger_ms, need=reply.need)
+    def record(self, spec: StepSpec, outcome: Outcome, run_us: int = 0) -> None:
+        """Record a step together with its outcome, and wait until it is durable."""
+        self.send(FinishedStep(spec, outcome, run_us))
+
+    def record_later(self, spec: StepSpec, outcome: Outcome, run_us: int) -> None:
+        """Record a call that has succeeded, but let the function continue until its next step.
+
+        The next request includes this step. If the function returns instead, the step shares a log entry with the
+        end of the job. Call `confirm` before running another step, because no step may begin before the previous
+        step is durable.
+        """
+        self._unconfirmed = (FinishedStep(spec, outcome, run_us),)
+        self._process.tell(_encode(StepRequest(finished=self._unconfirmed, is_told=True)))
+
+    def confirm(self) -> None:
+        """Wait until all steps that have run are durable."""
+        if self._unconfirmed:
+            self.send()
+
+    def send(self, *finished: FinishedStep, **fields: Any) -> str:
+        """Send a `StepRequest`, and read all changes. Return the error if the id of a child is taken, or else ""."""
+        reply = ask(self._process, StepRequest(self._order, self._unconfirmed + finished, **fields))
+        if reply.is_taken:
+            return reply.error
+        if self._unconfirmed:
+            self._unconfirmed = ()
+            self._process.tell(b"")
         self._take(reply)
         while reply.more:
             self._take(reply := ask(self._process, StepRequest(self._order)))
@@ -225,10 +237,4 @@ class Ledger:
 
 
 def difference(recorded: StepSpec, instead: str) -> str:
-    return f"step {recorded.number} was {_shown(recorded)}, and now is {instead}"
-
-
-def _shown(spec: StepSpec) -> str:
-    if spec.kind == END:
-        return "the end of the function"
-    return f"{spec.kind} {spec.name}".rstrip() + f" at {spec.line}"
+    return f"step {recorded.number} was {recorded.describe()}, and now is {instead}"

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Never
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopped
@@ -26,9 +25,9 @@ from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import perform, value_of
 from tiflow.spec import names
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
-from tiflow.spec.limit_option import with_keys
-from tiflow.spec.model import GroupSpec, Millis, Ulimits
+from tiflow.spec.model import Blob, GroupSpec, Millis, Ulimits, encoded_bytes
 from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options, retry_policy
 from tiflow.spec.steps import (
     ANY,
@@ -44,6 +43,7 @@ from tiflow.spec.steps import (
     UNCOMPARED_MAX,
     WAIT_MS_MAX,
     Outcome,
+    RemoteStep,
     StepSpec,
     outcome_if_skipped,
 )
@@ -52,16 +52,6 @@ UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: if a task has any option other than these, a plain call of it runs in a separate task
 _LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "show_values"})
-
-
-class _Unsent(Struct):
-    """Calls of a function with the same options."""
-
-    group: GroupSpec
-    name: str
-    begin: list[StepSpec] = []
-    items: list[Arguments] = []
-    keys: list[tuple[str, ...]] = []  #: for the limits of the group
 
 
 class Replay:
@@ -73,8 +63,10 @@ class Replay:
         self._waiter = Waiter(self.ledger, store, self.flush)
         #: the threads as of the last step; any newer thread was started by the function
         self._threads = threading.enumerate()
-        self._unsent: dict[object, _Unsent] = {}
-        self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
+        self._unsent: list[RemoteStep] = []
+        self._groups: list[GroupSpec] = []  #: of the unsent calls
+        self._group_numbers: dict[object, int] = {}  #: positions in `_groups`, by function and options
+        self._unsent_bytes = self._unsent_needs = 0
         #: for each step, the steps whose futures are among its arguments
         self._inputs: dict[int, tuple[int, ...]] = {}
 
@@ -101,54 +93,75 @@ class Replay:
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
             given = args, kwargs, self.ledger.callers.shared_variables()
-            self._call_here(spec, callable_of(function), check_options(options, STEP), given)
+            outcome = self._call_here(spec, callable_of(function), check_options(options, STEP), given)
+            if outcome is not None:
+                return self._waiter.value_of_unconfirmed(spec, outcome)
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).result()
 
-    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any) -> None:
-        if (dumped := self._dump(spec, given)) is None:
-            return
+    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any) -> Outcome | None:
+        """Run a new step. Return its outcome if the ledger does not have the step yet; see `Ledger.record_later`."""
+        dumped = self._dump(spec, given)
+        if dumped is None:
+            return None
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
+        self._inputs[spec.number] = spec.needs
         self._waiter.wait_for_all(spec.needs)
-        inputs = [self.ledger.steps[number] for number in spec.needs]
+        self.ledger.confirm()
         retry = retry_policy(options) if options.get("retries") else None
-        crash, run_ms = self.ledger.crash, 0
-        number = 1 + self.ledger.losses  # a lost process may have begun this step, which it records only at the end
+        crash, run_us = self.ledger.crash, 1
+        losses = self.ledger.losses  # a lost process may have begun this step, which it records only at the end
+
         if crash is not None and crash.step == spec.number:  # the step killed the previous process
+            failure = crash.error
             if retry is None or not retry.retries_crashes:
-                self.ledger.send(begin=(spec,), outcome=Outcome.of_error(crash.error))
-                return
+                self.ledger.record(spec, Outcome.of_error(failure), run_us)
+                return None
         else:
-            began_s = time.monotonic()
+            inputs = [self.ledger.steps[number] for number in spec.needs]
+            began_ns = time.monotonic_ns()
             self._process.mark_step(spec.number)
             try:
-                outcome = self._perform(function, spec.number, spec.path, number, pickled, inputs, retry)
-                run_ms = _milliseconds(time.monotonic() - began_s)
-                if outcome is not None:
-                    self.ledger.send(begin=(spec,), outcome=outcome, run_ms=run_ms)
-                    return
+                outcome = self._perform(function, spec.number, spec.path, 1 + losses, pickled, inputs, retry)
+                run_us += (time.monotonic_ns() - began_ns) // 1_000
+                if isinstance(outcome, Outcome):
+                    return self._record(spec, outcome, run_us)
+                failure = outcome.description
                 self._process.end_leftovers()
             finally:
                 self._process.mark_step(0)
-        if (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries
-            self._add(unsent, spec, pickled, len(spec.needs))
-            unsent.items[-1].earlier = number
-            self.flush(has_failed=True, run_ms=run_ms)
 
-    def _perform(self, *step: Any) -> Outcome | None:
-        """Run the first attempt of a step, with the arguments of `perform`. Return None if it must be retried."""
+        group = self._group_for(spec, function, options)
+        if group is not None:  # the leader schedules its retries
+            step = self._remote_step(spec, group, pickled, {}, losses)
+            self._unsent.append(replace(step, failure=Outcome.of_error(failure).error, run_us=run_us))
+            self.flush()
+        return None
+
+    def _record(self, spec: StepSpec, outcome: Outcome, run_us: int) -> Outcome | None:
+        """See `_call_here`. The function must not react to a failure that is not durable, and the upload of a large
+        value ends with this task, so only a small value is recorded later."""
+        if outcome.error or isinstance(outcome.data, Blob) or self.ledger.cancel_order:
+            was_skipped = outcome.cause or outcome.is_canceled
+            self.ledger.record(spec, outcome, 0 if was_skipped else run_us)
+            return None
+        self.ledger.record_later(spec, outcome, run_us)
+        return outcome
+
+    def _perform(self, *step: Any) -> Outcome | Raised:
+        """Run the first attempt of a step, with the arguments of `perform`. Return the exception for a retry."""
         workflow_threads.update(set(threading.enumerate()).difference(self._threads))
         try:
             self.ledger.is_active, self._process.unwinds = False, True
             try:
-                outcome: Outcome | None = self._attempt.call(
+                outcome: Outcome | Raised = self._attempt.call(
                     running.in_new_context, perform, *step, self._process, self._attempt, self._store
                 )
             finally:
                 self.ledger.is_active, self._process.unwinds = True, False
                 self._threads = threading.enumerate()
         except CallFailed as failure:
-            outcome = None
+            outcome = failure.raised
             with suppress(Exception):  # the user may have replaced or closed the stream
                 print(failure.raised.trace.rstrip() or failure.raised.description, file=sys.stderr, flush=True)
         except TaskStopped as error:
@@ -166,19 +179,15 @@ class Replay:
     def _submit(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
         function = callable_of(task)
         options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
-        keys = KeyReader(task, options).keys(args, kwargs)
+        reader = KeyReader(task, options)
+        keys = dict(zip(reader.names, reader.keys(args, kwargs), strict=True))
         spec = self._next(CALL, task, args, kwargs)
         given = args, kwargs, self.ledger.callers.shared_variables() if is_plain else None
         known = self.ledger.steps.get(spec.number)
         if known is not None:
             self._inputs[spec.number] = known.spec.needs
-        elif (dumped := self._dump(spec, given)) and (unsent := self._unsent_for(spec, function, options)):
-            self._inputs[spec.number] = dumped[1]
-            self._add(unsent, replace(spec, needs=dumped[1]), dumped[0], len(dumped[1]))
-            unsent.keys.append(keys)
-            is_large = self._unsent_bytes > UNSENT_BYTES_MAX or self._unsent_needs > UNSENT_NEEDS_MAX
-            if is_large or self._unsent_steps == BEGIN_MAX:
-                self.flush()
+        else:
+            self._add(spec, function, options, given, keys)
         return StepFuture(self._waiter, spec.number)
 
     def _next(self, kind: str, function: Function, args: Any, kwargs: Any) -> StepSpec:
@@ -207,41 +216,64 @@ class Replay:
             self._fail(spec, error)
             return None
 
-    def _unsent_for(self, spec: StepSpec, function: Any, options: Mapping[str, Any]) -> _Unsent | None:
+    def _add(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any, keys: Any) -> None:
+        """Add a call to the next request."""
+        dumped = self._dump(spec, given)
+        if dumped is None:
+            return
+        group = self._group_for(spec, function, options)
+        if group is None:
+            return
+        pickled, needs = dumped
+        step = self._remote_step(replace(spec, needs=needs), group, pickled, keys)
+        self._inputs[spec.number] = needs
+        self._unsent.append(step)
+        self._unsent_bytes += len(step.item) + len(spec.name) + len(spec.arguments or "") + 200
+        self._unsent_needs += len(needs)
+        is_large = self._unsent_bytes > UNSENT_BYTES_MAX or self._unsent_needs > UNSENT_NEEDS_MAX
+        if is_large or len(self._unsent) == BEGIN_MAX:
+            self.flush()
+
+    def _group_for(self, spec: StepSpec, function: Any, options: Mapping[str, Any]) -> int | None:
+        """Return `RemoteStep.group`; None if the step has failed instead."""
         try:
             work = specs.work_of(self._attempt, function)  # each time, because a closure may have changed
-            if (key := (work, repr(options))) not in self._unsent:
-                self._unsent[key] = _Unsent(specs.group_of_steps(self._attempt.spec, work, options), spec.name)
-                if len(self._unsent) > 1:  # or else a large function would be sent again with each call
-                    self._unsent_bytes += sum(map(len, work.functions))
+            key = work, repr(options)
+            if key in self._group_numbers:
+                return self._group_numbers[key]
+            group = specs.group_of_steps(self._attempt.spec, work, options)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
             return None
-        return self._unsent[key]
+        # The first group does not count, or else a large function would be sent again with each call.
+        if self._groups:
+            self._unsent_bytes += encoded_bytes(group)
+        if self._unsent_bytes > UNSENT_BYTES_MAX:
+            self.flush()
+        self._group_numbers[key] = len(self._groups)
+        self._groups.append(group)
+        return self._group_numbers[key]
 
     def _fail(self, spec: StepSpec, error: BaseException) -> None:
         """Record that a step cannot begin. A replay does not try again, so the error must be the step's outcome."""
-        self.ledger.send(begin=(spec,), outcome=self._store.failure(Raised.capture(error, self._attempt.mask)))
+        self.ledger.record(spec, self._store.failure(Raised.capture(error, self._attempt.mask)))
 
-    def _add(self, unsent: _Unsent, spec: StepSpec, pickled: bytes, inputs: int) -> None:
+    def _remote_step(self, spec: StepSpec, group: int, pickled: bytes, keys: Any, losses: int = 0) -> RemoteStep:
         kept = self._store.keep(pickled)
-        unsent.begin.append(spec)
-        unsent.items.append(Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=inputs))
-        self._unsent_bytes += len(kept) + len(spec.name) + len(spec.arguments or "") + 200
-        self._unsent_needs += len(spec.needs)
-        self._unsent_steps += 1
+        item = Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=losses)
+        blob = kept if isinstance(kept, Blob) else None
+        return RemoteStep(spec, group, items_encode([item])[0], blob, keys)
 
-    def flush(self, awaits: int = 0, *, has_failed: bool = False, run_ms: Millis = 0) -> None:
-        """Send the calls that were submitted. If the last request begins the step `awaits`, it also waits for it."""
-        batches, self._unsent = list(self._unsent.values()), {}
-        self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
-        for unsent in batches:
-            group = workflows.with_items(unsent.group, f"{unsent.name}-{unsent.begin[0].number}", unsent.items)
-            wait = {}
-            if unsent is batches[-1] and any(spec.number == awaits for spec in unsent.begin):
-                wait = {"awaits": awaits, "linger_ms": self.ledger.linger_ms}
-            group = with_keys(group, unsent.keys)
-            self.ledger.send(begin=tuple(unsent.begin), group=group, has_failed=has_failed, run_ms=run_ms, **wait)
+    def flush(self, awaits: int = 0) -> None:
+        """Send the calls that were submitted. If the request begins the step `awaits`, it also waits for it."""
+        calls, groups = tuple(self._unsent), tuple(self._groups)
+        if not calls:
+            return
+        self._unsent, self._groups, self._group_numbers = [], [], {}
+        self._unsent_bytes = self._unsent_needs = 0
+        if all(call.spec.number != awaits for call in calls):
+            awaits = 0
+        self.ledger.send(calls=calls, groups=groups, awaits=awaits, linger_ms=self.ledger.linger_ms)
 
     # ---- other steps
 
@@ -251,7 +283,7 @@ class Replay:
         if spec.number not in self.ledger.steps and (dumped := self._dump(spec, (args, kwargs))):
             self._waiter.wait_for_all(dumped[1])
             if skipped := outcome_if_skipped([self.ledger.steps[number] for number in dumped[1]]):
-                self.ledger.send(begin=(replace(spec, needs=dumped[1]),), outcome=skipped)
+                self.ledger.record(replace(spec, needs=dumped[1]), skipped)
             else:
                 self._start(spec, function, dumped[0])
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
@@ -266,11 +298,11 @@ class Replay:
                 child = specs.child(self._attempt, function, item, id)
             else:
                 child = specs.started(self._attempt, function, args, kwargs, id, self._store.keep)
-            child = workflows.with_arguments(child, function, args, kwargs)
+            child = workflows.with_arguments(specs.with_call(child, args, kwargs), function, args, kwargs)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:
-            if taken := self.ledger.send(begin=(spec,), child=child):
+            if taken := self.ledger.send(begin=spec, child=child, linger_ms=self.ledger.linger_ms):
                 self._fail(spec, AlreadyExists(taken))
 
     def start(self, function: Function, args: Any, kwargs: Any) -> StartedJob:
@@ -294,7 +326,7 @@ class Replay:
         spec = self.ledger.next(CALL, "tiflow.now")
         if spec.number not in self.ledger.steps:
             self.flush()
-            self.ledger.send(begin=(spec,), outcome=Outcome())
+            self.ledger.record(spec, Outcome())
         return self.ledger.steps[spec.number].ended_at_ms
 
     def signal(self, name: str) -> StepFuture:
@@ -327,7 +359,7 @@ class Replay:
         spec = self.ledger.next(CONTINUE)
         if spec.number not in self.ledger.steps:
             spec = replace(spec, unclaimed=self._waiter.unreceived())
-            self.ledger.send(begin=(spec,), outcome=self._store.success(pickled))
+            self.ledger.record(spec, self._store.success(pickled))
         while True:
             self.ledger.send(awaits=ANY)
 
@@ -381,7 +413,7 @@ class Replay:
         needs = tuple(sorted(self._kept_failures().union(timers))[:NEEDS_MAX])
         spec = ledger.next(END)
         if spec.number not in ledger.steps:
-            ledger.send(begin=(replace(spec, needs=needs, unclaimed=self.unclaimed_signals()),), outcome=make())
+            ledger.record(replace(spec, needs=needs, unclaimed=self.unclaimed_signals()), make())
 
     def _kept_failures(self) -> set[int]:
         """Return the failed steps that a retry must keep.

@@ -33,9 +33,9 @@ def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
 
 
 def group_of_steps(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
-    """Return a group without tasks for checked options. Raises InvalidArgument."""
-    group = dependent_group(master, replace(work, code=b""), options)  # the leader adds the code
-    return replace(group, scheduled=master.scheduled)
+    """Return the group of a step, without its item, for checked options. Raises InvalidArgument."""
+    group = dependent_group(master, replace(work, code=b"", deployed=""), options)  # the leader adds both
+    return replace(group, name="main")
 
 
 def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
@@ -45,7 +45,6 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
     work = work_of(attempt, function)
     call = _call_by_name(work, workflow, given)
     group = dependent_group(attempt.spec, replace(work, deployed=""), given)
-    group = replace(group, scheduled=attempt.spec.scheduled)
     spec = job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True, call=call)
     if item.is_child:
         check_starts_at_once(spec, "a child workflow", "call tiflow.sleep first, or use `start`")
@@ -55,14 +54,17 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
 def started(
     attempt: Attempt, function: Function, args: Any, kwargs: Any, id: str, keep: Callable[[bytes], Data]
 ) -> JobSpec:
-    """Return a job that a workflow starts. In an app, it is an ordinary call by name. `keep`: see `Store.keep`.
+    """Return a job that a workflow starts. `keep`: see `Store.keep`.
 
     Raises InvalidArgument, and the errors of pickling.
     """
     if function.is_workflow:
-        spec = child(attempt, function, job_arguments(args, kwargs, keep), id)
-    else:
-        spec = _started_call(attempt, function, Arguments(pickled=keep(dump((args, kwargs))[0])), id)
+        return child(attempt, function, job_arguments(args, kwargs, keep), id)
+    return _started_call(attempt, function, Arguments(pickled=keep(dump((args, kwargs))[0])), id)
+
+
+def with_call(spec: JobSpec, args: Any, kwargs: Any) -> JobSpec:
+    """In an app, describe the arguments of a job as in any other call by name."""
     if spec.call is None:
         return spec
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
@@ -83,7 +85,6 @@ def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: st
         count=1,
         items=items_encode([call_item(0, pickled)]),
         attachments=group.attachments + arguments.attachments(0),
-        scheduled=attempt.spec.scheduled,
     )
     return job_spec((group,), given, is_call=True, call=call)
 

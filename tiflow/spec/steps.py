@@ -35,7 +35,7 @@ UNCOMPARED_MAX = 16
 DATA_BYTES_MAX = 64 << 10
 ERROR_CHARS_MAX = 1_000
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
-BEGIN_MAX = 1_000  #: steps in one request
+BEGIN_MAX = 200  #: calls in one request, which the leader begins in one turn of its event loop
 REQUEST_BYTES_MAX = 2 << 20
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000  #: limits of one reply
 LINGER_MS_MIN = 50  #: for workflows whose replay is short
@@ -128,6 +128,12 @@ class StepSpec(Record, frozen=True):
         """Return the default id of the job that this step starts."""
         return f"{self.name}-{derive_key(job_key, self.path)[:16]}"
 
+    def describe(self) -> str:
+        """Return the step in words, such as "call charge at shop.py:12"."""
+        if self.kind == END:
+            return "the end of the function"
+        return f"{self.kind} {self.name}".rstrip() + f" at {self.line}"
+
     @property
     def is_timeout(self) -> bool:
         return (self.kind, self.name) == (SLEEP, TIMEOUT)
@@ -168,18 +174,18 @@ class Outcome(Record, frozen=True):
         return self in (FUTURE_CANCELED, JOB_CANCELED)
 
 
-# The outcomes of steps that were canceled, which are a part of the format.
+# The outcomes of steps that were canceled.
 FUTURE_CANCELED: Final = Outcome(error="the step was canceled")
 JOB_CANCELED: Final = Outcome(error="the workflow was canceled")
 
 
 class Step(Record, frozen=True):
-    """A step in the replicated state. Once it has ended, only its measured times change. Times are wall-clock."""
+    """A step as replays and clients receive it; see `tiflow.master.work.steps`. Times are wall-clock."""
 
     spec: StepSpec
     order: int  #: increases within its job whenever a step begins or ends
     began_at_ms: Millis
-    attempt: int  #: the attempt that ended the step; until then, the first attempt of its task
+    attempt: int  #: the attempt that ended the step; until then, the running or the next attempt of its task
     outcome: Outcome | None = None
     ended_at_ms: Millis = 0
     group: str = ""  #: with `index`, identifies the task that runs the step; "" if no task does
@@ -187,7 +193,7 @@ class Step(Record, frozen=True):
     met: int = 0  #: position of the first of `spec.needs` that had not ended when they were last checked
     child_uid: int = 0
     child_id: str = ""
-    arrival: int = 0  #: for a signal that has arrived, its position among all signals to the job, from 1
+    arrival: int = 0  #: for a signal that has arrived, a number that increases with each signal
     started_at_ms: Millis = 0  #: start of the first attempt of a call; 0 if no attempt has started
     ran_ms: Millis = 0  #: run time of its attempts that have ended
     running_since_ms: Millis = 0  #: start of the running attempt; 0 if no attempt is known to be running
@@ -252,43 +258,65 @@ class Crash(Record, frozen=True):
     error: str
 
 
+RunTime: TypeAlias = Annotated[int, Meta(ge=0, le=1_000 * WAIT_MS_MAX)]  #: in microseconds
+
+
+class FinishedStep(Record, frozen=True):
+    """A step that is recorded together with its outcome, usually because it has run in the workflow's process."""
+
+    spec: StepSpec
+    outcome: Outcome
+    run_us: RunTime = 0  #: 0 if no function was called
+
+
+class RemoteStep(Record, frozen=True):
+    """A call that runs in another process."""
+
+    spec: StepSpec
+    group: Annotated[int, Meta(ge=0)]  #: the position of its function and options in `StepRequest.groups`
+    item: bytes  #: a block with its only item, which is a `python.workflows.Arguments`
+    blob: Blob | None = None  #: holds the arguments if they are large
+    keys: dict[str, str] = {}  #: the keys of its limits, by the name of the parameter
+    #: why a first attempt in the workflow's process has failed, which uses up a retry; "" if there was none
+    failure: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
+    run_us: RunTime = 0  #: of that attempt
+
+
 class StepRequest(Record, frozen=True):
     """A request from one of a workflow's processes to the leader. It is safe to repeat.
 
-    The workflow function sends it to begin steps, and receives the steps that have changed. The task of a step sends
-    it with an `outcome` to end the step. Without an `outcome`, the task receives its own step, followed by the steps
-    it needs.
+    The workflow function sends it to take steps, and receives the steps that have changed. All steps of a request
+    become durable together, in the order of the fields. The task of a step sends it to read its inputs.
     """
 
-    #: the last known `Step.order`; for the task of a step, the number of steps received so far
+    #: the last known `Step.order`; for the task of a step, the number of inputs received so far
     after: Annotated[int, Meta(ge=0)] = 0
-    begin: Annotated[tuple[StepSpec, ...], Meta(max_length=BEGIN_MAX)] = ()
-    outcome: Outcome | None = None  #: the outcome of the only step in `begin`, or of the task's own step
-    group: GroupSpec | None = None  #: has a task for each step in `begin`
-    #: whether the only task of `group` already failed once in the workflow's process, which counts as an attempt
-    has_failed: bool = False
-    child: JobSpec | None = None  #: the job of the only step in `begin`
+    finished: Annotated[tuple[FinishedStep, ...], Meta(max_length=2)] = ()
+    calls: Annotated[tuple[RemoteStep, ...], Meta(max_length=BEGIN_MAX)] = ()
+    groups: Annotated[tuple[GroupSpec, ...], Meta(max_length=BEGIN_MAX)] = ()  #: without tasks and code
+    begin: StepSpec | None = None  #: a step of any other kind than a call
+    child: JobSpec | None = None  #: the job that `begin` starts
     awaits: Annotated[int, Meta(ge=ANY, le=1 << 32)] = 0  #: a step whose end the reply must include; 0 for none
-    #: how long the process waits for that step. After this time, the job is suspended and the process must exit
+    #: How long the process waits for a step, which is about the cost of a replay. After this time, the job is
+    #: suspended and the process must exit.
     linger_ms: Annotated[int, Meta(ge=0, le=LINGER_MS_MAX)] = 0
-    #: how long the step of `outcome` or `has_failed` ran in the workflow's process
-    run_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
-    need: Need | None = None  #: with `awaits`, the job also resumes once its project has this much quota free
+    #: whether the process has sent `finished` without waiting for the reply; see `running.Process.tell`
+    is_told: bool = False
+    #: Ends the task of a step or of a check at once. This is for outcomes that do not fit into an executor's report.
+    report: Outcome | None = None
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
     no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
 
 
 class StepReply(Record, frozen=True):
-    steps: tuple[Step, ...] = ()  #: by `order`, for the workflow function
+    steps: tuple[Step, ...] = ()  #: by `order` for the workflow function, and the inputs for the task of a step
     more: bool = False  #: whether more steps did not fit into the reply
     must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
     error: str = ""  #: why the request was rejected
-    is_full: bool = False  #: whether the request hit a limit, and so may succeed after steps have ended
-    need: Need | None = None  #: if that limit is a quota, the amounts that did not fit into it
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
     crash: Crash | None = None  #: for the workflow function, until the step is recorded
     losses: int = 0  #: for the workflow function: how often it was lost with its executor since its last step began
-    cancel_order: int = 0  #: see `Job.cancel_order`
+    cancel_order: int = 0  #: the first `Step.order` after the job was canceled; 0 if it was not canceled
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
 
 

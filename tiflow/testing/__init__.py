@@ -5,9 +5,10 @@ costs nothing.
 """
 
 # eager_client    `eager`: the client that takes the place of all others, and its runner
-# eager_masters   answers the requests of ordinary `Job` objects from memory, and decides when a job runs
-# eager_calls     the attempts of one call
-# eager_steps     records the steps of a workflow for the real replay, as the leader does
+# eager_masters   starts jobs, skips time, and answers the requests of ordinary `Job` objects with the masters' views
+# eager_scheduler the real scheduler (`tiflow.core`), with a simulated clock and without Raft
+# eager_executor  runs the calls that the scheduler grants, and passes on the requests of workflows
+# eager_calls     one attempt of a call
 # eager_stack     the thread in which the function of a workflow can wait
 # recordings      `record` and `replay`: try new code on the steps of a real run
 

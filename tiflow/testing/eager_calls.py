@@ -1,4 +1,4 @@
-"""Runs the attempts of a call in this process, with the encoding and the retry rules of a worker process."""
+"""Runs an attempt in this process, with the encoding and the context variables of a worker process."""
 
 import asyncio
 import pickle
@@ -8,63 +8,47 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from contextvars import Context
 from dataclasses import dataclass
+from hashlib import sha256
 from typing import Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
 from tiflow.python import calls, running
-from tiflow.python.raised import Raised
-from tiflow.spec.failures import is_retried
-from tiflow.spec.model import GroupSpec, RetryPolicy
-from tiflow.spec.steps import Outcome
+from tiflow.replay.data import Store
+from tiflow.spec.model import INLINE_BYTES_MAX, Blob, GroupSpec
+from tiflow.spec.steps import Data
 
 T = TypeVar("T")
 
-UNLIMITED_ATTEMPTS_MAX = 1_000  #: with unlimited retries, a call that always fails must not hang the test
+
+class MemoryStore(Store):
+    """Keeps large values in this process."""
+
+    def __init__(self) -> None:
+        self._blobs: dict[Blob, bytes] = {}
+
+    def keep(self, data: bytes, inline_bytes_max: int = INLINE_BYTES_MAX) -> Data:
+        if len(data) <= inline_bytes_max:
+            return data
+        blob = Blob(sha256(data).hexdigest(), len(data))
+        self._blobs[blob] = data
+        return blob
+
+    def read(self, data: Data) -> bytes:
+        if isinstance(data, Blob):
+            return self._blobs[data]
+        return data
 
 
-@dataclass
-class EagerCall:
-    """A call of a task, or the function of a workflow."""
-
-    function: Callable[..., Any]
-    arguments: bytes  #: the pickle of (args, kwargs); each attempt loads its own copy
-    attempts: int = 0
-    outcome: Outcome | None = None  #: None until the call has ended
-
-    def run(self, job_id: str, job_key: str, index: int, group: GroupSpec) -> None:
-        """Run attempts, without any pause between them, until one succeeds or no retry is left."""
-        failures, retry = 0, group.retry
-        while self.outcome is None:
-            self.attempts += 1
-            variables = attempt_variables(job_id, job_key, index, self.attempts)
-            try:
-                self.outcome = Outcome(as_attempt(variables, group, self._attempt))
-            except KeyboardInterrupt:
-                raise
-            except BaseException as error:  # noqa: BLE001  whatever the user raises
-                failures += 1
-                if not (may_retry(retry, failures) and is_retried(error, retry)):
-                    self.outcome = failure(Raised.capture(error))
-
-    def _attempt(self) -> bytes:
-        args, kwargs = pickle.loads(self.arguments)
-        try:
-            value = running.run(self.function, *args, **kwargs)
-        except SystemExit as error:
-            if error.code:
-                raise
-            value = None
-        return calls.encode(value)
-
-
-def may_retry(retry: RetryPolicy, failures: int) -> bool:
-    if retry.attempts == 0:
-        return failures < UNLIMITED_ATTEMPTS_MAX
-    return retry.allows_retry(failures)
-
-
-def failure(raised: Raised) -> Outcome:
-    return Outcome(raised.encode(), raised.description)
+def call_function(function: Callable[..., Any], arguments: bytes) -> bytes:
+    """Call a task with its own copy of the pickled (args, kwargs), and return its encoded result."""
+    args, kwargs = pickle.loads(arguments)
+    try:
+        value = running.run(function, *args, **kwargs)
+    except SystemExit as error:
+        if error.code:
+            raise
+        value = None
+    return calls.encode(value)
 
 
 def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> dict[str, str]:

@@ -1,19 +1,21 @@
 """`eager`: a client that runs all calls in this process, and takes the place of every other client."""
 
-import os
+import pickle
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from contextlib import contextmanager
 from datetime import datetime, timedelta
+from hashlib import blake2b
 from typing import Any, Never, cast
 
 from msgspec.structs import replace
 
 from tiflow.client import connect, submission
 from tiflow.client.client import Client
+from tiflow.client.fetch import Kept
 from tiflow.client.job import Job
-from tiflow.client.outcomes import Outcome, OutcomeReader
+from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.threads import resolve
 from tiflow.client.workflows.submission import pickling_arguments
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -25,6 +27,8 @@ from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import group_spec
+from tiflow.replay.digests import exact_digest
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.limit_option import parse_limits
@@ -32,9 +36,9 @@ from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
-from tiflow.testing.eager_calls import EagerCall, to_test_thread
-from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerJob, EagerMasters
-from tiflow.views.records import JobUpdate
+from tiflow.testing.eager_calls import MemoryStore, to_test_thread
+from tiflow.testing.eager_executor import Work
+from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerMasters
 
 #: options that are validated but otherwise ignored, because they need files or machines, or start other jobs
 _NOT_APPLIED = ("packages", "working_dir", "inputs", "limit", "concurrency", *FOLLOW_UPS)
@@ -66,7 +70,7 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     outer, connect.substitute = connect.substitute, client
     outer_hooks = runner.eager_to_thread, runner.wall_time, runner.replacements
     runner.eager_to_thread, runner.replacements = to_test_thread, {}
-    runner.wall_time = lambda: client._eager.now_ms / 1_000
+    runner.wall_time = lambda: client._eager.scheduler.now_ms / 1_000
     try:
         yield client
     except BaseException as error:
@@ -106,9 +110,9 @@ class EagerClient(Client):
         has fired.
         """
         if duration is None:
-            self._eager.run_until(max(self._eager.due_times(), default=0))
+            self._eager.run_until(max(self._eager.scheduler.due_times(), default=0))
         else:
-            self._eager.run_until(self._eager.now_ms + runner.wait_ms(duration, "duration"))
+            self._eager.run_until(self._eager.scheduler.now_ms + runner.wait_ms(duration, "duration"))
 
     def replace(self, function: Function, replacement: Callable[..., Any]) -> None:
         """Call `replacement` instead of a task or a workflow until the block ends, wherever it was imported.
@@ -142,22 +146,19 @@ class EagerClient(Client):
         return self._runner
 
     def _new_outcome_reader(self, id: str, uid: int, *, pickles: bool, rerun_lost: bool) -> OutcomeReader:
-        return _OutcomeReader(self._eager.find(id, uid))
+        return OutcomeReader(cast("Any", _Fetcher(self._eager.executor.store)), pickles=pickles)
 
 
-class _OutcomeReader(OutcomeReader):
-    """Reads outcomes directly from the job, because result rows can only hold small outcomes."""
+class _Fetcher:
+    """Reads large results. See `tiflow.client.fetch.Fetcher`."""
 
-    def __init__(self, job: EagerJob) -> None:
-        super().__init__(cast("Any", None))
-        self._job = job
+    job_has_ended = False
 
-    def read(self, update: JobUpdate) -> Iterator[Outcome]:
-        for row in update.rows:
-            outcome = self._job.calls[row.start].outcome
-            assert outcome is not None
-            self.next_row = row.row + 1
-            yield Outcome(row.group, row.start, row.attempt, row.error, cast("bytes", outcome.data) or None)
+    def __init__(self, store: MemoryStore) -> None:
+        self._store = store
+
+    def __call__(self, kept: Kept, *_: object) -> bytes:
+        return self._store.read(kept.file.blob)
 
 
 class _JobWaiter:
@@ -191,23 +192,35 @@ class _Runner:
         if running.shared_call.get() is None:  # the caller is the test, and not a task
             runner.refuse_submit_in_app(function)
         given = check_options(options_for(function, SUBMIT), SUBMIT)
-        group = _spec_of(function, given, is_call=True).groups[0]
         keys, futures = KeyReader(function, given), []
+        valid: dict[_EagerFuture, bytes] = {}  #: with the pickled arguments
+        spec = _spec_of(function, given, is_call=False)
         for args, kwargs in arguments:
             future = _EagerFuture()
             futures.append(future)
-            try:
+            with self._resolving(function, future):
                 keys.keys(args, kwargs)
-                call = EagerCall(callable_of(function), pickler.dumps((args, kwargs), _value_of))
-                call.run("eager", os.urandom(16).hex(), 0, group)
-                assert call.outcome is not None
-                future.set_result(calls.decode(cast("bytes", call.outcome.data)))
-            except KeyboardInterrupt:
-                raise
-            except BaseException as error:  # noqa: BLE001  whatever the call or a __reduce__ raises
-                future.set_exception(error)
-                self._failed.append((f"a call of {function.__name__}", future))
+                valid[future] = pickler.dumps((args, kwargs), _value_of)
+        if not valid:
+            return futures
+
+        work = Work(callable_of(function), spec.groups[0], list(valid.values()))
+        ended = self._masters.submit(_with_items(replace(spec, max_failures=0), [None] * len(valid)), work)
+        for future, data in zip(valid, ended, strict=True):
+            with self._resolving(function, future):
+                future.set_result(calls.decode(data))
         return futures
+
+    @contextmanager
+    def _resolving(self, function: Function, future: _EagerFuture) -> Iterator[None]:
+        """Give any exception of the block to a future."""
+        try:
+            yield
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # noqa: BLE001  whatever the call or a __reduce__ raises
+            future.set_exception(error)
+            self._failed.append((f"a call of {function.__name__}", future))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
         return self._start(function, [(args, kwargs)], is_call=not function.is_workflow)
@@ -224,16 +237,20 @@ class _Runner:
         if given.get("gang"):
             raise InvalidArgument("gang: needs tasks that run side by side, unlike eager calls; use a local cluster")
         spec = _spec_of(function, given, is_call=is_call)
-        keys, made = KeyReader(function, given), []
+        keys, pickles = KeyReader(function, given), []
         for args, kwargs in arguments:
             check_arguments(function, args, kwargs)
             keys.keys(args, kwargs)
-            made.append(EagerCall(callable_of(function), _pickled(args, kwargs)))
-        item = None
+            pickles.append(_pickled(args, kwargs))
+
+        work = Work(callable_of(function), spec.groups[0])
+        items: list[Any] = [None] * len(pickles)
         if function.is_workflow:
-            item = workflows.Arguments(pickled=self._masters.store.keep(made[0].arguments))
-        job = self._masters.add(spec, made, item)
-        return Job(self._client, job.spec.id, job.uid)
+            items = [workflows.Arguments(pickled=self._masters.executor.store.keep(pickles[0]))]
+        else:
+            work.arguments = pickles
+        job = self._masters.start(_with_items(spec, items), work, _digest_of(pickles) if spec.id else 0)
+        return Job(self._client, job.request.id, job.uid)
 
     def unread(self) -> list[tuple[str, BaseException]]:
         """Return the name and the exception of each failure that the test has not checked."""
@@ -242,10 +259,9 @@ class _Runner:
             error = standard.Future.exception(future)
             if error is not None and not future.is_read:
                 found.append((name, error))
-        for job in self._masters.jobs.values():
-            if outcome := job.unread_failure:
-                raised = Raised.decode(cast("bytes", outcome.data)) if outcome.data else Raised(outcome.error)
-                found.append((f"job {job.spec.id} ({job.info().function})", raised.load()))
+        for info, error_text, data in self._masters.unread_failures():
+            raised = Raised.decode(data) if data else Raised(error_text)
+            found.append((f"job {info.id} ({info.function})", raised.load()))
         return found
 
 
@@ -261,7 +277,17 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
     group = replace(spec.groups[0], work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:
         group = replace(group, name=MASTER_GROUP, work=replace(work, durable=True))
-    return replace(spec, groups=(group,))
+    return replace(spec, groups=(group,), open=function.is_workflow)
+
+
+def _with_items(spec: JobSpec, items: Sequence[Any]) -> JobSpec:
+    return replace(spec, groups=(replace(spec.groups[0], count=len(items), items=items_encode(items)),))
+
+
+def _digest_of(pickles: Sequence[bytes]) -> int:
+    """Return `Request.digest`. Equal arguments can have different pickles."""
+    digests = [exact_digest(pickle.loads(data)) or data for data in pickles]
+    return int.from_bytes(blake2b(repr(digests).encode(), digest_size=7).digest()) + 1
 
 
 def _pickled(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

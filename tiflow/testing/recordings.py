@@ -24,9 +24,8 @@ from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
 from tiflow.spec.steps import END, JOB_CANCELED, RunInput, Step, Verdict
-from tiflow.testing.eager_calls import as_attempt, attempt_variables
+from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
 from tiflow.testing.eager_stack import Stack
-from tiflow.testing.eager_steps import MemoryStore
 
 
 class _Recording(Struct):
@@ -52,6 +51,9 @@ class _LocalProcess:
 
     def ask(self, request: bytes) -> Never:
         raise AssertionError("a check has no leader")
+
+    def tell(self, request: bytes) -> None:
+        """Do nothing: a check runs no steps."""
 
     def mark_step(self, number: int) -> None:
         """Do nothing: a check runs no steps."""

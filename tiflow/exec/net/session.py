@@ -39,7 +39,6 @@ from tiflow.rpc.status import is_ours
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.tls import open_aio_channel
 from tiflow.spec.deployed.calls import OUTDATED
-from tiflow.spec.rules import check_id
 
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
 PROBE_S = 5.0  #: how often a relayed session tries to reach the leader directly
@@ -555,10 +554,8 @@ class Session:
             case "deleted" if message.deleted.secrets:
                 self._runner.workers.end_with_secrets(set(message.deleted.secrets))
             case "deleted":
-                with contextlib.suppress(errors.InvalidArgument):  # no such group can exist here
-                    for group in message.deleted.groups:
-                        check_id("group", group)
-                    self._job_data.remove(list(message.deleted.job_uids), list(message.deleted.groups))
+                self._job_data.remove(list(message.deleted.job_uids))
+                self._job_data.remove_results(list(message.deleted.results))
             case "ended":
                 self._runner.workers.end_jobs(list(message.ended.job_uids))
                 self._runner.workers.supersede(set(message.ended.programs))

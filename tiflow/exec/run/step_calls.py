@@ -2,6 +2,9 @@
 
 The agent does not decode requests. Each process has at most one pending request, which is resent in each new session
 until it is answered. Requests are batched briefly, because a message and a commit cost more than the steps in them.
+
+A request that a process has left without waiting for the reply (`tell`) must reach the leader before the report that
+ends its task. The session therefore sends the unsent requests before any report if `has_told` is set.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,6 +25,7 @@ class StepCalls:
         self._pending: dict[int, tuple[pb.StepCall, Callable[[bytes], None]]] = {}  #: by id
         self._unsent: list[int] = []
         self._last_id = 0
+        self._told: set[int] = set()  #: the pending requests for which no process waits
         self._busy: set[int] = set()  #: requests in the last message whose processes have not sent a new one
 
     def ask(self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None]) -> int:
@@ -33,6 +37,11 @@ class StepCalls:
             self.on_call()
         return id
 
+    def tell(self, placement: int, index: int, request: bytes) -> None:
+        """Queue a request that stays pending until it is answered, even after its task has ended."""
+        id = self.ask(placement, index, request, lambda _: None)
+        self._told.add(id)
+
     def forget(self, id: int) -> None:
         """Call this when a process has ended its task, and before its next request."""
         self._pending.pop(id, None)
@@ -42,6 +51,7 @@ class StepCalls:
                 self.on_call()
 
     def answer(self, answer: pb.StepAnswer) -> None:
+        self._told.discard(answer.id)
         found = self._pending.pop(answer.id, None)
         if found is not None:
             found[1](answer.reply)
@@ -54,12 +64,17 @@ class StepCalls:
         return bool(self._unsent)
 
     @property
+    def has_told(self) -> bool:
+        """Whether a request of `tell` is among the unsent requests."""
+        return not self._told.isdisjoint(self._unsent)
+
+    @property
     def gather_s(self) -> float:
         """How long after the last message the next one is due."""
         return GATHER_S if self._busy else 0.0
 
     def take_messages(self) -> Iterator[pb.StepCalls]:
         calls = [self._pending[id][0] for id in self._unsent if id in self._pending]
-        self._unsent, self._busy = [], {call.id for call in calls}
+        self._unsent, self._busy = [], {call.id for call in calls} - self._told
         parts = in_parts(calls, lambda call: len(call.request), REQUEST_BYTES_MAX, CALLS_PER_MESSAGE_MAX)
         return (pb.StepCalls(calls=part) for part in parts)

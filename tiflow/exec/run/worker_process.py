@@ -75,6 +75,7 @@ class WorkerProcess:
         self, context: ExecutorContext, token: str, on_ends: Callable[["WorkerProcess"], None], step_calls: StepCalls
     ) -> None:
         self._step_calls = step_calls
+        self._told = 0  #: the value of `worker.TOLD` whose request was passed on last
         self._received = bytearray()  #: the beginning of a request of a workflow
         self._call_id = 0  #: id of the workflow's last request
         self._context = context
@@ -314,6 +315,8 @@ class WorkerProcess:
         if self._damaged:
             return []
         filled = self._words[worker.FILLED]
+        if self._words[worker.TOLD]:  # after FILLED, so that a step is never sent later than the end of its task
+            self.pass_on_told()
         self._pipes.drain()  # the logs must be complete before the end of a task is reported
         most, is_durable = self.run.stop - self.run.start - self._ends, self.run.assignment.spec.has_durable_result
         try:
@@ -334,6 +337,16 @@ class WorkerProcess:
         self._ends += len(ends)
         explain, directory = self.box.explain, self.run.assignment.spec.directory
         return [replace(end, error=cut(explain(end.error, directory))) if end.error else end for end in ends]
+
+    def pass_on_told(self) -> None:
+        """Queue the request that a workflow has left in the shared memory; see `running.Process.tell`."""
+        told, run = self._words[worker.TOLD], self.run
+        if told in (0, self._told) or run is None or not getattr(run.assignment.spec.work, "durable", False):
+            return
+        request = self._memory[worker.TOLD_AT : worker.TOLD_AT + (told & 0xFFFFFFFF)]
+        if self._words[worker.TOLD] == told:  # otherwise the process has sent the step itself in the meantime
+            self._told = told
+            self._step_calls.tell(run.assignment.placement, run.start, request)
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
         """Try to move a durable result out of the box. If the disk is full, call `on_ends` again later."""
@@ -395,7 +408,8 @@ class WorkerProcess:
         self._log_of(self.run, self._logged_index, stream).write(data)
         work = self.run.assignment.spec.work
         if isinstance(work, Python) and work.reader:
-            self._context.recent_output.add(work.reader, self.run.assignment.group, self._logged_index, stream, data)
+            job_uid = self.run.assignment.job_uid
+            self._context.recent_output.add(work.reader, job_uid, self._logged_index, stream, data)
 
     def _log_of(self, run: Run, index: int, stream: str) -> logs.BoundedLog:
         if (index, stream) not in self._logs:
@@ -424,6 +438,7 @@ class WorkerProcess:
         self.idle_until_s = procs.now() + self._keep_warm_s
         self._close_logs()
         self._logs.clear()
+        self._words[worker.TOLD] = 0
         self._step_calls.forget(self._call_id)
         self._received.clear()
         self.run = None

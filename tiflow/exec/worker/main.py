@@ -40,7 +40,6 @@ from tiflow.spec.model import (
     DURABLE_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
     KEPT_TEXT_CHARS_MAX,
-    MASTER_GROUP,
     RESULT_INLINE_BYTES_MAX,
     TRACEBACK_CHARS_MAX,
     GroupSpec,
@@ -88,8 +87,10 @@ SERVING = 18  #: set by the worker before its first task: its interpreter has st
 #: Set instead of FILLED by a worker that exits while the work of its last task still runs. The agent reads that End
 #: only when the process and all its descendants are gone, so that the work cannot overlap with the next attempt.
 FILLED_AT_EXIT = 19
-WORDS = 20
+TOLD = 20  #: set by the worker after the data: a serial number << 32 | the size of the request at TOLD_AT, or 0
+WORDS = 21
 ENDS_AT = WORDS * 8
+TOLD_AT = SHARED_BYTES // 2  #: see `running.Process.tell`; a workflow has only one End, which cannot reach this far
 
 LENGTH = struct.Struct("<I")
 SHARE = b"+"  #: sent instead of the first batch: the process runs async calls concurrently, see `shared`
@@ -232,6 +233,7 @@ class Worker:
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
         self.is_leaving = False  #: see `running.Process`
+        self._told = 0  #: calls of `tell` by this process
         self._leaves = 0  #: calls of `leave` by the current task
         self._rss_before = 0  #: resident memory after the first batch, in bytes
         self.fd = fd  #: socket to the agent; -1 in children of tasks
@@ -317,6 +319,15 @@ class Worker:
             if reply:
                 return reply
         os._exit(0)
+
+    def tell(self, request: bytes) -> None:
+        """See `running.Process`."""
+        self.words[TOLD] = 0
+        if request:
+            self._streams.flush()  # the process may not get any further
+            self._told += 1
+            self._memory[TOLD_AT : TOLD_AT + len(request)] = request
+            self.words[TOLD] = self._told << 32 | len(request)
 
     def mark_step(self, number: int) -> None:
         """See `running.Process`."""
@@ -661,14 +672,13 @@ class Worker:
         else:
             raised, final = Raised.capture(error, mask), not is_retried(error, batch.spec.retry)
         end = End(None, run_us, raised.description, final, trace=raised.trace)
-        if isinstance(error, CallFailed) and final and batch.spec.name != MASTER_GROUP:  # its step has the exception
-            return end
         return replace(end, exception=self._write_exception(batch, index, raised))
 
     def _write_exception(self, batch: Batch, index: int, raised: Raised) -> Result:
         data, group = raised.encode(), (batch.job_uid, batch.spec.name)
         logged_bytes = self._logged[1] if self._logged[0] == group else 0
-        if len(data) <= DURABLE_INLINE_BYTES_MAX and logged_bytes < LOGGED_EXCEPTIONS_BYTES:
+        may_log = logged_bytes < LOGGED_EXCEPTIONS_BYTES or batch.spec.has_durable_result  # a replay needs it
+        if len(data) <= DURABLE_INLINE_BYTES_MAX and may_log:
             self._logged = group, logged_bytes + len(data)
             return data
         try:

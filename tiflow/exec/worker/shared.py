@@ -330,6 +330,9 @@ class _Call:
                 return reply
         raise TaskStopped
 
+    def tell(self, request: bytes) -> None:
+        """See `running.Process`. Only the function of a workflow records steps."""
+
     def mark_step(self, number: int) -> None:
         """See `running.Process`. Only the function of a workflow runs other steps in its process."""
 

@@ -1,46 +1,40 @@
-"""Retries and upgrades of workflows. Executors check a plan (`sched.apply.repairs`) before the leader proposes it.
+"""Request handlers for the steps of workflows, and for their retries and upgrades.
 
-A check is a job that runs the new code, but can only read the steps of the run. Its id is derived from what it
-compares, so a repeated request finds the same check, even after a change of leader.
+Before recorded steps are replayed with other code, executors check the plan (`work.repairs`). A check is a job that
+runs the new code, but can only read the steps of the run.
 """
 
-import re
 import time
-from collections import Counter
 from contextlib import suppress
+from functools import partial
 from typing import Never
 
-from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.core.actions import retries
+from tiflow.core.actions.jobs import Token
+from tiflow.core.actions.lookup import key_of
+from tiflow.core.actions.repairs import upgrading
+from tiflow.core.actions.repairs.retrying import WorkflowRetry, id_is_still_taken
+from tiflow.core.state.calls import Call, Code, Kind, Phase
+from tiflow.core.state.state import State
+from tiflow.daemon.offload import offload
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.api.jobs import JobService
+from tiflow.master.archive.archive import has_expired
+from tiflow.master.auth.redaction import shown_steps
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.retry_advice import kept_failure_advice, retry_advice
+from tiflow.master.views.step_pages import capture, step_page
+from tiflow.master.work import admission, payloads, repairs, steps
+from tiflow.master.work.repairs import Change, Plan
 from tiflow.rpc import api
-from tiflow.sched.apply.repairs import (
-    Move,
-    Plan,
-    compared_steps,
-    plan_digest,
-    plan_retry,
-    plan_upgrade,
-    retry_command,
-)
-from tiflow.sched.apply.step_retry import renewed_keys, repeated_steps
-from tiflow.sched.state.commands import RetryTasks, UpgradeJob
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job
-from tiflow.security.principal import Caller
+from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
-from tiflow.spec.deployed.calls import version_of
-from tiflow.spec.model import MASTER_GROUP, Blob, CheckedRun, JobSpec, Python
-from tiflow.spec.steps import CONTINUE, END, Verdict
+from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict
 from tiflow.views.records import JobInfo, Repair
-from tiflow.views.schedule_grid import ROWS_MAX, row_of
 
-CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install packages
 WAIT_S_MAX = 30.0  #: for callers that do not wait for the checks themselves
 
 
@@ -49,252 +43,228 @@ class RepairService:
         self._context = context
         self._jobs = jobs
 
+    async def list_steps(self, request: api.ListSteps, caller: Caller) -> StepPage:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        job_id, sees_input = job.request.id, caller.principal.has_role(SUBMITTER)
+        if job.kind is not Kind.WORKFLOW:
+            raise FailedPrecondition(f"job {job_id} has no steps, because it is not a @tiflow.workflow function")
+        if state.is_expired:
+            raise has_expired(job_id, "its steps and its result cannot be read")
+        run_input = None
+        if request.with_input and not sees_input:
+            raise PermissionDenied(f"reading the arguments of job {job_id} requires the role submitter")
+        if request.with_input:
+            arguments = payloads.arguments_of(state, job)
+            blobs = tuple(attachment.blob for attachment in arguments.attachments)
+            run_input = RunInput(key_of(state, job), b"".join(arguments.items), blobs, job.request.scheduled)
+
+        show_values = payloads.group_of(state, job).show_values
+        read = partial(step_page, capture(state, job), request.filter, request.start, request.limit)
+        page = await offload(partial(read, sees_input=sees_input))
+        return replace(
+            page,
+            steps=shown_steps(page.steps, caller.principal),
+            input=run_input,
+            now_ms=job.ended_at_ms or self._context.proposer.wall_ms(),
+            show_values=show_values,
+        )
+
+    # ---- retries
+
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         """Continue a workflow, or retry the tasks of any other job."""
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        if job.spec.durable:
-            return await self._continue(state, job, request, caller)
-        if request.same_version or request.from_step is not None:
-            raise InvalidArgument(f"job {job.id} is not a workflow; retry it without --same-version and --from")
-        if request.dry_run:
-            raise InvalidArgument(f"dry_run: job {job.id} is not a workflow, so it has no steps to check")
-        return await self._jobs.retry(job, request, caller)
+        job_id = job.request.id
+        if job.kind is not Kind.WORKFLOW:
+            if request.same_version or request.from_step is not None:
+                raise InvalidArgument(f"job {job_id} is not a workflow; retry it without --same-version and --from")
+            if request.dry_run:
+                raise InvalidArgument(f"dry_run: job {job_id} is not a workflow, so it has no steps to check")
+            return await self._jobs.retry(state, job, request, caller)
 
-    async def _continue(self, state: State, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
-        """Continue a workflow. `state` contains the job."""
         if job.retry_token == request.token:
-            return replace(job_info(state, job), repair=Repair(version_of(job.spec)))
-        if job.parent:
+            return replace(job_info(state, job), repair=Repair(repairs.version_of(state, job)))
+        if job.owner:
             await self._refuse_child(job)
-        child_steps, from_step = _step_path(state, job, request.from_step)
-        command = RetryTasks(job.id, request.token, job.uid, request.group, request.tasks, caller.name)
-        command = replace(command, same_version=request.same_version, from_step=from_step, child_steps=child_steps)
-        if job.ended_at_ms and not job.done:
+        if request.group or request.tasks:
+            raise FailedPrecondition(f"job {job_id} can only continue as a whole; do not specify a group or tasks")
+        if job.outcome is not None and job.phase is not Phase.SUCCEEDED:
             await self._unarchive_with_children(job)
-        state = self._context.state
-        plan = plan_retry(state, state.job_of(job.uid) or job, command)
-        command = replace(command, checked=plan_digest(state, plan))
-        repair = _repair_of(state, plan)
-        self._check_stored(plan)
-        if command.checked or _repeats_no_step(state, plan):
-            verdicts = await self._check(plan, request, caller)
+            state, job = await self._context.find(self._context.state, job_id, job.uid)
+        return await self._continue(state, job, request, caller)
+
+    async def _continue(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:
+        how = WorkflowRetry(repairs.path_of(state, job, request.from_step), request.same_version)
+        plan = repairs.plan_retry(state, job, how)
+        repair, needs_check = repairs.describe_retry(state, plan), repairs.needs_check(state, plan)
+        self._check_stored(state, plan)
+        how = replace(how, checked=plan[0].move.digest)
+
+        def retry(state: State, *, is_trial: bool) -> None:
+            since = len(state.journal)
+            retries.retry(state, job.request.id, job.uid, request.token, by=caller.name, how=how)
+            if is_trial:
+                state.undo(since)
+
+        await self._check_ids_are_free(plan)
+        if needs_check or request.dry_run:  # a quota or the schedule of the run may refuse it anyway
+            await self._jobs.change(job.request.id, job.uid, retry, is_trial=True)
+        if needs_check:
+            verdicts = await self._check(job, plan, request, caller)
             if isinstance(verdicts, JobInfo):
                 return verdicts
             await self._unarchive_with_children(job)  # the checks may have taken a long time
-            judge_retry(self._context.state, plan, verdicts)
+            _judge_retry(self._context.state, plan, verdicts)
         if not request.dry_run:
-            await self._jobs.change(command, job.id)
-        return replace(await self._jobs.submitted_info(job), repair=repair)
+            await self._jobs.change(job.request.id, job.uid, retry, is_trial=False)
+        return await self._info(job, repair)
 
-    async def upgrade_job(self, request: api.UpgradeJob, caller: Caller) -> JobInfo:
-        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        if job.retry_token == request.token:
-            return replace(job_info(state, job), repair=Repair(version_of(job.spec)))
-        plan = plan_upgrade(state, job)
-        command = UpgradeJob(job.id, request.token, job.uid, plan_digest(state, plan), caller.name)
-        if command.checked:
-            verdicts = await self._check(plan, request, caller)
-            if isinstance(verdicts, JobInfo):
-                return verdicts
-            judge_upgrade(plan, verdicts)
-        if plan[0].changes_version and not request.dry_run:
-            await self._jobs.change(command, job.id)
-        repair = Repair(version_of(plan[0].spec), version_of(job.spec))
-        return replace(await self._jobs.submitted_info(job), repair=repair)
-
-    async def _refuse_child(self, child: Job) -> Never:
+    async def _refuse_child(self, child: Call) -> Never:
         """A child continues only through a retry of its run. Raise an error that says how."""
-        run = child
-        while run.parent:
-            uid, state = run.parent[0], self._context.state
-            if uid not in state.job_ids:
-                state = await self._context.archived("", uid) or state
-            parent = state.job_of(uid)
-            if parent is None:
-                raise FailedPrecondition(
-                    f"job {child.id} is a step of a job that no longer exists; `tiflow job run --from "
-                    f"{names.shown(child.id)}` runs all its steps again, in a new job"
-                )
-            run = parent
-        remedy = f"retry job {run.id} after it has failed"
-        if run.done or child.done:
-            remedy = f"`tiflow job run --from {names.shown(child.id)}` runs all its steps again, in a new job"
-        elif run.ended_at_ms:
+        run, child_id = child, child.request.id
+        rerun = f"`tiflow job run --from {names.shown(child_id)}` runs all its steps again, in a new job"
+        while run.owner:
+            state = self._context.state
+            if run.owner not in state.calls:
+                state = await self._context.archived("", run.owner) or state
+            if run.owner not in state.calls:
+                raise FailedPrecondition(f"job {child_id} is a step of a job that no longer exists; {rerun}")
+            run = state.calls[run.owner]
+        remedy = f"retry job {run.request.id} after it has failed"
+        if Phase.SUCCEEDED in (run.phase, child.phase):
+            remedy = rerun
+        elif run.outcome is not None:
             await self._unarchive_with_children(run)
             remedy = retry_advice(self._context.state, child) or "retry that job instead"
-        raise FailedPrecondition(f"job {child.id} is a step of job {run.id}, and cannot be retried alone; {remedy}")
+        raise FailedPrecondition(
+            f"job {child_id} is a step of job {run.request.id}, and cannot be retried alone; {remedy}"
+        )
 
-    async def _unarchive_with_children(self, job: Job) -> None:
-        """A retry of a workflow continues its children in the same command."""
+    async def _unarchive_with_children(self, job: Call) -> None:
+        """Return a run to the state, with the children that have not succeeded, because a plan looks at them."""
         archive = self._context.archive
         if archive is None:
             return
-        await archive.unarchive(job.id, job.uid)
+        if job.uid not in self._context.state.calls:
+            await archive.unarchive(job.request.id, job.uid)
         uids = [job.uid]
         for uid in uids:  # the list grows during the loop
-            steps = self._context.state.steps.of(uid).steps.values()
-            children = [step for step in steps if step.child_uid and (step.outcome is None or step.outcome.error)]
-            for step in children:
-                with suppress(FailedPrecondition):  # the child has expired, so it begins again
-                    await archive.unarchive(step.child_id, step.child_uid)
-                uids.append(step.child_uid)
+            for row in steps.rows_of(self._context.state, uid):
+                has_succeeded = row.outcome is not None and row.outcome.code is Code.SUCCEEDED
+                if row.spec.kind != JOB or not row.call or has_succeeded:
+                    continue
+                if row.call not in self._context.state.calls:
+                    with suppress(FailedPrecondition, NotFound, AlreadyExists):  # it is gone, so it begins again
+                        await archive.unarchive(row.job_id, row.call)
+                uids.append(row.call)
 
-    def _check_stored(self, plan: Plan) -> None:
-        for job, spec, from_step, _ in plan:
-            outcomes = (step.outcome for step in compared_steps(self._context.state, job, from_step))
-            values = [one.data for one in outcomes if one and isinstance(one.data, Blob)]
-            self._context.leader.blobs.check_stored(replace(job, spec=spec), values)
+    async def _check_ids_are_free(self, plan: Plan) -> None:
+        """Like `retrying.check_ids_are_free`, for the jobs in the archive."""
+        archive = self._context.archive
+        if archive is None or not archive.has_jobs:
+            return
+        for change in plan:
+            assert change.preview is not None
+            job = change.move.job
+            key = key_of(self._context.state, job)
+            for row in change.preview.renewed:
+                has_chosen_id = row.job_id and names.bare(row.job_id) != row.spec.child_id(key)
+                if has_chosen_id and await archive.with_id(row.job_id) is not None:
+                    raise id_is_still_taken(job, row)
+
+    def _check_stored(self, state: State, plan: Plan) -> None:
+        for change in plan:
+            assert change.preview is not None
+            values = [blob for row in change.preview.kept if row.outcome for blob in row.outcome.blobs]
+            self._context.leader.blobs.check_stored(state, change.move.job, values)
+
+    # ---- upgrades
+
+    async def upgrade_job(self, request: api.UpgradeJob, caller: Caller) -> JobInfo:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        plan = repairs.plan_upgrade(state, job)
+        previous = repairs.version_of(state, job)
+        if repairs.needs_check(state, plan):
+            verdicts = await self._check(job, plan, request, caller)
+            if isinstance(verdicts, JobInfo):
+                return verdicts
+            _judge_upgrade(plan, verdicts)
+        if not request.dry_run:
+            for change in plan:
+                moved, digest = change.move.job, change.move.digest
+                await self._context.proposer.propose(
+                    upgrading.upgrade, moved.request.id, moved.uid, digest, caller.name
+                )
+        return await self._info(job, Repair(plan[0].move.version if plan else previous, previous))
+
+    async def _info(self, job: Call, repair: Repair) -> JobInfo:
+        state, job = await self._context.find(self._context.state, job.request.id, job.uid)
+        return replace(job_info(state, job), repair=repair)
+
+    # ---- checks
 
     async def _check(
-        self, plan: Plan, request: api.RetryJob | api.UpgradeJob, caller: Caller
+        self, run: Call, plan: Plan, request: api.RetryJob | api.UpgradeJob, caller: Caller
     ) -> list[Verdict] | JobInfo:
-        """Return a verdict for each move, or a check for which the caller must wait."""
-        specs = [check_spec(self._context.state, move) for move in plan]
-        checks = [await self._start(spec, caller) for spec in specs]
+        """Return a verdict for each change, or a check for which the caller must wait."""
+        checks = [await self._start_check(change, caller) for change in plan]
         until_s = time.monotonic() + WAIT_S_MAX
         verdicts = []
         for check in reversed(checks):  # the last one tends to end last
             if not request.returns_check:
                 wait_ms = max(0, int(1_000 * (until_s - time.monotonic())))
                 await self._jobs.wait_jobs(api.WaitJobs((check.uid,), wait_ms=wait_ms), caller)
-            state, job = await self._context.find(self._context.state, check.id, check.uid)
-            if job.ended_at_ms:
-                verdicts.append(verdict_of(state, job))
+            state, job = await self._context.find(self._context.state, check.request.id, check.uid)
+            if job.outcome is not None:
+                verdicts.append(repairs.verdict_of(state, job))
             elif request.returns_check:
                 return job_info(state, job)
             else:
                 raise FailedPrecondition(
-                    f"job {request.id} is still being checked; repeat the request when job {job.id} has ended"
+                    f"job {run.request.id} is still being checked; repeat the request when job {job.request.id} has "
+                    "ended"
                 )
         for check in checks:
             with suppress(NotFound):
-                await self._jobs.delete_job(api.DeleteJob(check.id, check.uid), caller)
+                await self._jobs.delete_job(api.DeleteJob(check.request.id, check.uid), caller)
         return verdicts[::-1]
 
-    async def _start(self, spec: JobSpec, caller: Caller) -> Job:
-        context = self._context
-        if spec.id not in context.state.jobs:
-            own_token = f"check-{context.state.revision}-{spec.id[-16:]}"  # a deleted check must run again
+    async def _start_check(self, change: Change, caller: Caller) -> Call:
+        """Return the job that checks a change, and start it unless an earlier request has."""
+        context, job = self._context, change.move.job
+        state, _ = await context.find(context.state, job.request.id, job.uid)
+        spec = repairs.check_spec(state, change)
+        if spec.id not in context.state.index.jobs:
+            admitted = await offload(partial(admission.admit, spec, caller.name))
+            admitted = replace(admitted, request=replace(admitted.request, scheduled=job.request.scheduled))
+            token = Token(spec.id, context.state.revision, context.proposer.now_ms())  # a deleted check runs again
             with suppress(AlreadyExists):
-                await self._jobs.submit_job(api.SubmitJob(spec, own_token, context.proposer.wall_ms()), caller)
+                await self._jobs.start(admitted, token)
         return (await context.find(context.state, spec.id))[1]
 
 
-def check_spec(state: State, move: Move) -> JobSpec:
-    """Return the job that checks a move. It has no name in the app, so that a deploy does not change its code."""
-    job, group = move.job, move.spec.groups[0]
-    assert isinstance(group.work, Python)
-    work = replace(group.work, deployed="", checks=CheckedRun(job.id, job.uid, job.key, move.from_step))
-    return JobSpec(
-        names.key_of(job.spec.project, f"check-{move.digest(state)[:16]}"),
-        (replace(group, work=work, limits=(), outputs=()),),
-        priority=100,  # a user is waiting for the result
-        labels={"check": str(job.uid)},
-        job_timeout_ms=CHECK_MS_MAX,
-        keep_ms=CHECK_MS_MAX,
-        project=job.spec.project,
-        open=True,
-    )
-
-
-def verdict_of(state: State, check: Job) -> Verdict:
-    """Return the result of a check that has ended."""
-    end = state.steps.of(check.uid).end
-    if end and end.outcome and isinstance(end.outcome.data, bytes):
-        with suppress(ValueError):  # the verdict is untrusted, because user code ran in the process that wrote it
-            return msgpack.decode(end.outcome.data, type=Verdict)
-    return Verdict(failure=check.failure or "the check was canceled")
-
-
-def _require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
-    code = "the code"
-    if version := version_of(plan[0].spec):
-        code = f"version {version}"
-    for move, verdict in zip(plan, verdicts, strict=True):
-        if verdict.failure:
-            raise FailedPrecondition(f"job {move.job.id} could not be checked against {code}: {verdict.failure}")
-        if verdict.difference:
-            raise FailedPrecondition(
-                f"job {move.job.id} is not compatible with {code}: {verdict.difference}; {remedy}"
-            )
-
-
-def judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
+def _judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
     """Raise FailedPrecondition unless the upgrade may happen."""
-    _require_fit(plan, verdicts, "the run keeps its version")
-    for move, verdict in zip(plan, verdicts, strict=True):
+    repairs.require_fit(plan, verdicts, "the run keeps its version")
+    for change, verdict in zip(plan, verdicts, strict=True):
         if verdict.error:
-            raise FailedPrecondition(f"job {move.job.id} would fail in the current version: {verdict.error}")
+            job_id = change.move.job.request.id
+            raise FailedPrecondition(f"job {job_id} would fail in the current version: {verdict.error}")
 
 
-def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
+def _judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
     """Raise FailedPrecondition unless the retry may happen."""
-    differing = (move for move, verdict in zip(plan, verdicts, strict=True) if verdict.difference)
-    command = retry_command(state, next(differing, plan[0]).job, "STEP")
+    differing = (change for change, verdict in zip(plan, verdicts, strict=True) if verdict.difference)
+    command = repairs.retry_command(state, next(differing, plan[0]).move.job, "STEP")
     remedy = f"nothing has changed; repeat the step that differs and all later steps with `{command}`"
-    if any(move.changes_version for move in plan):
+    if any(change.is_new_code for change in plan):
         remedy += ", or keep the old code with --same-version"
-    _require_fit(plan, verdicts, remedy)
-    repeated = (step for move in plan for step in repeated_steps(state, move.job.uid))
-    restarts_child = any(step.child_uid and step.child_uid not in state.job_ids for step in repeated)
+    repairs.require_fit(plan, verdicts, remedy)
+
+    continued = (row for change in plan if change.preview for row in change.preview.continued)
+    restarts_child = any(row.call not in state.calls for row in continued)
     if restarts_child or not all(verdict.error for verdict in verdicts):
         return
-    job, error = plan[0].job, verdicts[0].error
+    job, error = plan[0].move.job, verdicts[0].error
     remedy = kept_failure_advice(state, job) or "fix the workflow, or repeat earlier steps with --from STEP"
-    raise FailedPrecondition(f"a retry of job {job.id} would run no step, and fail with {error}; {remedy}")
-
-
-def _repeats_no_step(state: State, plan: Plan) -> bool:
-    """Whether every function raised an exception or diverged in a replay, and a retry would keep all the step
-    outcomes that caused it to."""
-    for job, _, from_step, _ in plan:
-        repeated = [step.spec.kind for step in repeated_steps(state, job.uid, from_step) if not step.child_uid]
-        has_failed_itself = not repeated and state.groups[job.uid, MASTER_GROUP].failed
-        if from_step or not (repeated == [END] or has_failed_itself):
-            return False
-    return True
-
-
-def _repair_of(state: State, plan: Plan) -> Repair:
-    """Describe a retry for its caller."""
-    new_keys = 0
-    signals: set[str] = set()
-    for job, _, from_step, _ in plan:
-        new_keys += sum(one.stop - one.start for one in renewed_keys(state, job.uid, from_step))
-        signals |= _consumed_signals(state, job, from_step)
-    job, spec, from_step, child_step = plan[0]
-    steps = repeated_steps(state, job.uid, from_step, child_step)
-    repeated = Counter(row_of(step.spec) for step in steps if row_of(step.spec)).most_common(ROWS_MAX)
-    first = child_step or from_step
-    return Repair(version_of(spec), version_of(job.spec), first, new_keys, tuple(sorted(signals)), dict(repeated))
-
-
-def _consumed_signals(state: State, job: Job, from_step: int) -> set[str]:
-    """Return the part of `Repair.signals` that belongs to one job."""
-    unclaimed = {step.spec.number for step in state.steps.of(job.uid).unclaimed(was_stopped=True)}
-    waits = (step.spec for step in repeated_steps(state, job.uid, from_step) if step.arrival)
-    return {spec.name for spec in waits if spec.number not in unclaimed}
-
-
-def _step_path(state: State, job: Job, given: int | str | None) -> tuple[tuple[int, ...], int]:
-    """Return `child_steps` and `from_step` of `RetryTasks`. "2.3" is step 3 of the child that step 2 started."""
-    if not re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})+", str(given)):
-        return (), _step_number(state, job, given)
-    *child_steps, from_step = map(int, str(given).split("."))
-    return tuple(child_steps), from_step
-
-
-def _step_number(state: State, job: Job, given: int | str | None) -> int:
-    """Return the number of the step that has this number or name; 0 for None."""
-    if given is None:
-        return 0
-    specs = [step.spec for step in state.steps.of(job.uid).steps.values() if step.spec.kind not in (CONTINUE, END)]
-    found = sorted(spec.number for spec in specs if str(given) in (str(spec.number), spec.name))
-    hint = f"`tiflow job get {names.shown(job.id)}` lists the steps"
-    if not found:
-        raise InvalidArgument(f"job {job.id} has no step {given!s:.130}; {hint}")
-    if len(found) > 1:
-        raise InvalidArgument(
-            f"job {job.id} has {len(found)} steps named {given}; specify a number, such as {found[0]}; {hint}"
-        )
-    return found[0]
+    raise FailedPrecondition(f"a retry of job {job.request.id} would run no step, and fail with {error}; {remedy}")

@@ -9,13 +9,15 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
-from tiflow.master.views.jobs import open_steps
-from tiflow.sched.state.model import Job
-from tiflow.sched.state.step_table import size_of
-from tiflow.sched.state.tables import Tables
+from tiflow.core.state import parts
+from tiflow.core.state.calls import Call, Phase
+from tiflow.core.state.state import State
+from tiflow.master.work.step_requests import size_of
+from tiflow.master.work.steps import record_of, rows_of, unreceived_signals
 from tiflow.spec.model import TEXT_CHARS_MAX
 from tiflow.spec.steps import CALL, END, JOB, PAGE_BYTES, PAGE_STEPS, SLEEP, START, Fold, Step, StepFilter, StepPage
 from tiflow.views.schedule_grid import row_of
@@ -27,20 +29,75 @@ LINKS_MAX = 200  #: per entry of a folded page
 _ONLY_FUTURE = re.compile(r"(\w+=)?<step \d+>")
 
 
+class Captured(Struct, frozen=True):
+    """The rows from which the pages of a workflow are made. They are frozen, so a thread can read them."""
+
+    job: Call
+    rows: list[parts.Step]  #: by number
+    calls: dict[int, Call]  #: by uid, the calls and the children of the steps that have not ended
+    signals: Counter[str]  #: those that the function has not received, by name
+
+
+def capture(state: State, job: Call) -> Captured:
+    open_steps = (state.steps[key] for key in state.index.open_steps.with_prefix((job.uid,)))
+    calls = {row.call: state.calls[row.call] for row in open_steps if row.call in state.calls}
+    return Captured(job, rows_of(state, job.uid), calls, unreceived_signals(state, job))
+
+
+def all_steps(captured: Captured) -> tuple[list[Step], dict[int, tuple[str, int]]]:
+    """Return the steps of a workflow with their attempts and times, and `StepPage.states`."""
+    job, steps, pending = captured.job, [], {}
+    for row in captured.rows:
+        call = captured.calls.get(row.call) if row.outcome is None else None
+        step = _with_attempts(record_of(row), row, None if row.job_id else call)
+        steps.append(step)
+        if row.outcome is not None:
+            continue
+        if call is not None and call.lease is not None and not row.job_id:
+            pending[row.number] = "running", step.attempt
+        elif job.stop is not None or job.outcome is not None:
+            pending[row.number] = "canceled", step.attempt
+        else:
+            pending[row.number] = "running" if row.job_id else "waiting", step.attempt
+    return steps, pending
+
+
+def _with_attempts(step: Step, row: parts.Step, call: Call | None) -> Step:
+    """Add what the attempts of a call say about its step. `call` is None once the step has ended."""
+    if row.job_id:
+        return replace(step, attempt=1)
+    attempts = row.attempts if call is None else call.attempts
+    step = replace(step, attempt=1, ran_ms=sum(attempt.run_us for attempt in attempts) // 1_000)
+    if attempts:
+        first = attempts[0]
+        started_at_ms = max(first.granted_at_ms, first.ended_at_ms - first.run_us // 1_000)
+        step = replace(step, attempt=attempts[-1].number, started_at_ms=started_at_ms)
+        step = replace(step, began_at_ms=min(step.began_at_ms, started_at_ms))  # a first attempt may precede the row
+    if call is None:
+        return step
+    if call.lease is None:
+        return replace(step, attempt=call.attempt + 1)
+    since_ms = call.lease.begun_at_ms
+    return replace(
+        step, attempt=call.attempt, started_at_ms=step.started_at_ms or since_ms, running_since_ms=since_ms
+    )
+
+
 def step_page(
-    state: Tables, job: Job, wanted: StepFilter, start: int, limit: int, *, sees_input: bool = False
+    captured: Captured, wanted: StepFilter, start: int, limit: int, *, sees_input: bool = False
 ) -> StepPage:
     """Return the steps from the number `start` on. This reads all steps of the job, so call it in a thread.
     Without `sees_input`, a search ignores arguments, because it could confirm a guess."""
-    table = state.steps.of(job.uid)
-    steps = [table.steps[number] for number in sorted(table.steps)]
+    job = captured.job
+    steps, pending = all_steps(captured)
+    by_number = {step.spec.number: step for step in steps}
     unused = _unused_timeouts(job, steps)
     if wanted != StepFilter():  # only the complete list includes the records that exist solely for replay
         steps = [as_at_end(job, step) for step in steps if _is_work(step, unused)]
-    pending = open_steps(state, job, steps)
+        pending |= {one.spec.number: ("canceled", 1) for one in steps if one is not by_number[one.spec.number]}
     states = {step.spec.number: state_of(step, pending) for step in steps}
     if wanted.series:
-        example = table.steps.get(wanted.series)
+        example = by_number.get(wanted.series)
         steps = [step for step in steps if example and _series(step) == _series(example)]
     if wanted.row:
         steps = [step for step in steps if row_of(step.spec) == wanted.row]
@@ -55,10 +112,10 @@ def step_page(
     page = next(in_parts(remaining[:limit], size_of, PAGE_BYTES, PAGE_STEPS), [])
     shown = {step.spec.number: entries[step.spec.number] for step in page}
     return StepPage(
-        steps=tuple(_with_origin(step, table.steps, states[step.spec.number]) for step in page),
+        steps=tuple(_with_origin(step, by_number, states[step.spec.number]) for step in page),
         next=remaining[len(page)].spec.number if len(page) < len(remaining) else 0,
-        total=len(table.steps),
-        signals=dict(table.unreceived().most_common(SIGNAL_NAMES_MAX)),
+        total=len(by_number),
+        signals=dict(captured.signals.most_common(SIGNAL_NAMES_MAX)),
         states={number: pending[number] for number in shown if number in pending},
         counts=dict(counts),
         folds={number: _fold(members, states) for number, members in shown.items() if len(members) > 1},
@@ -66,7 +123,7 @@ def step_page(
     )
 
 
-def _unused_timeouts(job: Job, steps: Sequence[Step]) -> set[int]:
+def _unused_timeouts(job: Call, steps: Sequence[Step]) -> set[int]:
     """Return the numbers of the timeouts whose waits ended in time. Their timers keep running and end normally.
 
     A wait ended in time if the function began its next step, or ended, before the timeout. A loop over `as_completed`
@@ -75,7 +132,7 @@ def _unused_timeouts(job: Job, steps: Sequence[Step]) -> set[int]:
     for step, following in zip_longest(steps, steps[1:]):
         if step.spec.is_timeout:
             continued_at_ms = following.began_at_ms if following else job.ended_at_ms
-            if job.failure and (job.ended_at_ms or 0) >= step.ended_at_ms > 0:
+            if job.phase is Phase.FAILED and job.ended_at_ms >= step.ended_at_ms > 0:
                 continue
             if continued_at_ms and continued_at_ms < step.began_at_ms + (step.spec.wait_ms or 0):
                 unused.add(step.spec.number)
@@ -86,9 +143,9 @@ def _is_work(step: Step, unused_timeouts: set[int]) -> bool:
     return step.spec.kind != END and step.spec.number not in unused_timeouts
 
 
-def as_at_end(job: Job, step: Step) -> Step:
+def as_at_end(job: Call, step: Step) -> Step:
     """Show a sleep as unfinished if it ended after its job, because the function never saw it end."""
-    if step.spec.kind == SLEEP and 0 < (job.ended_at_ms or 0) < step.ended_at_ms:
+    if step.spec.kind == SLEEP and 0 < job.ended_at_ms < step.ended_at_ms:
         return replace(step, outcome=None, ended_at_ms=0)
     return step
 

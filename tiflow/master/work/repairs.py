@@ -1,0 +1,272 @@
+"""Plans the retry or the upgrade of a workflow, and describes the jobs that check new code. See decision 76.
+
+`core.actions.repairs` decides what happens to one workflow. A plan adds the children that continue with it, and the
+code with which each of them will be replayed.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TypeAlias
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.core.actions.lookup import key_of
+from tiflow.core.actions.repairs import retrying, selection, upgrading
+from tiflow.core.actions.repairs.retrying import Move, WorkflowRetry
+from tiflow.core.actions.repairs.selection import Preview
+from tiflow.core.state.calls import Call, Code, Kind, Phase
+from tiflow.core.state.parts import Rewind
+from tiflow.core.state.state import State
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.master.work import outcomes, payloads, steps
+from tiflow.spec import names
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import CheckedRun, GroupSpec, JobSpec, Python
+from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, Step, Verdict
+from tiflow.views.records import Repair
+from tiflow.views.schedule_grid import ROWS_MAX, row_of
+
+CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install packages
+
+
+class Change(Struct, frozen=True):
+    """How one workflow of a run continues."""
+
+    move: Move
+    group: GroupSpec  #: the code and the options with which it will be replayed
+    is_new_code: bool
+    preview: Preview | None = None  #: only in a retry
+
+
+Plan: TypeAlias = list[Change]  #: the run comes first, and each child after its parent
+
+
+def preview_of(state: State, job: Call, rewind: Rewind) -> Preview:
+    """Return what a retry does with the steps of a workflow. This takes time in proportion to their number."""
+    return selection.preview(state.workflows[job.uid], steps.rows_of(state, job.uid), rewind)
+
+
+def compared_steps(state: State, job: Call, from_step: int, after: int) -> Iterator[Step]:
+    """Yield the steps that new code must take, by `order`, beginning after the order `after`."""
+    if job.outcome is None:
+        rows, continued = steps.rows_of(state, job.uid), set()
+    else:
+        preview = preview_of(state, job, Rewind(from_step))
+        rows, continued = preview.kept + preview.continued, {row.number for row in preview.continued}
+    for row in sorted((row for row in rows if row.order > after), key=lambda row: row.order):
+        step = steps.step_of(state, row)
+        if row.number in continued and step.outcome == JOB_CANCELED:
+            step = replace(step, outcome=None)
+        yield step
+
+
+def version_of(state: State, job: Call) -> str:
+    """Return the version of its app with which a workflow runs; "" if it is not a function of an app."""
+    if not payloads.is_deployed(job.request.function):
+        return ""
+    return job.version or _work_of(payloads.group_of(state, job)).program.id
+
+
+def _work_of(group: GroupSpec) -> Python:
+    assert isinstance(group.work, Python)
+    return group.work
+
+
+# ---- plans
+
+
+def plan_retry(state: State, job: Call, how: WorkflowRetry) -> Plan:
+    """Return the changes of a retry. The failed children must be in the state, or else they begin again.
+
+    Raises:
+        Rejected: The workflow cannot be retried now, or not in this way.
+    """
+    if job.phase is Phase.SUCCEEDED:
+        raise FailedPrecondition(
+            f"job {job.request.id} has succeeded, so it cannot be retried; `tiflow job run --from "
+            f"{names.shown(job.request.id)}` runs all its steps again, in a new job"
+        )
+    root, *on_path = retrying.plan(state, job, how)
+    plan = [_with_preview(state, _change_of(state, root))]
+    for parent in plan:  # the list grows during the loop
+        assert parent.preview is not None
+        retrying.check_ids_are_free(state, parent.move.job, parent.preview.renewed)
+        for row in parent.preview.continued:
+            child = state.calls.get(row.call)
+            if child is None or child.kind is not Kind.WORKFLOW or child.phase is Phase.SUCCEEDED:
+                continue
+            move = next((move for move in on_path if move.job.uid == child.uid), None)
+            if move is None and selection.cleanup_step(selection.last_steps(state, child.uid)) is not None:
+                continue  # it has undone its work, so it keeps its outcome
+            if move is None:
+                version = retrying.version_of_child(state, child, parent.move.version)
+                move = Move(child, version, retrying.pending_rewind(state.workflows[child.uid]))
+            plan.append(_with_preview(state, _change_of_child(state, move, parent)))
+    return plan
+
+
+def plan_upgrade(state: State, job: Call) -> Plan:
+    """Return the changes of an upgrade; none if the run has the current version. Raises Rejected."""
+    return [_change_of(state, move) for move in upgrading.plan(state, job)]
+
+
+def _change_of(state: State, move: Move) -> Change:
+    job = replace(move.job, version=move.version)
+    is_new_code = move.version != move.job.version
+    if is_new_code:
+        refusal = payloads.refusal_of(state, job, payloads.arguments_of(state, job))
+        if refusal:
+            raise FailedPrecondition(f"job {job.request.id} cannot use the current version: {refusal}")
+    return Change(move, payloads.group_of(state, job), is_new_code)
+
+
+def _change_of_child(state: State, move: Move, parent: Change) -> Change:
+    """A child that its app does not list has no version. It gets the code of its parent when the parent adopts it."""
+    change = _change_of(state, move)
+    own, inherited = _work_of(change.group), _work_of(parent.group)
+    if move.version or own.program.id == inherited.program.id or not inherited.program.is_deployed:
+        return change
+    if own.functions:
+        raise FailedPrecondition(
+            f"job {move.job.request.id} cannot use the current version, because its workflow {own.function} is not "
+            "defined at the top level of a module, and was pickled with its old code; repeat it and all later steps "
+            f"with `{retry_command(state, parent.move.job, move.job.position)}`, or keep the old code with "
+            "--same-version"
+        )
+    group = replace(
+        change.group,
+        work=replace(own, path=inherited.path, program=inherited.program),
+        files=parent.group.files,
+        attachments=parent.group.attachments,
+        packages=parent.group.packages,
+    )
+    return Change(move, group, is_new_code=True)
+
+
+def _with_preview(state: State, change: Change) -> Change:
+    return replace(change, preview=preview_of(state, change.move.job, change.move.rewind))
+
+
+def path_of(state: State, job: Call, given: int | str | None) -> tuple[int, ...]:
+    """Return `WorkflowRetry.path` for the number or the name of a step. "2.3" is step 3 of the child of step 2."""
+    if given is None:
+        return ()
+    if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})+", str(given)):
+        return tuple(map(int, str(given).split(".")))
+    specs = [row.spec for row in steps.rows_of(state, job.uid) if row.spec.kind not in (CONTINUE, END)]
+    found = [spec.number for spec in specs if str(given) in (str(spec.number), spec.name)]
+    job_id = job.request.id
+    hint = f"`tiflow job get {names.shown(job_id)}` lists the steps"
+    if not found:
+        raise InvalidArgument(f"job {job_id} has no step {given!s:.130}; {hint}")
+    if len(found) > 1:
+        raise InvalidArgument(
+            f"job {job_id} has {len(found)} steps named {given}; specify a number, such as {found[0]}; {hint}"
+        )
+    return (found[0],)
+
+
+def path_to(state: State, job: Call) -> tuple[Call, tuple[int, ...]]:
+    """Return the oldest ancestor of a job that is in the state, and the steps that lead from there to the job."""
+    path: tuple[int, ...] = ()
+    while job.owner in state.calls:
+        path = (job.position, *path)
+        job = state.calls[job.owner]
+    return job, path
+
+
+def retry_command(state: State, job: Call, step: int | str) -> str:
+    """Return the command line that repeats a step of a job, which may be a child."""
+    root, path = path_to(state, job)
+    return f"tiflow job retry {names.shown(root.request.id)} --from {'.'.join(map(str, (*path, step)))}"
+
+
+def describe_retry(state: State, plan: Plan) -> Repair:
+    """Describe a retry for its caller."""
+    new_keys = 0
+    signals: set[str] = set()
+    for change in plan:
+        assert change.preview is not None
+        new_keys += len(change.preview.renewed)
+        chosen = selection.Selection(change.move.rewind, selection.last_steps(state, change.move.job.uid))
+        signals |= {row.spec.name for row in change.preview.repeated if row.signal and not chosen.is_unclaimed(row)}
+
+    move, preview = plan[0].move, plan[0].preview
+    assert preview is not None
+    repeated = Counter(filter(None, (row_of(row.spec) for row in preview.repeated))).most_common(ROWS_MAX)
+    previous, first = version_of(state, move.job), move.rewind.child_step or move.rewind.from_step
+    return Repair(move.version or previous, previous, first, new_keys, tuple(sorted(signals)), dict(repeated))
+
+
+# ---- checks
+
+
+def needs_check(state: State, plan: Plan) -> bool:
+    """Whether recorded steps would be replayed with other code, or a retry might fail again without any effect."""
+    if any(change.is_new_code and state.workflows[change.move.job.uid].steps for change in plan):
+        return True
+    return bool(plan) and all(map(_repeats_no_step, plan))
+
+
+def _repeats_no_step(change: Change) -> bool:
+    """Whether a function has raised an exception or diverged in a replay, and a retry would keep all the outcomes
+    that made it do so."""
+    outcome = change.move.job.outcome
+    if change.preview is None or outcome is None or change.move.rewind.from_step:
+        return False
+    kinds = [row.spec.kind for row in change.preview.repeated if not (row.spec.kind == JOB and row.job_id)]
+    return kinds == [END] or (not kinds and outcome.code is Code.RAISED)
+
+
+def check_spec(state: State, change: Change) -> JobSpec:
+    """Return the job that checks a change. Its id is derived from what it compares, so a repeated request finds the
+    same job, even after a change of leader. It has no name in the app, so that a deploy does not change its code."""
+    job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.group)
+    key, arguments = key_of(state, job), payloads.arguments_of(state, job)
+    digest = derive_key(key, retrying.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
+    group = replace(
+        change.group,
+        work=replace(work, deployed="", checks=CheckedRun(job.request.id, job.uid, key, from_step)),
+        items=arguments.items,
+        attachments=change.group.attachments + arguments.attachments,
+        scheduled=job.request.scheduled,
+        limits=(),
+        outputs=(),
+    )
+    return JobSpec(
+        names.key_of(job.request.project, f"check-{digest[:16]}"),
+        (group,),
+        priority=100,  # a user is waiting for the result
+        labels={"check": str(job.uid)},
+        job_timeout_ms=CHECK_MS_MAX,
+        keep_ms=CHECK_MS_MAX,
+        project=job.request.project,
+        open=True,
+    )
+
+
+def verdict_of(state: State, check: Call) -> Verdict:
+    """Return the result of a check that has ended."""
+    assert check.outcome is not None
+    if check.outcome.code is not Code.SUCCEEDED:
+        return Verdict(failure=outcomes.error_text(state, check, check.outcome))
+    with suppress(ValueError, TypeError):  # the verdict is untrusted, because user code ran in the same process
+        (value,) = check.outcome.values
+        return msgpack.decode(msgpack.decode(value), type=Verdict)
+    return Verdict(failure="the check has not returned a verdict")
+
+
+def require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
+    """Raise FailedPrecondition unless the code of each change has taken the recorded steps."""
+    code = "the code"
+    if plan[0].move.version:
+        code = f"version {plan[0].move.version}"
+    for change, verdict in zip(plan, verdicts, strict=True):
+        job_id = change.move.job.request.id
+        if verdict.failure:
+            raise FailedPrecondition(f"job {job_id} could not be checked against {code}: {verdict.failure}")
+        if verdict.difference:
+            raise FailedPrecondition(f"job {job_id} is not compatible with {code}: {verdict.difference}; {remedy}")

@@ -1,0 +1,367 @@
+"""Answers the requests of a workflow's processes (`StepRequest`). The leader, eager mode and the simulator share it.
+
+A request passes through three functions:
+
+1. `admit` checks it, and turns its calls and its child into templates and requests.
+2. `take_steps` is the action that changes the rows. It is needed only if `Steps.has_changes`.
+3. `reply` reads the answer once that action is committed. In between, the caller may let a process that waits for a
+   step linger, and then commits `suspend_if_waiting`.
+"""
+
+from collections.abc import Iterable
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.base.counting import VALUES_MAX, has_more_values
+from tiflow.base.parts import in_parts
+from tiflow.core.actions import attempts, workflows
+from tiflow.core.actions.attempts import Report
+from tiflow.core.actions.inputs import Source
+from tiflow.core.actions.lookup import key_of, leased_call
+from tiflow.core.actions.quotas import Level, QuotaExceeded, check_quota
+from tiflow.core.actions.workflows import Holder, history
+from tiflow.core.state import calls, sizes
+from tiflow.core.state.calls import Call, Code, Kind
+from tiflow.core.state.state import State
+from tiflow.errors import AlreadyExists, InvalidArgument, Rejected, TiflowError
+from tiflow.master.work import admission, children, outcomes, payloads, steps
+from tiflow.master.work.admission import Admitted
+from tiflow.spec import validate
+from tiflow.spec.arguments import Arguments
+from tiflow.spec.data.blocks import items_in
+from tiflow.spec.data.items import check_items
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.keys import derive_key
+from tiflow.spec.limits import check_keys
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, Attachment, GroupSpec, Python
+from tiflow.spec.steps import (
+    CALL,
+    CANCEL,
+    CANCELED,
+    CONTINUE,
+    END,
+    FORCE,
+    JOB,
+    LINGER_MS_MIN,
+    PAGE_BYTES,
+    PAGE_STEPS,
+    SIGNAL,
+    SLEEP,
+    START,
+    Crash,
+    Outcome,
+    RemoteStep,
+    Step,
+    StepReply,
+    StepRequest,
+    StepSpec,
+)
+
+EXIT = StepReply(must_exit=True)
+#: A workflow that has met a quota tries again after this multiple of `linger_ms`, so its replays cost little.
+QUOTA_PAUSE_FACTOR = 20
+
+_FINISHED_KINDS = frozenset({CALL, JOB, START, CANCELED, CONTINUE, END})
+_decode = msgpack.Decoder(StepRequest).decode
+
+
+class Steps(Struct, frozen=True):
+    """A request that has passed the checks."""
+
+    holder: Holder
+    request: StepRequest
+    calls: tuple[Admitted, ...] = ()  #: one for each of `request.calls`
+    child: Admitted | None = None
+
+    @property
+    def has_changes(self) -> bool:
+        request = self.request
+        return bool(request.finished or request.calls or request.begin or request.report)
+
+
+def decode(data: bytes) -> StepRequest:
+    """Raises InvalidArgument."""
+    if has_more_values(data):
+        raise InvalidArgument(f"the request must have at most {VALUES_MAX} values")
+    try:
+        return _decode(data)
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"cannot read the request: {str(error)[:500]}") from None
+
+
+def rejection(error: TiflowError) -> StepReply:
+    return StepReply(error=str(error), is_taken=isinstance(error, AlreadyExists))
+
+
+# ---- checks
+
+
+def admit(state: State, call: Call, request: StepRequest) -> Steps:
+    """Check the request of a call that has a lease. This reads only single, frozen rows, so a thread can do it.
+
+    Raises:
+        Rejected: The request is invalid.
+    """
+    assert call.lease is not None
+    holder = Holder(call.uid, call.lease.fence)
+    takes_steps = bool(request.finished or request.calls or request.begin or request.awaits)
+    is_function = call.kind is Kind.WORKFLOW and payloads.group_of(state, call).checks is None
+    if call.kind is not Kind.WORKFLOW and not steps.is_step(state, call):
+        raise InvalidArgument("only a workflow can have steps")
+    if (request.report is not None if is_function else takes_steps) or not _has_matching_kinds(request):
+        raise InvalidField("request", "has fields that do not match; use the same release of tiflow everywhere")
+    if call.kind is Kind.WORKFLOW and request.report is not None and not _fits_into_job(request.report):
+        raise InvalidField("report", f"must have at most {DURABLE_INLINE_BYTES_MAX} bytes")
+
+    admitted_calls, child = [], None
+    groups: dict[int, Admitted] = {}
+    spec = request.begin
+    try:
+        if spec is not None and request.child is not None:
+            child = children.admit(state, call, request.child, is_owned=spec.kind == JOB)
+        for remote in request.calls:
+            spec = remote.spec
+            if remote.group not in groups:
+                groups[remote.group] = _admit_group(request.groups[remote.group], call.request.project)
+            admitted_calls.append(_with_arguments(groups[remote.group], remote))
+    except Rejected as error:
+        assert spec is not None
+        raise _naming(spec, error) from None
+    return Steps(holder, request, tuple(admitted_calls), child)
+
+
+def _fits_into_job(outcome: Outcome) -> bool:
+    return isinstance(outcome.data, bytes) and len(outcome.data) <= DURABLE_INLINE_BYTES_MAX
+
+
+def _has_matching_kinds(request: StepRequest) -> bool:
+    for finished in request.finished:
+        if finished.spec.kind not in _FINISHED_KINDS or finished.spec.wait_ms is not None:
+            return False
+    for remote in request.calls:
+        if remote.spec.kind != CALL or remote.spec.wait_ms is not None or remote.group >= len(request.groups):
+            return False
+    spec = request.begin
+    if spec is None:
+        return request.child is None
+    kinds = (SLEEP, SIGNAL, CANCEL) if request.child is None else (JOB, START)
+    has_matching_wait = (spec.wait_ms is not None) == (spec.kind == SLEEP)
+    return spec.kind in kinds and has_matching_wait and len(spec.needs) == int(spec.kind == CANCEL)
+
+
+def _admit_group(group: GroupSpec, project: str) -> Admitted:
+    work = group.work
+    if not isinstance(work, Python) or not work.durable or work.checks or group.name == MASTER_GROUP:
+        raise InvalidField("groups", "must consist of steps")
+    if group.count != 1 or group.gang:
+        raise InvalidField("groups", "must have one task for each step")
+    return admission.admit_group(validate.with_any_keys(group), project)  # each call brings its own keys
+
+
+def _with_arguments(group: Admitted, remote: RemoteStep) -> Admitted:
+    check_items((remote.item,), "item")
+    if items_in(remote.item) != 1:
+        raise InvalidField("item", "must be a block with one item")
+    attachments: tuple[Attachment, ...] = ()
+    if remote.blob is not None:
+        attachments = (Attachment(remote.blob, "value", 0, 1),)
+    keys: dict[int | str, tuple[str, ...]] = {}
+    for name, key in remote.keys.items():
+        check_keys((key,), "keys")
+        keys[name] = (key,)
+    return replace(group, request=admission.with_tasks(group.request, Arguments((remote.item,), attachments), keys))
+
+
+def _naming(spec: StepSpec, error: Rejected) -> Rejected:
+    """Return an error that names its step. The function receives AlreadyExists as an exception, so that stays."""
+    if isinstance(error, AlreadyExists):
+        return error
+    return InvalidArgument(f"step {spec.number}, {spec.describe()}: {error}")
+
+
+def key_of_child(state: State, admitted: Steps) -> str:
+    """Return the key of the job that a request starts. An archived job with this key must first return to the state,
+    so that the step can adopt it."""
+    assert admitted.request.begin is not None
+    return derive_key(key_of(state, state.calls[admitted.holder.uid]), admitted.request.begin.path)
+
+
+# ---- actions
+
+
+def take_steps(state: State, admitted: Steps) -> None:
+    """Record and begin the steps of a request. A workflow whose new steps do not fit into a quota is suspended.
+
+    Raises:
+        QuotaExceeded: There is no room for what has already happened. The process must wait, and keep its request.
+        Unavailable: The same request may succeed in a moment.
+        Rejected: A step cannot begin.
+    """
+    holder, request = admitted.holder, admitted.request
+    if request.report is not None:
+        _report(state, holder, request.report)
+        return
+    for finished in request.finished:
+        spec, outcome = finished.spec, steps.stored(finished.outcome)
+        if spec.kind == CONTINUE:
+            workflows.continue_as_new(state, holder, spec, outcome)
+        else:
+            workflows.record_step(state, holder, spec, outcome, finished.run_us, finished.outcome.cause)
+
+    for remote, call in zip(request.calls, admitted.calls, strict=True):
+        if not _try_to_begin(state, admitted, remote.spec, remote, call):
+            return
+    if request.begin is not None and not _try_to_begin(state, admitted, request.begin, None, admitted.child):
+        return
+    if request.awaits and not may_linger(state, request):
+        suspend_if_waiting(state, admitted)
+
+
+def _report(state: State, holder: Holder, reported: Outcome) -> None:
+    call = leased_call(state, holder.uid, holder.fence)
+    if call is None or call.lease is None:
+        return
+    outcome = replace(steps.stored(reported), is_final=True)
+    check_quota(state, call.request.project, Level.DONE, sizes.outcome_bytes(outcome))
+    run_us = 1_000 * max(0, state.clock.wall_ms - call.lease.granted_at_ms)
+    attempts.record(state, call.lease.seat.executor, Report(holder.uid, holder.fence, outcome, run_us=run_us))
+
+
+def _try_to_begin(
+    state: State, admitted: Steps, spec: StepSpec, remote: RemoteStep | None, work: Admitted | None
+) -> bool:
+    """Begin one step, and return whether the process may continue. The earlier steps of the request stay if this one
+    meets a quota, so that a workflow can submit more calls than its project lets wait at a time."""
+    holder = admitted.holder
+    if leased_call(state, holder.uid, holder.fence) is None:
+        return False
+    if (holder.uid, spec.number) in state.steps:
+        return True
+    since = len(state.journal)
+    try:
+        if work is None:
+            _begin_without_work(state, holder, spec)
+        else:
+            _begin_work(state, holder, spec, remote, work)
+    except QuotaExceeded as error:
+        if remote is not None and remote.failure:
+            raise  # a replay would repeat the attempt that has failed
+        state.undo(since)
+        pause_ms = QUOTA_PAUSE_FACTOR * max(admitted.request.linger_ms, LINGER_MS_MIN)
+        workflows.suspend(state, holder, 0, retry_after_ms=pause_ms, reason=str(error))
+        return False
+    except Rejected as error:
+        raise _naming(spec, error) from None
+    return True
+
+
+def _begin_without_work(state: State, holder: Holder, spec: StepSpec) -> None:
+    if spec.kind == CANCEL:
+        workflows.cancel_step(state, holder, spec, spec.needs[0], stops_running=spec.name == FORCE)
+    else:
+        workflows.begin_wait(state, holder, spec)
+
+
+def _begin_work(state: State, holder: Holder, spec: StepSpec, remote: RemoteStep | None, work: Admitted) -> None:
+    failure, run_us = None, 0
+    if remote is not None and remote.failure:
+        failure, run_us = calls.Outcome(Code.RAISED, message=remote.failure), remote.run_us
+    admission.store(state, work, Level.ADDED if failure is None else Level.DONE)
+    if spec.kind == START:
+        workflows.start_job(state, holder, spec, work.request)
+        return
+    sources = _sources_of(state, holder.uid, spec)
+    if failure is not None and sources:
+        raise InvalidArgument("it has run before a step that it needs")
+    workflows.begin_call(state, holder, spec, work.request, sources, failure, run_us)
+
+
+def _sources_of(state: State, uid: int, spec: StepSpec) -> list[Source]:
+    """Return the steps that hold a call back or skip it. The call reads all values from the steps themselves, so a
+    step that has succeeded need not be copied, and neither must anything after the first failure."""
+    sources = []
+    for number in spec.needs:
+        row = state.steps.get((uid, number))
+        if row is None or row.outcome is None:
+            sources.append(Source(uid, number))
+        elif row.outcome.code is not Code.SUCCEEDED:
+            sources.append(Source(uid, number))
+            break
+    return sources
+
+
+def may_linger(state: State, request: StepRequest) -> bool:
+    """Whether a process may keep its slot for a moment while it waits. If workflows filled all slots in this way,
+    their steps could not start, and a short replay costs less than that delay."""
+    if request.linger_ms > LINGER_MS_MIN:
+        return True
+    return request.linger_ms > 0 and bool(state.index.free or not state.index.lanes)
+
+
+def is_waiting(state: State, admitted: Steps) -> bool:
+    """Whether a process still has its lease, and waits for a step that has not ended."""
+    holder, request = admitted.holder, admitted.request
+    call = leased_call(state, holder.uid, holder.fence)
+    if not request.awaits or call is None or history.is_outdated(state, call):
+        return False
+    return not history.is_wait_over(state, holder.uid, request.awaits, request.after)
+
+
+def suspend_if_waiting(state: State, admitted: Steps) -> None:
+    if is_waiting(state, admitted):
+        workflows.suspend(state, admitted.holder, admitted.request.awaits, admitted.request.after)
+
+
+# ---- replies
+
+
+def reply(state: State, admitted: Steps) -> StepReply:
+    """Return the answer to a request whose actions are committed. A check is answered by `repairs.compared_steps`."""
+    holder, request = admitted.holder, admitted.request
+    call = leased_call(state, holder.uid, holder.fence)
+    if request.report is not None:
+        return StepReply()
+    if call is None:
+        return EXIT
+    if call.kind is not Kind.WORKFLOW:
+        rows = steps.inputs_of(state, call, request.after, request.after + PAGE_STEPS)
+        return page_of(steps.step_of(state, row) for row in rows)
+
+    update = history.read(state, holder.uid, holder.fence, request.after)
+    if update is None:
+        return EXIT
+    has_returned = request.finished and request.finished[-1].spec.kind == END  # the end of the job frees its memory
+    if not has_returned and _is_out_of_memory(state, call):
+        return EXIT  # it is granted again when there is room
+    crash = None
+    if update.crash is not None:
+        crash = Crash(update.crashed_step, outcomes.code_text(update.crash))
+    return StepReply(
+        tuple([steps.step_of(state, row) for row in update.steps]),
+        update.has_more,
+        crash=crash,
+        losses=update.losses,
+        cancel_order=update.cancel_order,
+        renewals=update.renewals,
+    )
+
+
+def _is_out_of_memory(state: State, call: Call) -> bool:
+    try:
+        check_quota(state, call.request.project, Level.RUNNING, 1)
+    except QuotaExceeded:
+        return True
+    return False
+
+
+def page_of(all_steps: Iterable[Step]) -> StepReply:
+    """Return a reply with as many of these steps as fit."""
+    pages = in_parts(all_steps, size_of, PAGE_BYTES, PAGE_STEPS)
+    first = next(pages, [])
+    return StepReply(tuple(first), more=next(pages, None) is not None)
+
+
+def size_of(step: Step) -> int:
+    """Return about how many bytes a step takes in a message."""
+    return len(msgpack.encode(step))

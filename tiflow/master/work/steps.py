@@ -1,0 +1,175 @@
+"""Converts between the rows of a workflow's steps and the records that replays and clients exchange."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.core.actions.lookup import newest_step
+from tiflow.core.state import calls, parts
+from tiflow.core.state.calls import CANCELLATIONS, Call, Code
+from tiflow.core.state.state import State
+from tiflow.master.work import outcomes, payloads
+from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.spec.model import Attachment, Blob, GroupSpec, KeptResult, Python
+from tiflow.spec.steps import END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Step, workflow_warnings
+
+WARNED_SIGNALS_MAX = 8  #: names of signals in the warning of a job
+
+#: Like `outcomes.decode_result`, but a step keeps larger values in the log than a call does.
+_decode_value = msgpack.Decoder(bytes | KeptResult).decode
+_NO_VALUE = Outcome(error="its task has not recorded its result")
+
+
+def is_step(state: State, call: Call) -> bool:
+    """Whether a call runs a step of a workflow. A child workflow does not count."""
+    return call.owner in state.workflows and not call.request.id
+
+
+def group_of_step(state: State, call: Call, group: GroupSpec) -> GroupSpec:
+    """Complete the group of a step's call for its executor.
+
+    The template of a step has no code, because each closure has a template of its own, and all of them would repeat
+    the code of the workflow. The executor also fetches the large values that the step takes as inputs.
+    """
+    workflow = payloads.group_of(state, state.calls[call.owner]).work
+    assert isinstance(workflow, Python)
+    assert isinstance(group.work, Python)
+    blobs: dict[Blob, None] = {}
+    for row in inputs_of(state, call):
+        assert row.outcome is not None
+        blobs.update(dict.fromkeys(row.outcome.blobs))
+    work = replace(group.work, code=workflow.code, deployed=workflow.deployed)
+    return replace(group, work=work, attachments=(*group.attachments, *map(Attachment, blobs)))
+
+
+def inputs_of(state: State, call: Call, start: int = 0, stop: int | None = None) -> list[parts.Step]:
+    """Return the steps whose futures are among the arguments of a step's call."""
+    own = state.steps[call.owner, call.position]
+    return [state.steps[call.owner, number] for number in own.spec.needs[start:stop]]
+
+
+def rows_of(state: State, uid: int) -> list[parts.Step]:
+    """Return all steps of a workflow, by number. The rows are frozen, so a thread can then examine them."""
+    return [state.steps[key] for _, _, key in state.index.parts.with_prefix((uid, "steps"))]
+
+
+# ---- from rows to records
+
+
+def step_of(state: State, row: parts.Step) -> Step:
+    """Return a step as a replay receives it."""
+    step = record_of(row)
+    signal = state.signals.get((row.uid, row.signal))
+    if signal is not None:
+        return replace(step, arrival=signal.arrival)
+    return step
+
+
+def record_of(row: parts.Step) -> Step:
+    """Return what the row itself says about a step. `views.step_pages` adds its attempts."""
+    step = Step(row.spec, row.order, row.began_at_ms, 0, outcome_of(row), row.ended_at_ms, child_id=row.job_id)
+    if row.call and not row.job_id:
+        return replace(step, group=MAIN_GROUP, index=row.number)
+    return step
+
+
+def outcome_of(row: parts.Step) -> Outcome | None:
+    """Return the outcome of a step. It depends only on the row, because every replay must see the same error."""
+    outcome = row.outcome
+    if outcome is None:
+        return None
+    code = outcome.code
+    if code is Code.SUCCEEDED and not outcome.values:
+        return Outcome()
+    if row.cause:
+        return Outcome(error=f"step {row.cause} has failed", cause=row.cause)
+    if code is Code.OWNER_CANCELED:
+        return JOB_CANCELED
+    if code in CANCELLATIONS and row.job_id and not row.canceled_by:
+        return Outcome.of_error(f"job {row.job_id} was canceled")
+    if code in CANCELLATIONS:
+        return FUTURE_CANCELED
+
+    error = ""
+    if code is not Code.SUCCEEDED:
+        error = outcomes.code_text(outcome)
+    if outcome.values:
+        return _with_value(Outcome.of_error(error), outcome.values[0])
+    if row.job_id:
+        error = f"job {row.job_id} has failed: {error}"
+    return Outcome.of_error(error)
+
+
+def _with_value(outcome: Outcome, encoded: bytes) -> Outcome:
+    value = _decode_value(encoded)
+    if isinstance(value, bytes):
+        return replace(outcome, data=value)
+    if value.is_blob:
+        return replace(outcome, data=value.blob, text=value.text)
+    return outcome if outcome.error else _NO_VALUE  # only an executor has the value, so a replay cannot rely on it
+
+
+# ---- from records to rows
+
+
+def stored(outcome: Outcome) -> calls.Outcome:
+    """Return an outcome that a process has sent, as the scheduler stores it."""
+    if outcome.cause:
+        return calls.Outcome(Code.INPUT_FAILED)
+    if outcome.error and outcome.is_canceled:
+        return calls.Outcome(Code.OWNER_CANCELED if outcome == JOB_CANCELED else Code.FUTURE_CANCELED)
+    code, data = Code.RAISED if outcome.error else Code.SUCCEEDED, outcome.data
+    if isinstance(data, Blob):
+        kept = KeptResult(data.size_bytes, data.sha256, is_blob=True, text=outcome.text)
+        return calls.Outcome(code, (outcomes.encode_result(kept),), (data,), outcome.error)
+    if data:
+        return calls.Outcome(code, (outcomes.encode_result(data),), message=outcome.error)
+    return calls.Outcome(code, message=outcome.error)
+
+
+def signal_value(data: bytes) -> bytes:
+    """Return the value of a signal as the scheduler stores it. It becomes the value of a step."""
+    return outcomes.encode_result(data)
+
+
+# ---- warnings
+
+
+def warnings_of(state: State, job: Call) -> tuple[str, ...]:
+    """Return `JobInfo.warnings`."""
+    progress = state.workflows.get(job.uid)
+    if progress is None:
+        return ()
+    signals: list[tuple[str, int]] = []
+    if progress.signals and job.outcome is not None:
+        signals = unreceived_signals(state, job).most_common(WARNED_SIGNALS_MAX)
+    return workflow_warnings(progress.uncompared, signals)
+
+
+def unreceived_signals(state: State, job: Call) -> Counter[str]:
+    """Count by name the signals that the function of a workflow has not received."""
+    names = Counter(name for _, name, _, _ in state.index.inbox.with_prefix((job.uid,)))
+    names.update(row.spec.name for row in _unclaimed_steps(state, job) if row.signal)
+    return names
+
+
+def _unclaimed_steps(state: State, job: Call) -> Iterator[parts.Step]:
+    """Yield the steps that may hold a signal although the function has stopped waiting for it.
+
+    The END step lists these steps. A job that was stopped may have no END. Then a step counts unless the function has
+    begun another step since it ended.
+    """
+    newest = newest_step(state, job.uid)
+    if newest is None:
+        return
+    if newest.spec.kind == END:
+        yield from filter(None, (state.steps.get((job.uid, number)) for number in newest.spec.unclaimed))
+        return
+    if job.outcome is None or job.outcome.code is Code.SUCCEEDED:
+        return
+    key = state.index.step_order.last_below((job.uid + 1, 0, 0))
+    while key is not None and key[0] == job.uid and state.steps[job.uid, key[2]].newest_at_end >= newest.number:
+        yield state.steps[job.uid, key[2]]
+        key = state.index.step_order.last_below(key)

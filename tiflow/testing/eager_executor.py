@@ -1,0 +1,261 @@
+"""Runs the calls that the scheduler grants, in the thread of the test. Workflows run under the real replay code.
+
+On a cluster, a workflow may be replayed at any wait. Here it is replayed at its 1st, 2nd, 4th, 8th … wait, and
+whenever it waits for the test. This detects functions that take different steps each time, and keeps the total work
+linear in the number of steps. A wait inside `with` or before `finally` is the exception: a cluster abandons the
+process there, and this module pauses the thread.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Never
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.core.actions import attempts
+from tiflow.core.actions.attempts import Report
+from tiflow.core.actions.lookup import key_of, leased_call
+from tiflow.core.actions.workflows import Holder
+from tiflow.core.leader import Action
+from tiflow.core.state.calls import Call, Code, Kind, Outcome
+from tiflow.core.state.state import State
+from tiflow.errors import Rejected
+from tiflow.master.work import payloads, step_requests, steps
+from tiflow.master.work.locations import location_of
+from tiflow.master.work.step_requests import EXIT, Steps
+from tiflow.python.encoding import call_parts
+from tiflow.python.handlers import stack_has_handlers
+from tiflow.python.raised import CallFailed, Raised
+from tiflow.python.running import Attempt, Leaving
+from tiflow.python.workflows import Arguments
+from tiflow.replay.entry import run_job, run_step
+from tiflow.spec import steps as records
+from tiflow.spec.failures import is_retried
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, GroupSpec, Python
+from tiflow.spec.steps import StepReply, StepRequest
+from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables, call_function
+from tiflow.testing.eager_scheduler import EXECUTOR, Scheduler, plain_group, plain_job
+from tiflow.testing.eager_stack import Stack
+
+
+@dataclass
+class Work:
+    """What a job or a step runs. The scheduler never sees this, so a function is not pickled, and can be a mock."""
+
+    function: Callable[..., Any]
+    group: GroupSpec  #: with all options, because a task can see them
+    arguments: Sequence[bytes] = ()  #: unless it is a workflow or a step: for each task, the pickle of (args, kwargs)
+    functions: dict[Any, Callable[..., Any]] = field(default_factory=dict)  #: see `running.Attempt`
+    waits: int = 0  #: how often the workflow was suspended
+
+
+class Executor:
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        self.store = MemoryStore()
+        self.work: dict[int, Work] = {}  #: by the uid of a job, or of the call of a step
+        self.paused: dict[int, _Process] = {}  #: by uid, the suspended workflows that can continue without a replay
+
+    def commit(self, action: Action) -> Any:
+        """Commit an action, and run calls until all work that follows from it has ended or waits for the test."""
+        granted: deque[Call] = deque()
+        value = self.scheduler.commit(action, granted)
+        paused = []
+        while granted:
+            call = granted.popleft()
+            self._run(call, granted)
+            if call.uid in self.paused:
+                paused.append(call.uid)
+        for uid in paused:  # a thread for each waiting workflow would outlive the test
+            process = self.paused.get(uid)
+            if process is not None and not process.has_handlers:
+                self.paused.pop(uid).abandon()
+        return value
+
+    def _run(self, call: Call, granted: deque[Call]) -> None:
+        assert call.lease is not None
+        with self.scheduler.lock:
+            present = leased_call(self.scheduler.state, call.uid, call.lease.fence)
+        if present is None or present.lease is None:
+            return
+        outcome: Outcome | None = Outcome(Code.GIVEN_BACK)
+        if present.lease.stop is None and not present.lease.canceled:
+            outcome = self._attempt(present, granted)
+        if outcome is not None:
+            report = Report(call.uid, call.lease.fence, outcome, call.lease.left)
+            self.scheduler.commit(partial(attempts.record, executor=EXECUTOR, report=report), granted)
+
+    def _attempt(self, call: Call, granted: deque[Call]) -> Outcome | None:
+        """Run one attempt. Return None if its lease has ended, because a workflow was suspended."""
+        work = self.work[call.owner if call.kind is Kind.ITEMS else call.uid]
+        with self.scheduler.lock:
+            job, _, index = location_of(self.scheduler.state, call)
+            variables = attempt_variables(job.request.id, key_of(self.scheduler.state, job), index, call.attempt)
+        if not work.arguments:
+            process = self.paused.pop(call.uid, None)
+            if process is not None and process.is_outdated():
+                process.abandon()
+                process = None
+            return as_attempt(variables, work.group, partial((process or _Process(self, work)).run, call, granted))
+
+        assert call.count == 1, "no run time is reported, so the scheduler grants the items of a map one by one"
+        try:
+            run = partial(call_function, work.function, work.arguments[index])
+            return self.outcome_of(as_attempt(variables, work.group, run))
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # noqa: BLE001  whatever the user raises
+            return self.failure_of(Raised.capture(error), is_final=not is_retried(error, work.group.retry))
+
+    def outcome_of(self, data: bytes, error: str = "") -> Outcome:
+        return steps.stored(records.Outcome(self.store.keep(data, DURABLE_INLINE_BYTES_MAX), error))
+
+    def failure_of(self, raised: Raised, *, is_final: bool) -> Outcome:
+        return replace(self.outcome_of(raised.encode(), raised.description), is_final=is_final)
+
+
+class _Process:
+    """The `running.Process` of one replay of a workflow, or of one attempt of a step."""
+
+    stopped = False
+    unwinds = True
+    is_leaving = False
+
+    def __init__(self, executor: Executor, work: Work) -> None:
+        self.has_handlers = False  #: whether the paused function would run a `finally` block if it had to leave
+        self._executor, self._scheduler, self._work = executor, executor.scheduler, work
+        self._stack: Stack | None = None
+        self._outcome: Outcome | None = None
+        self._cancel_order = 0  #: as of the last reply
+        self._call: Call  #: with the present lease
+        self._granted: deque[Call]
+
+    def run(self, call: Call, granted: deque[Call]) -> Outcome | None:
+        """Begin or continue under the lease of this call. See `Executor._attempt` for the result."""
+        self._call, self._granted = call, granted
+        if call.kind is not Kind.WORKFLOW:
+            self._main(run_step)
+            return self._outcome
+        if self._stack is None:
+            self._stack = Stack(partial(self._main, run_job))
+        self._stack.run()
+        return self._outcome
+
+    def is_outdated(self) -> bool:
+        """Whether the workflow was canceled while this process was paused. Only a new replay can clean up."""
+        with self._scheduler.lock:
+            return self._scheduler.state.workflows[self._call.uid].cancel_order != self._cancel_order
+
+    def abandon(self) -> None:
+        """Let a paused function leave, unless that would run its `finally` blocks. Its lease has ended."""
+        if self._stack is not None and not self.has_handlers:
+            self._stack.run()
+
+    def _main(self, run: Callable[..., bytes]) -> None:
+        call, work, executor = self._call, self._work, self._executor
+        with self._scheduler.lock:
+            state = self._scheduler.state
+            job_key = key_of(state, location_of(state, call).job)
+            (item,) = msgpack.decode(payloads.arguments_of(state, call).items[0], type=list[Arguments])
+        project = call.request.project
+        attempt = Attempt(work.group, call.attempt, call.failures, job_key, 0, project, functions=work.functions)
+        if self._stack is not None:
+            attempt = attempt._replace(call=self._stack.call)
+        try:
+            outcome = executor.outcome_of(run(self, attempt, work.function, item, executor.store))
+        except CallFailed as failure:
+            outcome = executor.failure_of(failure.raised, is_final=failure.final)
+        except Leaving:
+            return
+        if not self.is_leaving:
+            self._outcome = outcome
+
+    # ---- requests
+
+    def ask(self, request: bytes) -> bytes:
+        if self.is_leaving:
+            self.leave()
+        decoded = step_requests.decode(request)
+        try:
+            admitted = self._take_steps(decoded)
+        except Rejected as error:
+            return msgpack.encode(step_requests.rejection(error))
+        reply = self._reply(admitted)
+        if reply.must_exit and decoded.awaits and self._should_pause():
+            assert self._stack is not None
+            self._executor.paused[self._call.uid] = self
+            self._stack.pause()
+            reply = self._reply(admitted)
+        return msgpack.encode(reply)
+
+    def tell(self, request: bytes) -> None:
+        if request:
+            self._take_steps(step_requests.decode(request))
+
+    def _should_pause(self) -> bool:
+        self._work.waits += 1
+        self.has_handlers = stack_has_handlers()
+        return self.has_handlers or self._work.waits.bit_count() != 1
+
+    def _reply(self, admitted: Steps) -> StepReply:
+        assert self._call.lease is not None
+        holder = Holder(self._call.uid, self._call.lease.fence)  # a process that was paused has a new lease
+        with self._scheduler.lock:
+            reply = step_requests.reply(self._scheduler.state, replace(admitted, holder=holder))
+        if reply is not EXIT:
+            self._cancel_order = reply.cancel_order
+        return reply
+
+    def _take_steps(self, request: StepRequest) -> Steps:
+        """Commit a request. Its calls are granted only when the function waits, so it can still cancel them."""
+        child = request.child and plain_job(request.child)
+        plain = replace(request, groups=tuple(map(plain_group, request.groups)), child=child, linger_ms=0)
+        with self._scheduler.lock:
+            admitted = step_requests.admit(self._scheduler.state, self._call, plain)
+            if admitted.has_changes or request.awaits:
+                granted = self._granted if request.awaits or request.report else None
+                self._scheduler.commit(partial(step_requests.take_steps, admitted=admitted), granted)
+                self._note_work(self._scheduler.state, request)
+        return admitted
+
+    def _note_work(self, state: State, request: StepRequest) -> None:
+        """Tell the executor what the new calls of a request run."""
+        begun = [(remote.spec, request.groups[remote.group]) for remote in request.calls]
+        if request.begin is not None and request.child is not None:
+            begun.append((request.begin, request.child.groups[0]))
+        for spec, group in begun:
+            row = state.steps.get((self._call.uid, spec.number))
+            if row is None or row.call in self._executor.work:
+                continue
+            assert isinstance(group.work, Python)
+            work = Work(self._work.functions[group.work.function, group.work.functions], group)
+            if not group.work.durable:
+                (item,) = msgpack.decode(group.items[0])
+                pickled = next((one.blob for one in group.attachments if one.stop), call_parts(item.data)[2])
+                work.arguments = [self._executor.store.read(pickled)]
+            self._executor.work[row.call] = work
+
+    # ---- the rest of `running.Process`
+
+    def mark_step(self, number: int) -> None:
+        """Do nothing: a crash would end the test, so there is no need to attribute it to a step."""
+
+    def end_leftovers(self) -> None:
+        """Do nothing: the threads and processes belong to the test."""
+
+    def is_success(self, error: SystemExit) -> bool:
+        return not error.code
+
+    def retire(self) -> None:
+        """Do nothing: all replays share this process."""
+
+    def leave(self, error: str = "") -> Never:
+        if not self.is_leaving:
+            self._outcome = Outcome(Code.RAISED, message=error, is_final=True) if error else Outcome(Code.STOPPED)
+        self.is_leaving = True
+        if self._stack is not None and stack_has_handlers():
+            self._stack.pause()  # never resumed
+        raise Leaving

@@ -1,0 +1,122 @@
+"""The real scheduler, with a simulated clock, a log that commits at once, and one executor: this process."""
+
+import os
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.core.actions import executors
+from tiflow.core.actions.admin.cluster import set_origin
+from tiflow.core.leader import Action, Leader
+from tiflow.core.machine import Machine
+from tiflow.core.plan.fit import Conditions
+from tiflow.core.state.calls import Call
+from tiflow.core.state.cluster import Bounds, Executor
+from tiflow.core.state.index import Timer
+from tiflow.core.state.state import Clock
+from tiflow.spec.model import DAY_MS, GroupSpec, JobSpec, Millis, Python, RetryPolicy
+
+EXECUTOR = "eager"
+UNLIMITED_ATTEMPTS_MAX = 1_000  #: with unlimited retries, a call that always fails must not hang the test
+_FOREVER_MS = 100_000 * DAY_MS
+#: There is no archive, so jobs and their templates stay until the test ends.
+_BOUNDS = Bounds(
+    memory_bytes_max=sys.maxsize,
+    ended_jobs_max=sys.maxsize,
+    ended_kept_ms=_FOREVER_MS,
+    unused_kept_ms=_FOREVER_MS,
+)
+
+
+class Scheduler:
+    """Runs actions. Hold `lock` while you read `state`, because another thread's open transaction would be visible.
+
+    Attributes:
+        now_ms: The simulated clock, which serves as both the wall clock and the log time.
+    """
+
+    def __init__(self, now_ms: Millis) -> None:
+        self.now_ms = now_ms
+        self.lock = threading.RLock()
+        self._machine = Machine(_BOUNDS)
+        self.state = self._machine.state
+        self._leader = Leader(self.state, Conditions((EXECUTOR,)))
+        self.commit(lambda state: set_origin(state, os.urandom(16).hex()), deque())
+        self.commit(lambda state: executors.register(state, Executor(EXECUTOR, EXECUTOR, "", 1 << 30)), deque())
+
+    def commit(self, action: Action, granted: deque[Call] | None) -> Any:
+        """Run an action and everything that follows from it. Return its value, or raise its error.
+
+        Args:
+            granted: Receives the calls that get a lease. The caller must run them, so that each thread of the test
+                runs the work that it has caused. With None, nothing is granted.
+        """
+        with self.lock:
+            self._leader.set_granting(granted is not None)
+            clock, actions, replies = Clock(self.now_ms, self.now_ms, self.now_ms), deque([action]), []
+            while actions or self._leader.idle_ms(clock) == 0:
+                proposal = self._leader.next_entry(clock, actions)
+                if proposal.bugs:
+                    raise proposal.bugs[0]
+                replies += proposal.replies
+                if proposal.entry is not None:
+                    self._apply(proposal.entry, granted)
+        (reply,) = replies
+        if reply.error is not None:
+            raise reply.error
+        return reply.value
+
+    def _apply(self, entry: bytes, granted: deque[Call] | None) -> None:
+        applied = self._machine.apply(entry)
+        assert applied is not None
+        leased = []
+        for _, old, new in applied.changes.get("calls", ()):
+            old_fence = old.lease.fence if old is not None and old.lease is not None else 0
+            if new is not None and new.lease is not None and new.lease.fence != old_fence:
+                leased.append(new)
+        if granted is not None:
+            granted.extend(sorted(leased, key=lambda call: (call.owner or call.uid, call.position)))
+
+    def due_times(self) -> list[Millis]:
+        """Return, for each job that waits for a time, when its delay, its next timer or its grace period ends."""
+        due_at_ms: dict[int, Millis] = {}
+        with self.lock:
+            index = self.state.index
+            for at_ms, timer, key in (*index.wall_timers, *index.timers):
+                if timer not in (Timer.DELAY, Timer.SLEEP, Timer.DEADLINE):
+                    continue
+                job = self.state.calls[key[0] if timer is Timer.SLEEP else key]
+                if job.outcome is None and job.lease is None:
+                    due_at_ms[job.uid] = min(at_ms, due_at_ms.get(job.uid, at_ms))
+        return list(due_at_ms.values())
+
+
+def plain_group(group: GroupSpec, function: Callable[..., Any] | None = None) -> GroupSpec:
+    """Return a group without the options that need machines, files or time, which have no effect in eager mode.
+
+    With `function`, the template differs for each function, even if two functions have the same name.
+    """
+    assert isinstance(group.work, Python)
+    attempts = UNLIMITED_ATTEMPTS_MAX if group.retry.attempts == 0 else group.retry.attempts
+    return GroupSpec(
+        group.name,
+        Python(group.work.function, functions=(b"%d" % id(function),), durable=group.work.durable),
+        group.count,
+        group.items,
+        retry=RetryPolicy(attempts, 0, 1, 0, group.retry.retry_on),
+        grace_ms=group.grace_ms,
+        attachments=tuple(attachment for attachment in group.attachments if attachment.stop),
+        show_values=group.show_values,
+    )
+
+
+def plain_job(spec: JobSpec, function: Callable[..., Any] | None = None) -> JobSpec:
+    """Like `plain_group`, for a job."""
+    groups = (plain_group(spec.groups[0], function),)
+    return replace(
+        spec, groups=groups, job_timeout_ms=0, queue_timeout_ms=0, keep_ms=None, on_failure=None, on_success=None
+    )
