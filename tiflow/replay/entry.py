@@ -27,8 +27,8 @@ from tiflow.replay.perform import perform, run
 from tiflow.replay.replay import Replay
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
+from tiflow.spec.follow_ups import EVENT_VARIABLE
 from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun
-from tiflow.spec.notifications import EVENT_VARIABLE
 from tiflow.spec.steps import JOB_CANCELED, Outcome, Step, StepRequest, Verdict
 
 

@@ -28,7 +28,7 @@ from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.data.sources import lines
-from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
+from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, as_job_file, is_job_file
 from tiflow.spec.images import with_selector
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import (
@@ -43,7 +43,6 @@ from tiflow.spec.model import (
     is_automatic,
 )
 from tiflow.spec.names import project_in
-from tiflow.spec.notifications import as_job_file, is_job_file
 from tiflow.spec.options import (
     CALL_KINDS,
     COMMAND,

@@ -54,7 +54,7 @@ def set_options(command: Callable[..., Any]) -> Any:
 
 
 def _target(text: str) -> str:
-    from tiflow.spec.notifications import is_job_file
+    from tiflow.spec.follow_ups import is_job_file
 
     return os.path.abspath(text) if is_job_file(text) else text
 

@@ -23,10 +23,9 @@ from tiflow.python.workflows import Arguments
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, Timing
-from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
+from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, is_job_file
 from tiflow.spec.job_file import with_job_options
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
-from tiflow.spec.notifications import is_job_file
 from tiflow.spec.options import DEPLOY, FOLLOW_UPS, SCHEDULE_KINDS, START, check_options, with_call_options
 from tiflow.spec.parse import parse_packages
 from tiflow.spec.steps import GRACE

@@ -20,9 +20,9 @@ from tiflow.exec.guardian.protocol import (
 from tiflow.exec.run.output_files import OutputCollector
 from tiflow.spec import names
 from tiflow.spec.failures import cut
+from tiflow.spec.follow_ups import event_variables
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import THREAD_VARIABLES
-from tiflow.spec.notifications import event_variables
 
 #: The number of a batch, the index of its running task, and the time at which that task started (see `procs.now`).
 Position: TypeAlias = tuple[int, int, float]

@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from tiflow import __version__
-from tiflow.spec.notifications import EVENT_VARIABLE, URL_VARIABLE, is_url
+from tiflow.spec.follow_ups import EVENT_VARIABLE, URL_VARIABLE, is_url
 
 TIMEOUT_S = 10.0  #: short, because the request occupies a slot
 
