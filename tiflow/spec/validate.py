@@ -131,6 +131,8 @@ def _check_call(spec: JobSpec, call: Call) -> None:
     if call.overrides is None:
         return
     for use in call.overrides.limits:
+        if not use.limit.name:
+            raise InvalidField("limit.name", "is missing; give the limit a name")
         if use.keys:
             raise InvalidField("limit", "gets its keys from the arguments of the call; remove them", use.limit.name)
     check_group(with_any_keys(replace(call.overrides, name=group.name, work=group.work)))

@@ -4,29 +4,26 @@ from math import ceil
 
 from msgspec.structs import asdict, replace
 
+from tiflow.core.actions import templates
+from tiflow.core.state.cluster import App
+from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
-from tiflow.errors import InvalidArgument, NotFound
+from tiflow.errors import NotFound
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
 from tiflow.master.monitoring.activity import PERIOD_MS, SHOWN, Activity
-from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.views import functions as views
 from tiflow.master.views.apps import app_info, call_warnings, changes, function_info
-from tiflow.master.views.schedules import orphaned_runs
+from tiflow.master.work import apps, payloads
+from tiflow.master.work.apps import AdmittedVersion, find_app
+from tiflow.master.work.named_calls import find_function
 from tiflow.rpc import api
-from tiflow.sched.apply.apps import deploy_app, find_app
-from tiflow.sched.state.commands import DeleteApp, DeployApp, ScheduleStart
-from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import App
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
-from tiflow.spec.cron import next_fire_ms, normalize
-from tiflow.spec.deployed.apps import AppFunction, AppVersion, schedule_name
-from tiflow.spec.deployed.calls import find_function
-from tiflow.spec.follow_ups import changed
-from tiflow.spec.job_file import in_project
-from tiflow.spec.rules import check_fields
+from tiflow.spec.deployed.apps import AppVersion
+from tiflow.spec.model import TOKEN_CHARS_MAX
+from tiflow.spec.rules import Length
 from tiflow.views.apps import AppInfo, CallStats, Deployment, FunctionDetails, FunctionError
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo
@@ -50,45 +47,80 @@ class AppService:
         self._context = context
         self._proposer = context.proposer
 
+    # ---- deploying
+
     async def deploy_app(self, request: api.DeployApp, caller: Caller) -> Deployment:
-        check_fields(request.version, "version.")
-        given = request.version.functions.items()
-        project = names.project_in(request.name)
-        functions = {name: self._with_defaults(function, project) async for name, function in in_slices(given)}
-        return await self._make_current(request, replace(request.version, functions=functions), caller)
+        _ = self._context.leader
+        wall_ms = self._proposer.wall_ms()
+        admitted = await offload(lambda: apps.admit_version(request.name, request.version, wall_ms))
+        state = await self._context.read()
+        admitted = apps.stored_version(state, request.name, request.version.id) or admitted
+        return await self._make_current(state, request, admitted, caller)
 
     async def rollback_app(self, request: api.RollbackApp, caller: Caller) -> Deployment:
-        version = find_app(await self._context.read(), request.name).version(request.version)
-        if version is None:
+        state = await self._context.read()
+        find_app(state, request.name)
+        admitted = apps.stored_version(state, request.name, request.version)
+        if admitted is None:
             name = names.shown(request.name)
             raise NotFound(f"app {name} has no version {request.version[:80]}; `tiflow app get {name}` lists them")
-        return await self._make_current(request, version, caller)
+        return await self._make_current(state, request, admitted, caller)
+
+    async def _make_current(
+        self, state: State, request: api.DeployApp | api.RollbackApp, admitted: AdmittedVersion, caller: Caller
+    ) -> Deployment:
+        Length(1, TOKEN_CHARS_MAX).check("token", request.token)
+        name, version, previous = request.name, admitted.version, _replaced_version(state, request)
+        changed_parts = await offload(lambda: changes(names.bare(name), previous, version))
+        functions = {template.name: template for template in admitted.functions}
+        warnings = await call_warnings(self._context.state, self._context.job_index, name, functions)
+
+        def deploy(state: State) -> None:
+            apps.deploy(state, admitted, request.token, request.replaces, caller.name)
+
+        if request.dry_run:
+            self._proposer.dry_run(deploy)
+        else:
+            await self._proposer.propose(deploy)
+        return Deployment(name, version.id, previous.id if previous else "", changed_parts, warnings)
+
+    async def delete_app(self, request: api.DeleteApp, caller: Caller) -> None:
+        find_app(await self._context.read(), request.name)
+        await self._proposer.propose(templates.delete_app, request.name, request.revision, force=request.force)
+
+    # ---- reading
+
+    async def list_apps(self, request: api.ListApps, caller: Caller) -> list[AppInfo]:
+        state = await self._context.read()
+        infos = []
+        async for name in in_slices(sorted(state.apps)):
+            app = state.apps.get(name)  # it may have been deployed or deleted in the meantime
+            if app is not None and caller.principal.sees(app.project):
+                infos.append(app_info(state, app, self._context.job_index))
+        return infos
 
     async def get_app(self, request: api.GetApp, caller: Caller) -> AppInfo:
         state = await self._context.read()
-        info = app_info(state, find_app(state, request.name))
-        queues = await views.queued_calls(state)
+        info = app_info(state, find_app(state, request.name), self._context.job_index)
         now_ms = self._proposer.wall_ms()
         from_ms = (now_ms // PERIOD_MS + 1 - SHOWN) * PERIOD_MS
         functions = []
         async for function in in_slices(info.functions):
             key = f"{info.name}/{function.name}"
-            functions.append(replace(function, queued=queues[key], stats=self._stats(key, from_ms, now_ms)))
+            stats = self._stats(key, from_ms, now_ms)
+            functions.append(replace(function, queued=views.queued_calls(state, key), stats=stats))
         return replace(info, functions=tuple(functions))
 
     async def get_function(self, request: api.GetFunction, caller: Caller) -> FunctionDetails:
         state = await self._context.read()
         app = find_app(state, request.name)
         key = f"{app.name}/{request.function}"
-        try:
-            function = find_function(app.current.version, f"{names.bare(app.name)}/{request.function}")
-        except InvalidArgument as error:
-            raise NotFound(str(error)) from None
+        template = find_function(state, key)
+        function = payloads.function_of(template)
         errors: tuple[FunctionError, ...] = ()
         warning = "failed jobs were not requested"
         if request.errors:
-            errors, warning = await self._errors(app, key, caller)
-        queues = await views.queued_calls(state)
+            errors, warning = await self._errors(state, app, key, caller)
         now_ms = self._proposer.wall_ms()
         span_ms = request.minutes * 60_000
         period_ms = PERIOD_MS * ceil(span_ms / PERIOD_MS / SHOWN)
@@ -102,10 +134,10 @@ class AppService:
         if stats and stats.failed > sum(error.count for error in errors):
             warning = warning or UNLISTED
         return FunctionDetails(
-            **asdict(replace(info, queued=queues[key], stats=stats)),
+            **asdict(replace(info, queued=views.queued_calls(state, key), stats=stats)),
             app=app.name,
             project=app.project,
-            version=app.current.version.id,
+            version=template.version,
             parameters=parameters,
             from_ms=from_ms,
             period_ms=period_ms,
@@ -119,11 +151,14 @@ class AppService:
             return None
         return self._activity.call_stats(key, from_ms, to_ms)
 
-    async def _errors(self, app: App, key: str, caller: Caller) -> tuple[tuple[FunctionError, ...], str]:
+    async def _errors(
+        self, state: State, app: App, key: str, caller: Caller
+    ) -> tuple[tuple[FunctionError, ...], str]:
         """Return `errors` and `warning` of `FunctionDetails`."""
         failed = JobFilter(state=("failed",), project=(app.project,))
         filters = [replace(failed, function=names.bare(key))]
-        if any(one.is_workflow for one in app.current.version.functions.values()):
+        release = state.releases[app.name, app.versions[0]]
+        if any(state.templates[name, release.version].is_workflow for name in release.functions):
             # workflows may have called the function as a step or a child
             filters.append(replace(failed, type=("workflow",)))
         jobs: dict[int, JobInfo] = {}
@@ -139,7 +174,7 @@ class AppService:
         archived = rows = 0
         async for position, uid in in_slices(enumerate(sorted(jobs, reverse=True))):
             cache_key = key, uid, jobs[uid].revision
-            if cache_key not in self._failures and uid not in self._context.state.job_ids:
+            if cache_key not in self._failures and uid not in self._context.state.calls:
                 archived += 1
             if position == FAILED_JOBS_MAX or archived > ARCHIVED_MAX or rows >= FAILED_ROWS_MAX:
                 warning = warning or older
@@ -154,8 +189,7 @@ class AppService:
         state = self._context.state
         with_calls = in_slices(one for one in by_uid.values() if one.calls)
         failures = [(one, views.retried_for(state, one, by_uid)) async for one in with_calls]
-        cut_chars = state.bounds.error_chars_later
-        return await offload(lambda: views.function_errors(failures, cut_chars)), warning
+        return await offload(lambda: views.function_errors(failures)), warning
 
     async def _read_failures(self, key: str, info: JobInfo) -> views.JobFailures | None:
         """Return the failed calls of a function in a job. They are cached, because an open dashboard page polls."""
@@ -171,51 +205,13 @@ class AppService:
         self._failures_size += 1 + len(found.calls) + len(found.continued)
         return found
 
-    async def list_apps(self, request: api.ListApps, caller: Caller) -> list[AppInfo]:
-        state = await self._context.read()
-        own = (app for _, app in sorted(state.apps.items()) if caller.principal.sees(app.project))
-        return [app_info(state, app) async for app in in_slices(own)]
 
-    async def delete_app(self, request: api.DeleteApp, caller: Caller) -> None:
-        leader = self._context.leader
-        await self._proposer.propose(DeleteApp(request.name, request.revision, request.force))
-        leader.wake()
-
-    def _with_defaults(self, function: AppFunction, project: str) -> AppFunction:
-        timing = function.timing
-        if timing is not None:
-            try:
-                timing = replace(timing, cron=normalize(timing.cron))
-                next_fire_ms(timing.cron, timing.timezone, self._proposer.wall_ms())
-            except InvalidArgument as error:
-                raise InvalidArgument(f"{function.target[:300]}: {error}") from None
-        job = with_retry_policy(function.job)
-        return replace(function, job=changed(job, lambda spec: in_project(spec, "", project)), timing=timing)
-
-    async def _make_current(
-        self, request: api.DeployApp | api.RollbackApp, version: AppVersion, caller: Caller
-    ) -> Deployment:
-        leader, name = self._context.leader, request.name
-        schedules = {}
-        async for function_name, function in in_slices(version.functions.items()):
-            if timing := function.timing:
-                runs = await orphaned_runs(
-                    self._context.state, schedule_name(name, function_name), names.project_in(name)
-                )
-                next_at_ms = next_fire_ms(timing.cron, timing.timezone, self._proposer.wall_ms())
-                schedules[function_name] = ScheduleStart(next_at_ms, runs)
-        command = DeployApp(name, version, request.token, request.replaces, schedules, caller.name)
-        command = await self._proposer.admit(command)  # first, because `changes` needs a valid version
-        known = (await self._context.read()).apps.get(name)
-        # The revision also identifies the previous version if this request is a retry.
-        releases = known.releases if known else ()
-        previous = next((one.version for one in releases if one.revision == request.replaces), None)
-        changed_parts = await offload(lambda: changes(names.bare(name), previous, version))
-        warnings = await call_warnings(self._context.state, name, version)
-        deployment = Deployment(name, version.id, previous.id if previous else "", changed_parts, warnings)
-        if request.dry_run:
-            deploy_app(Draft(self._context.state), command)
-        else:
-            await self._proposer.propose(command)
-            leader.wake()
-        return deployment
+def _replaced_version(state: State, request: api.DeployApp | api.RollbackApp) -> AppVersion | None:
+    """Return the version that a request replaces, or has replaced if the request is a repeat."""
+    app = state.apps.get(request.name)
+    if app is None or not request.replaces:
+        return None
+    versions = app.versions
+    if state.releases[app.name, versions[0]].token == request.token and len(versions) > 1:
+        versions = versions[1:]
+    return payloads.version_of(state, state.releases[app.name, versions[0]])

@@ -4,67 +4,49 @@ Every method runs on the leader; on a follower it raises `NotLeader` with the le
 so that an answer is never older than its request.
 """
 
-import asyncio
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from itertools import islice
+from typing import Any
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
-from tiflow.base.ids import is_new_id
+from tiflow.core.actions import archive as archiving
+from tiflow.core.actions import jobs, retries, workflows
+from tiflow.core.actions.jobs import Token
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.cluster import Receipt
+from tiflow.core.state.options import Options, overridden
+from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
-from tiflow.daemon.pacing import in_slices
-from tiflow.daemon.tasks import Scope
-from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.master.api.job_list import list_jobs
+from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
 from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import has_expired
-from tiflow.master.auth.redaction import shown_job, shown_spec, shown_steps, shown_update
+from tiflow.master.auth.redaction import shown_job, shown_spec, shown_update
 from tiflow.master.context import Context, job_not_found
-from tiflow.master.leader.leader import Leader
-from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import preparations
-from tiflow.master.views import usage
-from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure
+from tiflow.master.views import history, usage
+from tiflow.master.views import jobs as views
+from tiflow.master.views.explanations import explain_job
+from tiflow.master.views.jobs import job_info
 from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.retry_advice import retry_advice
-from tiflow.master.views.step_pages import step_page
 from tiflow.master.views.tasks import LIST_MAX, get_grid
-from tiflow.master.views.values import with_arguments, with_outcome
-from tiflow.master.views.wait_reasons import Reason, WaitReasons
+from tiflow.master.views.values import with_outcome
+from tiflow.master.views.wait_reasons import Reason, WaitReasons, explanations
+from tiflow.master.work import admission, payloads
+from tiflow.master.work.admission import Admitted
+from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
-from tiflow.sched.apply.calls import bound, without_parent
-from tiflow.sched.apply.jobs import Submitted, may_rerun, runs_again
-from tiflow.sched.plan.explain import explain, with_job
-from tiflow.sched.state.attempt_log import steps_of, steps_of_task
-from tiflow.sched.state.commands import (
-    CancelJob,
-    DeleteJob,
-    PauseJob,
-    RerunLost,
-    ResumeJob,
-    RetryTasks,
-    SendSignal,
-    SubmitJob,
-    UpgradeJob,
-)
-from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job, Submission, new_groups
-from tiflow.security.principal import SUBMITTER, Caller
+from tiflow.security.principal import Caller
 from tiflow.spec import names
-from tiflow.spec.keys import id_is_taken
-from tiflow.spec.model import NOTIFICATION
-from tiflow.spec.rules import is_generated_id
-from tiflow.spec.steps import RunInput, StepPage
-from tiflow.views.records import (
-    EventPage,
-    Explanation,
-    FollowUpInfo,
-    JobInfo,
-    JobPage,
-    JobStory,
-    JobUpdate,
-    TaskStep,
-)
+from tiflow.spec.model import INLINE_BYTES_MAX, NOTIFICATION, TOKEN_CHARS_MAX, JobSpec
+from tiflow.spec.rules import Length
+from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.views.records import EventPage, FollowUpInfo, JobInfo, JobPage, JobStory, JobUpdate
 
 ENDED_PER_REPLY = 200
 
@@ -73,204 +55,193 @@ class JobService:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._proposer = context.proposer
-        self._submissions = Scope("submissions")
         self._reasons = WaitReasons()
 
-    # ---- jobs
+    # ---- starting
 
     async def submit_job(self, request: api.SubmitJob, caller: Caller) -> JobInfo:
-        leader = self._context.leader
-        spec = with_retry_policy(request.spec)
-        if request.waiter is not None:
-            spec = leader.waits.inherit_priority(self._context.state, request.waiter, spec)
-        token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
-        command = await self._proposer.admit(SubmitJob(spec, request.token, token_at_ms, caller.name))
-        earlier = await self.check_id(command)
-        if earlier is not None:
-            return earlier
-        # finish even if the caller disconnects: the lease of the job's client must begin
-        submission = self._submit(self._context.leader, command)
-        return await asyncio.shield(self._submissions.spawn_contained(submission, expected=(TiflowError,)))
+        _ = self._context.leader
+        admitted = await _admit(request.spec, caller)
+        token = self.token_of(request, request.spec.id)
+        return await self.started_info(await self.start(admitted, token, request.waiter))
 
     async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
-        _, job = await self._context.find(await self._context.read(), request.id)
-        if job.spec.is_pool:
+        state, job = await self._context.find(await self._context.read(), request.id)
+        if job.kind is Kind.SUBMISSIONS:
             raise FailedPrecondition(
-                f"job {job.id} consists of calls that a program submitted; run that program again"
+                f"job {job.request.id} consists of calls that a program submitted; run that program again"
             )
-        spec = replace(without_parent(job), id=request.new_id, client_ttl_ms=0)
-        self._context.leader.blobs.check_stored(replace(job, spec=bound(self._context.state, spec)))
-        return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
+        self._context.leader.blobs.check_stored(state, job)
+        spec = payloads.spec_of(state, job)
+        admitted = await offload(lambda: admission.admit_copy(job, spec, request.new_id, caller.name))
+        return await self.started_info(await self.start(admitted, self.token_of(request, request.new_id)))
 
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
-        command = SubmitJob(with_retry_policy(request.spec), "dry run", self._proposer.now_ms())
-        command = await self._proposer.admit(command)
-        await self.check_id(command)
-        state = with_job(await self._context.read(), command)
-        job = state.jobs[command.spec.id]
-        reasons = explain(
-            state, job.uid, command.token_at_ms, self._context.leader.placer.targets(), lambda uid, group: 0
-        )
-        explanations = tuple([reason async for reason in in_slices(reasons)])
-        waiting = tuple(one.summary for one in explanations)
-        return replace(job_info(state, job), uid=0, revision=0, waiting=waiting, explanations=explanations)
+        admitted = await _admit(request.spec, caller)
+        archived = await self._archived_holder(request.spec.id)
+        await self._context.read()
+        conditions = self._context.leader.conditions
 
-    async def check_id(self, command: SubmitJob) -> JobInfo | None:
-        """Look up the id in the archive if `apply` cannot tell whether it is taken. Return the existing job if the
-        request is a duplicate. Raises AlreadyExists, Unavailable."""
-        job_id, archive, known = command.spec.id, self._context.archive, self._context.state.archived_jobs
-        is_unknown = known.lacks_ids
-        if is_generated_id(job_id):
-            is_unknown = not is_new_id(job_id, self._proposer.wall_ms())
-        if not is_unknown or archive is None or not archive.has_jobs:
+        def start_and_explain(state: State) -> JobInfo:
+            token = Token("dry run", 0, state.clock.now_ms)
+            job = state.calls[admission.start(state, admitted, token, archived=archived).uid]
+            found = tuple(explain_job(state, conditions, job, state.clock))
+            waiting = tuple(explanation.summary for explanation in found)
+            return replace(job_info(state, job), uid=0, revision=0, waiting=waiting, explanations=found)
+
+        return self._proposer.dry_run(start_and_explain)
+
+    def token_of(self, request: api.SubmitJob | api.CloneJob | api.StartCall, job_id: str) -> Token:
+        return admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), job_id)
+
+    async def start(self, admitted: Admitted, token: Token, waiter: api.Task | None = None) -> Receipt:
+        """Start a job. `waiter` is the task whose client starts it. See `admission.start` for the errors."""
+        if waiter is not None:
+            admitted = self._with_priority_of(waiter, admitted)
+        archived = await self._archived_holder(admitted.request.id)
+        return await self._proposer.propose(admission.start, admitted, token, archived=archived)
+
+    def _with_priority_of(self, waiter: api.Task, admitted: Admitted) -> Admitted:
+        """Give a job at least the priority of the task that starts it. Otherwise further tasks of that task's job
+        would start first, and wait as well."""
+        starter, request = self._context.leader.waits.caller_of(waiter), admitted.request
+        template = self._context.state.index.current.get(request.function)
+        options = Options() if template is None else template.options
+        if request.overrides is not None:
+            options = overridden(options, request.overrides)
+        if starter is None or starter.priority <= options.priority:
+            return admitted
+        return admission.with_priority(admitted, starter.priority)
+
+    async def _archived_holder(self, job_id: str) -> Call | None:
+        """Return the archived job that has an id, because the scheduler forgets such ids. Raises Unavailable."""
+        archive = self._context.archive
+        if archive is None or not admission.may_be_archived(job_id, self._proposer.wall_ms()):
             return None
-        found = await archive.with_id(job_id)
-        for job, token in found.items():
-            if token == command.token:
-                return await self.submitted_info(job)
-        if found and job_id not in (await self._context.read()).jobs:
-            raise id_is_taken(job_id)
-        return None
+        return await archive.with_id(job_id)
 
-    async def _submit(self, leader: Leader, command: SubmitJob) -> JobInfo:
-        if not self._proposer.submitters.are_many:  # otherwise one plan places all the jobs of the entry
-            new = Job(command.spec.id, 0, bound(self._context.state, command.spec), command.token, 0)
-            leader.placer.place_new(new, new_groups(new))
-        job = await self._proposer.propose(command)
-        if isinstance(job, Job):
-            leader.pool_leases.begin(job)
-        spec = command.spec
-        state = self._context.state
-        if (
-            state.has_waiting()
-            or job.uid in state.deferred
-            or spec.client_ttl_ms
-            or spec.job_timeout_ms
-            or spec.queue_timeout_ms
-        ):
-            leader.wake()
-        return await self.submitted_info(job)
-
-    async def submitted_info(self, job: Submitted | ArchivedJob) -> JobInfo:
-        """Return the reply to a submission. If the submission is a duplicate, the job may be archived or deleted."""
-        job_id = job.joined_id if isinstance(job, Submission) and job.joined_id else job.id
+    async def started_info(self, receipt: Receipt) -> JobInfo:
+        """Return the reply to a start. If the request is a repeat, the job may be archived or deleted."""
         try:
-            return job_info(*await self._context.find(self._context.state, job_id, job.uid))
+            return job_info(*await self._context.find(self._context.state, receipt.job_id, receipt.uid))
         except (NotFound, Unavailable):
-            return JobInfo(job_id, job.uid)
+            return JobInfo(receipt.job_id, receipt.uid)
+
+    # ---- reading
 
     async def get_job(self, request: api.GetJob, caller: Caller) -> JobInfo:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        info = shown_job(with_arguments(job_info(state, job), job), caller.principal)
-        groups = state.groups_of(job)
-        error = info.error
-        if not job.spec.durable:  # a workflow may have handled the errors of its steps
-            error = ": ".join(text for text in (error, first_error(state, job)) if text)
-        leader = self._context.reading_leader
-        preparing = preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
-        waiting = list(preparing)
-        explanations = await self._explain(job) if leader else []
-        waiting += [one.summary for one in explanations]
-        if job.restore_note and job.paused:
-            waiting.append(f"paused by the restore from the metadata database: {job.restore_note}")
-        used = await usage.of_job(state, leader.sessions, job) if leader and info.running else None
         self._context.record_wait(request.waiter, job.uid)
-        failure = failure_of(info)
-        advice = ""
-        if job.spec.durable and job.version and info.state == "failed":
-            advice = retry_advice(state, job)
-        spec = None
-        if request.with_spec:
-            spec = shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)
-        return replace(
-            with_outcome(state, job, info),
-            acknowledged=with_acknowledgement(self._context.state, failure).acknowledged if failure else None,
-            error=error,
-            waiting=tuple(waiting),
-            explanations=tuple(explanations),
-            preparing=tuple(preparing),
+        info = with_outcome(state, job, views.with_arguments(state, job, job_info(state, job)))
+        info = replace(
+            shown_job(info, caller.principal),
+            error=views.full_error(state, job),
             progress=self._context.progress_of(job.uid),
-            usage=used,
-            data_bytes=data_bytes(job, groups),
-            spec=spec,
-            follow_up=await self._follow_up_info(job.follow_up) if job.follow_up else None,
-            parent=await self._parent_id(job),
-            retry_advice=advice,
+            data_bytes=views.data_bytes(state, job),
         )
-
-    async def _parent_id(self, job: Job) -> str:
-        """Return the id of the job's parent, or "" if there is no parent, or it was deleted or cannot be read."""
-        if job.parent is None:
-            return ""
-        uid, state = job.parent[0], self._context.state
-        with suppress(Unavailable):
-            if uid not in state.job_ids:
-                state = await self._context.archived("", uid) or state
-        return state.job_ids.get(uid, "")
-
-    async def _follow_up_info(self, follow_up: FollowUp) -> FollowUpInfo:
-        if not follow_up.id:
-            return FollowUpInfo("", "not-started", follow_up.refusal)
-        try:
-            state, job = await self._context.find(self._context.state, follow_up.id, follow_up.uid)
-        except (NotFound, Unavailable) as error:
-            return FollowUpInfo(follow_up.id, "unknown", str(error))
-        info = job_info(state, job)
-        reasons = []
+        failure = failure_of(info)
+        if failure is not None:
+            info = replace(info, acknowledged=with_acknowledgement(self._context.state, failure).acknowledged)
+        if job.kind is Kind.WORKFLOW and job.version and info.state == "failed":
+            info = replace(info, retry_advice=retry_advice(state, job))
+        if request.with_spec:
+            spec = replace(payloads.spec_of(state, job), id=names.bare(info.id))
+            info = replace(info, spec=shown_spec(spec, caller.principal))
         if not info.ended:
-            reasons = [last_failure(state, job)]
-            if self._context.reading_leader:
-                reasons += [one.summary for one in await self._explain(job)][:1]
-        elif info.state == "failed":
-            reasons = [job.failure, first_error(state, job)]
-        if not follow_up.cause:
-            reasons.insert(0, "it reports the failure before the retry")
-        shown = FollowUpInfo(job.id, info.state, "; ".join(filter(None, reasons)))
+            info = await self._with_activity(state, job, info)
+        return replace(info, follow_up=await self._follow_up_info(job), parent=await self._parent_id(job))
+
+    async def _with_activity(self, state: State, job: Call, info: JobInfo) -> JobInfo:
+        """Add why an unfinished job waits, and what its tasks use. Only the leader knows most of that."""
+        leader = self._context.reading_leader
+        if leader is not None:
+            preparing = tuple(preparations(leader.sessions.values(), job.uid))
+            found = tuple(explanations(leader, job))
+            waiting = (*preparing, *(explanation.summary for explanation in found))
+            info = replace(info, preparing=preparing, explanations=found, waiting=waiting)
+        note = views.restore_note(job)
+        if note:
+            info = replace(info, waiting=(*info.waiting, f"paused by the restore from the metadata database: {note}"))
+        if leader is not None and info.running:
+            info = replace(info, usage=await usage.of_job(state, leader.sessions, job))
+        return info
+
+    async def _parent_id(self, job: Call) -> str:
+        """Return the id of the job's parent, or "" if there is no parent, or it was deleted or cannot be read."""
+        if not job.owner:
+            return ""
+        state = self._context.state
+        with suppress(Unavailable):
+            if job.owner not in state.calls:
+                state = await self._context.archived("", job.owner) or state
+        if job.owner not in state.calls:
+            return ""
+        return state.calls[job.owner].request.id
+
+    async def _follow_up_info(self, followed: Call) -> FollowUpInfo | None:
+        found = views.follow_up_of(followed)
+        if found is None:
+            return None
+        job_id, is_outdated = found
+        if not job_id:
+            return FollowUpInfo("", "not-started", "its project was out of memory, or its function no longer exists")
+        try:
+            state, job = await self._context.find(self._context.state, job_id)
+        except (NotFound, Unavailable) as error:
+            return FollowUpInfo(job_id, "unknown", str(error))
+
+        info, leader = job_info(state, job), self._context.reading_leader
+        reasons = []
+        if is_outdated:
+            reasons.append("it reports the failure before the retry")
+        if info.state == "failed":
+            reasons.append(views.full_error(state, job))
+        if not info.ended:
+            reasons.append(views.last_failure(state, job))
+        if not info.ended and leader is not None:
+            reasons += [explanation.summary for explanation in explanations(leader, job)[:1]]
+        shown = FollowUpInfo(job_id, info.state, "; ".join(filter(None, reasons)))
         if info.type != NOTIFICATION:
             return shown
-        (group,) = state.groups_of(job)
-        return replace(shown, is_notification=True, attempts=group.attempts, group=group.name)
-
-    async def _explain(self, job: Job) -> list[Explanation]:
-        reasons = []
-        for reason in _explanations(self._context.leader, job.uid):
-            reasons.append(reason)
-            # let other tasks run: a job may have a hundred groups, and a cluster thousands of executors
-            await asyncio.sleep(0)
-        return reasons
+        return replace(shown, is_notification=True, attempts=job.attempt, group=MAIN_GROUP)
 
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
-        page = await list_jobs(await self._context.read(), self._context.archive, request, caller.principal.projects)
+        page = await list_jobs(self._context, request, caller.principal.projects)
         reasons = await self.wait_reasons(page.jobs)
-        jobs = []
-        for job in page.jobs:
-            if job.uid in reasons:
-                job = reasons[job.uid].added_to(job)
-            job = shown_job(job, caller.principal)
-            jobs.append(replace(job, progress=self._context.progress_of(job.uid)))
-        return replace(page, jobs=tuple(jobs))
+        infos = []
+        for info in page.jobs:
+            if info.uid in reasons:
+                info = reasons[info.uid].added_to(info)
+            info = shown_job(info, caller.principal)
+            infos.append(replace(info, progress=self._context.progress_of(info.uid)))
+        return replace(page, jobs=tuple(infos))
 
-    async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
+    async def wait_reasons(self, infos: Sequence[JobInfo]) -> dict[int, Reason]:
         """See `WaitReasons.of`. A follower returns no reasons."""
         leader = self._context.reading_leader
         if leader is None:
             return {}
-        return await self._reasons.of(jobs, lambda uid: _explanations(leader, uid), leader.waits.stalled_jobs())
+        return await self._reasons.of(leader, infos)
 
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
-        _, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        if self._context.archive is None:
-            raise Unavailable("this master is no longer the leader; try again")
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         after = (request.after_revision, request.after_seq)
-        return await self._context.archive.events(job, after, min(request.limit, LIST_MAX))
+        return history.event_page(state, job, after, min(request.limit, LIST_MAX))
 
     async def get_job_story(self, request: api.GetJobStory, caller: Caller) -> JobStory:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        if request.index is not None:
-            check_task(state, job, request.group, request.index)
-        story = state.attempt_logs.get(job.uid) or AttemptLog(job.uid)
-        steps = steps_of(story) if request.index is None else steps_of_task(story, request.group, request.index)
-        return JobStory(tuple([TaskStep(*astuple(step)) async for step in in_slices(steps)]), story.omitted)
+        return history.job_story(state, job, request.group, request.index)
+
+    async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
+        return await get_grid(*await self._context.find(await self._context.read(), request.id), request.group)
+
+    async def get_arguments(self, request: api.GetArguments, caller: Caller) -> bytes:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if job.kind is not Kind.CALL or job_info(state, job).type == NOTIFICATION:  # its item is a secret URL
+            return b""
+        return b"".join(payloads.arguments_of(state, job).items)
+
+    # ---- waiting
 
     async def watch_job(self, request: api.WatchJob, caller: Caller) -> AsyncIterator[JobUpdate]:
         self._context.record_wait(request.waiter, request.uid)
@@ -281,15 +252,15 @@ class JobService:
     async def wait_jobs(self, request: api.WaitJobs, caller: Caller) -> list[JobInfo]:
         context = self._context
 
-        def visible(uid: int) -> Job | None:
-            job = context.state.job_of(uid)
-            if job is not None and caller.principal.sees(job.spec.project):
+        def visible(uid: int) -> Call | None:
+            job = context.state.calls.get(uid)
+            if job is not None and job.request.id and caller.principal.sees(job.request.project):
                 return job
             return None
 
         def has_ended(uid: int) -> bool:
             job = visible(uid)
-            return job is None or bool(job.ended_at_ms)
+            return job is None or job.outcome is not None
 
         start = context.begin_read()
         for uid in filter(visible, request.uids):
@@ -299,146 +270,105 @@ class JobService:
         ended = {uid: visible(uid) for uid in islice(filter(has_ended, request.uids), ENDED_PER_REPLY)}
         return [job_info(state, job) if job else JobInfo(uid=uid) for uid, job in ended.items()]
 
+    # ---- changing an unfinished job
+
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid)
-        return await self._order(CancelJob(request.id, uid, caller.name, request.reason, force=request.force))
+        return await self._control(request, caller, jobs.cancel, force=request.force)
 
     async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid)
-        return await self._order(PauseJob(request.id, uid, by=caller.name, reason=request.reason))
+        return await self._control(request, caller, jobs.set_paused, is_paused=True)
 
     async def resume_job(self, request: api.ResumeJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid)
-        return await self._order(ResumeJob(request.id, uid, by=caller.name, reason=request.reason))
+        return await self._control(request, caller, jobs.set_paused, is_paused=False)
 
-    async def retry(self, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
-        """Retry the tasks of a job that is not a workflow."""
-        if job.retry_token != request.token:
-            current = replace(job, spec=bound(self._context.state, job.spec))
-            self._context.leader.blobs.check_stored(current)
-        command = RetryTasks(job.id, request.token, job.uid, group=request.group, tasks=request.tasks, by=caller.name)
-        await self.change(command, job.id)
-        return job_info(*await self._context.find(self._context.state, job.id, job.uid))
-
-    async def _uid(self, job_id: str, uid: int) -> int:
-        """Return the uid that a command is limited to, or 0 for any uid. Raises NotFound if `uid` is unknown."""
-        return uid and (await self._context.find(await self._context.read(), job_id, uid))[1].uid
-
-    async def change(self, command: RetryTasks | RerunLost | UpgradeJob, job_id: str) -> None:
-        """Apply a command that can change an ended job, which may be archived."""
-        leader, archive = self._context.leader, self._context.archive
+    async def _control(
+        self,
+        request: api.CancelJob | api.PauseJob | api.ResumeJob,
+        caller: Caller,
+        action: Callable[..., None],
+        **options: bool,
+    ) -> JobInfo:
+        """Run an action on a job. An archived job has ended, so it is returned unchanged."""
+        context, job_id, uid = self._context, request.id, request.uid
         try:
-            await self._proposer.propose(command)
+            await self._proposer.propose(action, job_id, uid, by=caller.name, reason=request.reason, **options)
         except NotFound:
-            if archive is None or not job_id:
+            state, job = await context.find(await context.read(), job_id, uid)
+            if state is not context.state:
+                return job_info(state, job)
+            return await self._control(replace(request, uid=job.uid), caller, action, **options)  # it has returned
+        return job_info(*await context.find(context.state, job_id, uid))
+
+    async def send_signal(self, request: api.SendSignal, caller: Caller) -> None:
+        Length(1, TOKEN_CHARS_MAX).check("token", request.token)
+        Length(1, NAME_CHARS_MAX).check("name", request.name)
+        Length(1, INLINE_BYTES_MAX).check("data", request.data)
+        if "\0" in request.name:
+            raise InvalidArgument("name: contains a NUL character; remove it")
+        value = signal_value(request.data)
+        try:
+            await self._proposer.propose(
+                workflows.send_signal, request.id, request.uid, request.token, request.name, value
+            )
+        except NotFound:  # the job may be archived
+            state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+            if (job.uid, request.token) not in state.signals:
+                raise FailedPrecondition(f"job {request.id} has ended and no longer accepts signals") from None
+
+    # ---- changing a job that has ended
+
+    async def retry(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:
+        """Retry a job that is not a workflow. `state` is where the job was found."""
+        job_id = job.request.id
+        Length(1, TOKEN_CHARS_MAX).check("token", request.token)
+        if request.group not in ("", MAIN_GROUP):
+            raise InvalidArgument(
+                f"group {request.group[:140]} of job {job_id} not found; its groups are {MAIN_GROUP}"
+            )
+        if job.retry_token != request.token and job.outcome is not None and job.kind is not Kind.SUBMISSIONS:
+            self._context.leader.blobs.check_stored(state, job)
+        await self.change(job_id, job.uid, retries.retry, job_id, job.uid, request.token, request.tasks, caller.name)
+        return job_info(*await self._context.find(self._context.state, job_id, job.uid))
+
+    async def change(self, job_id: str, uid: int, action: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run an action that can change an ended job, and return its value. If the job is archived, it returns to
+        the state together with the action."""
+        archive = self._context.archive
+        try:
+            return await self._proposer.propose(action, *args, **kwargs)
+        except NotFound:
+            if archive is None:
                 raise
-            await archive.unarchive(job_id, command.uid, command)
-            await self._proposer.propose(command)
-        leader.wake()
+        return await archive.unarchive(job_id, uid, lambda state: action(state, *args, **kwargs))
 
-    async def _order(self, command: CancelJob | PauseJob | ResumeJob) -> JobInfo:
-        """Apply a command to a job. An archived job has ended, so it is returned unchanged."""
-        leader = self._context.leader
-        try:
-            await self._proposer.propose(command)
-        except NotFound:
-            archived = await self._context.archived(command.job_id, command.uid)
-            if archived is not None:
-                return job_info(archived, archived.jobs[command.job_id])
-            await self._proposer.propose(command)  # it may have been unarchived in the meantime
-        leader.wake()  # send the change to the executors
-        return job_info(*await self._context.find(self._context.state, command.job_id, command.uid))
+    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> bool:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        request = replace(request, uid=job.uid)
+        if state.is_expired:
+            raise has_expired(request.id, "its tasks cannot run again")
+        if is_rerunnable(state, job, request):
+            if job.outcome is not None:
+                self._context.leader.blobs.check_stored(state, job)
+            await self.change(request.id, job.uid, rerun, request, caller.name)
+            state, job = await self._context.find(self._context.state, request.id, job.uid)
+        return is_replaced(state, job, request)
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
         """Delete one job, wherever it is stored. An older, expired job with the same id is not deleted."""
-        uid = await self._uid(request.id, request.uid)
-        leader, archive = self._context.leader, self._context.archive
+        _ = self._context.leader
+        archive, next_uid = self._context.archive, self._context.state.next_uid
         assert archive is not None, "a leader has an archive"
-        revision = self._context.state.revision
-        job = self._context.state.jobs.get(request.id)
-        try:
-            await self._proposer.propose(DeleteJob(request.id, uid))
-        except NotFound:
-            pass
-        else:
-            if job is not None and job.uid not in self._context.state.job_ids:
-                leader.job_deleted(job.uid)
-            return
-        if deleted := await archive.delete(request.id, uid):
-            leader.job_deleted(deleted)
-            return
-        job = self._context.state.jobs.get(request.id)
-        if job is None or job.uid > revision or uid not in (0, job.uid):
+        with suppress(NotFound):
+            return await self._proposer.propose(archiving.delete_job, request.id, request.uid)
+        if await archive.delete(request.id, request.uid):
+            return None
+        _, job = await self._context.find(self._context.state, request.id, request.uid)
+        if job.uid >= next_uid or job.uid not in self._context.state.calls:
             raise job_not_found(request.id)
-        await self.delete_job(request, caller)  # it was unarchived in the meantime
-
-    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> bool:
-        others_from = -1 if request.others_from is None else request.others_from
-        command = RerunLost(request.uid, request.row, request.index, request.missing, others_from)
-        if request.is_retry:
-            command = replace(command, is_retry=True, by=caller.name)
-        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        if may_rerun(job, command) and not runs_again(state, command):
-            if job.ended_at_ms:
-                self._context.leader.blobs.check_stored(job)
-            await self.change(command, request.id)
-            state, job = await self._context.find(self._context.state, request.id, request.uid)
-        name = names.shown(job.id)
-        if job.spec.open and job.closed:
-            raise FailedPrecondition(f"job {name} runs no more tasks; submit it again")
-        if job.closed:
-            raise FailedPrecondition(
-                f"job {name} was stopped early ({job.failure or 'it was canceled'}); continue it with "
-                f"`tiflow job retry {name}` and read its results again, or submit it again"
-            )
-        return runs_again(state, command)
-
-    async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
-        return await get_grid(*await self._context.find(await self._context.read(), request.id), request.group)
-
-    # ---- workflows
-
-    async def send_signal(self, request: api.SendSignal, caller: Caller) -> None:
-        leader, uid = self._context.leader, request.uid
-        try:
-            await self._proposer.propose(SendSignal(request.id, uid, request.token, request.name, request.data))
-        except NotFound:
-            state, job = await self._context.find(await self._context.read(), request.id, uid)  # it may be archived
-            if request.token not in state.steps.of(job.uid).signals:
-                raise FailedPrecondition(f"job {job.id} has ended and no longer accepts signals") from None
-        leader.wake()
-
-    async def get_arguments(self, request: api.GetArguments, caller: Caller) -> bytes:
-        _, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        if not job.spec.is_call:
-            return b""
-        return b"".join(job.spec.groups[0].items)
-
-    async def list_steps(self, request: api.ListSteps, caller: Caller) -> StepPage:
-        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        if not job.spec.durable:
-            raise FailedPrecondition(f"job {job.id} has no steps, because it is not a @tiflow.workflow function")
-        if job.expired:
-            raise has_expired(job.id, "its steps and its result cannot be read")
-        copy = state.copy_of(job, from_row=job.result_rows)
-        sees_input = caller.principal.has_role(SUBMITTER)
-        page = await offload(
-            lambda: step_page(copy, job, request.filter, request.start, request.limit, sees_input=sees_input)
-        )
-        if request.with_input:
-            if not sees_input:
-                raise PermissionDenied(f"reading the arguments of job {job.id} requires the role submitter")
-            group = job.spec.groups[0]
-            blobs = tuple(one.blob for one in group.attachments if one.stop)
-            page = replace(page, input=RunInput(job.key, b"".join(group.items), blobs, group.scheduled))
-        return replace(
-            page,
-            steps=shown_steps(page.steps, caller.principal),
-            now_ms=job.ended_at_ms or self._proposer.wall_ms(),
-            show_values=job.spec.groups[0].show_values,
-        )
+        return await self.delete_job(replace(request, uid=job.uid), caller)  # it has returned from the archive
 
 
-def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
-    yield from leader.waits.explain(leader.term.machine.state, uid)
-    yield from leader.placer.gpus.explained(leader.term.machine.state, uid, leader.placer.explain(uid))
+async def _admit(spec: JobSpec, caller: Caller) -> Admitted:
+    if admission.is_expensive(spec):
+        return await offload(lambda: admission.admit(spec, caller.name))
+    return admission.admit(spec, caller.name)

@@ -1,14 +1,18 @@
 """Request handlers for limits."""
 
+from tiflow.core.actions import limits
+from tiflow.core.state.cluster import Limit
+from tiflow.errors import NotFound
 from tiflow.master.auth.redaction import shown_limit
 from tiflow.master.context import Context
 from tiflow.master.views.limits import LimitViews
 from tiflow.rpc import api
-from tiflow.sched.state.commands import SetLimit
-from tiflow.sched.state.model import Limit
 from tiflow.security.principal import Caller
+from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.limit_option import parse_rate
-from tiflow.spec.limits import NO_RATE
+from tiflow.spec.limits import CONCURRENCY_MAX, JOB_PREFIX, NAME_CHARS_MAX, NO_RATE, limit_id
+from tiflow.spec.names import bare
+from tiflow.spec.rules import Between, Length
 from tiflow.views.records import LimitInfo
 
 
@@ -18,22 +22,36 @@ class LimitService:
 
     async def list_limits(self, request: api.ListLimits, caller: Caller) -> list[LimitInfo]:
         state = await self._context.read()
-        limits = (state.limits[id] for id in sorted(state.limits))
-        found = [one for one in limits if request.name in ("", one.name) and caller.principal.sees(one.project)]
+        found = []
+        for _, limit in sorted(state.limits.items()):
+            if request.name in ("", bare(limit.id)) and caller.principal.sees(limit.project):
+                found.append(limit)
         return await self._describe(found, caller)
 
     async def set_limit(self, request: api.SetLimit, caller: Caller) -> LimitInfo:
-        leader = self._context.leader
+        name, key = request.name, limit_id(request.project, request.name)
+        Length(1, NAME_CHARS_MAX).check("name", name)
+        if not name.isprintable():
+            raise InvalidField("name", "must consist of printable characters", name)
+        if request.concurrency is not None:
+            Between(1, CONCURRENCY_MAX, or_zero=True).check("concurrency", request.concurrency)
         rate = None
         if request.rate is not None:
             rate = parse_rate(request.rate, "rate") if request.rate else NO_RATE
-        command = SetLimit(request.project, request.name, request.concurrency, rate, request.paused, request.reset)
-        limit = await self._context.proposer.propose(command)
-        leader.wake()
+        if name.startswith(JOB_PREFIX) and key not in (await self._context.read()).limits:
+            raise NotFound(f"limit {name} not found; only its job can create it, and `tiflow limit list` lists it")
+        limit = await self._context.proposer.propose(
+            limits.set_limit,
+            request.project,
+            key,
+            concurrency=request.concurrency,
+            rate=rate,
+            is_paused=request.paused,
+            reset=request.reset,
+        )
         (info,) = await self._describe([limit], caller)
         return info
 
-    async def _describe(self, limits: list[Limit], caller: Caller) -> list[LimitInfo]:
-        state, proposer = self._context.state, self._context.proposer
-        infos = await LimitViews(state, max(state.now_ms, proposer.now_ms()), proposer.wall_ms()).of(limits)
+    async def _describe(self, found: list[Limit], caller: Caller) -> list[LimitInfo]:
+        infos = await LimitViews(self._context.state, self._context.proposer.clock()).of(found)
         return [shown_limit(info, caller.principal) for info in infos]

@@ -3,7 +3,11 @@
 The scheduler treats code, arguments and results as bytes, and describes the end of a call with a code. This package
 is the only place that knows more. Nothing here does I/O.
 
-    admission.py   checks the description of a job or an app, and turns it into templates and a request
+    admission.py   checks the description of a job, turns it into templates and a request, and starts the job
+    named_calls.py does the same for a call that names a stored template, at a fraction of the cost
+    apps.py        checks a version of an app, and turns it into a release and templates
+    options.py     converts between the options in a description and the options in rows
+    cache.py       keeps what these modules have checked or decoded, within a bound on its size
     payloads.py    decodes the code and the options of a template, and merges the caller's options into them
     locations.py   the job, the index and the key under which executors and users know a call
     outcomes.py    encodes and decodes results, and puts the code of an outcome into words

@@ -8,7 +8,7 @@ set: `by`, `key`, `cause`, `schedule`, `scheduled` and `client`.
 """
 
 import re
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Container, Hashable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any
 
@@ -20,11 +20,12 @@ from tiflow.core.actions import jobs, limits
 from tiflow.core.actions.admin.secrets import find_secret
 from tiflow.core.actions.inputs import Source
 from tiflow.core.actions.jobs import Token
-from tiflow.core.actions.quotas import Level
+from tiflow.core.actions.lookup import find_template
+from tiflow.core.actions.quotas import Level, check_quota
 from tiflow.core.actions.templates import put_template
 from tiflow.core.state.calls import Call, Phase, Request
 from tiflow.core.state.cluster import Receipt, Template
-from tiflow.core.state.options import FollowUp
+from tiflow.core.state.options import FollowUp, Options
 from tiflow.core.state.state import State
 from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
@@ -35,10 +36,20 @@ from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.deployed.apps import deployed_work
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.follow_ups import all_groups, follow_ups
+from tiflow.spec.follow_ups import all_groups, changed, follow_ups
 from tiflow.spec.keys import derive_key, id_is_taken
 from tiflow.spec.limits import LimitSpec, LimitUse
-from tiflow.spec.model import MASTER_GROUP, TOKEN_CHARS_MAX, WEBHOOK, Attachment, Blob, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import (
+    MASTER_GROUP,
+    TOKEN_CHARS_MAX,
+    WEBHOOK,
+    Attachment,
+    Blob,
+    GroupSpec,
+    JobSpec,
+    Millis,
+    Python,
+)
 from tiflow.spec.packages import check_sent
 from tiflow.spec.rules import Length, is_generated_id
 
@@ -55,6 +66,8 @@ class Admitted(Struct, frozen=True):
     templates: tuple[Template, ...]  #: those of the call and its follow-ups; deployed functions are not listed
     request: Request
     secrets: tuple[str, ...] = ()  #: the stored secrets that must exist
+    #: whether the caller's options must still be checked together with those of a deployed function
+    needs_function: bool = False
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -92,8 +105,32 @@ def admit_group(group: GroupSpec, project: str) -> Admitted:
     return Admitted((template,), with_tasks(request, _arguments_of(group), _keys_of(group)), template.options.secrets)
 
 
+def admit_copy(job: Call, spec: JobSpec, job_id: str, by: str) -> Admitted:
+    """Admit a copy of a job, given the result of `payloads.spec_of`. The copy keeps the time of a scheduled run."""
+    spec, request = replace(spec, id=job_id), job.request
+    (group,) = spec.groups
+    if payloads.is_deployed(request.function) and not payloads.is_child(job):
+        return _admit_copy_by_name(request, spec, by)
+    if isinstance(group.work, Python):  # only its parent can pass a child to another version, so it keeps its code
+        spec = replace(spec, groups=(replace(group, work=replace(group.work, deployed="")),))
+    admitted = admit(spec, by)
+    return replace(admitted, request=replace(admitted.request, scheduled=request.scheduled))
+
+
+def _admit_copy_by_name(request: Request, spec: JobSpec, by: str) -> Admitted:
+    """The request of a call by name has only what its caller has sent, and so suits any version."""
+    validate.check_job_fields(spec)
+    explicit = () if request.overrides is None else request.overrides.names
+    templates: list[Template] = []
+    overrides = options.with_values(request.overrides, own_follow_up_options(spec, explicit, spec.id, templates))
+    copy = replace(request, id=spec.id, by=by, overrides=overrides, digest=0, key="", cause=None, schedule="")
+    return Admitted(tuple(templates), copy, secrets_of(templates))
+
+
 def is_expensive(spec: JobSpec | GroupSpec) -> bool:
     """Whether admitting a description may take so long that it belongs in a thread."""
+    if isinstance(spec, JobSpec):
+        spec = changed(spec, lambda job: job)  # this refuses follow-ups that are nested too deeply to encode
     if model.encoded_bytes(spec) > INLINE_BYTES_MAX:
         return True
     groups = all_groups(spec) if isinstance(spec, JobSpec) else (spec,)
@@ -134,14 +171,14 @@ def _admit_by_name(spec: JobSpec, request: Request, arguments: Arguments) -> Adm
     (group,), call = spec.groups, spec.call or model.Call()
     values = options.job_options(spec)
     templates: list[Template] = []
-    values |= own_follow_up_options(spec, call, spec.id, templates)
+    values |= own_follow_up_options(spec, call.explicit, spec.id, templates)
     overrides = options.with_values(options.overrides_of(call, spec.project), values)
     assert overrides is not None
     request = replace(request, function=_deployed_name(spec), overrides=overrides, digest=call.digest)
     arguments = replace(arguments, positional=call.positional, keywords=call.keywords)
     keys = _keys_of(group) | keys_by_argument(call.positional, call.keywords, call.keys)
     secrets = overrides.values.secrets + secrets_of(templates)
-    return Admitted(tuple(templates), with_tasks(request, arguments, keys), secrets)
+    return Admitted(tuple(templates), with_tasks(request, arguments, keys), secrets, call.overrides is not None)
 
 
 def _deployed_name(spec: JobSpec) -> str:
@@ -204,6 +241,7 @@ def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
         payload=_encode(options.with_retry_defaults(shared)),
         blobs=blobs_of(shared.attachments),
         is_workflow=options.is_workflow(shared),
+        is_notification=isinstance(shared.work, model.Python) and shared.work.function == WEBHOOK,
         project=project,
     )
     return _templates.add(key, _named(template), 2 * len(template.payload))
@@ -245,11 +283,13 @@ def follow_up_options(spec: JobSpec, job_id: str, templates: list[Template]) -> 
     return values
 
 
-def own_follow_up_options(spec: JobSpec, call: model.Call, job_id: str, templates: list[Template]) -> dict[str, Any]:
+def own_follow_up_options(
+    spec: JobSpec, explicit: Container[str], job_id: str, templates: list[Template]
+) -> dict[str, Any]:
     """Like `follow_up_options`, but only for the follow-ups that the caller of a function has set or removed."""
     values: dict[str, Any] = {}
     for key in ("on_failure", "on_success"):
-        if key in call.explicit:
+        if key in explicit:
             values[key] = None
         else:
             spec = replace(spec, **{key: None})
@@ -340,6 +380,7 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW) -> None:
     """An action that stores the templates of a description, and defines their limits.
 
     Raises:
+        InvalidField: The caller's options conflict with those of the deployed function.
         NotFound: A secret, a limit or the project does not exist.
         PermissionDenied: A secret belongs to another project.
     """
@@ -351,6 +392,22 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW) -> None:
         limits.define(state, project, defined)
     for template in templates:
         put_template(state, template, level)
+        _check_room_for_follow_ups(state, project, template.options)
+    overrides = admitted.request.overrides
+    if overrides is None:
+        return
+    _check_room_for_follow_ups(state, project, overrides.values)
+    if admitted.needs_function:
+        template = find_template(state, admitted.request)
+        group = options.with_overrides(payloads.group_of_template(state, template), template.options, overrides)
+        validate.check_group(validate.with_any_keys(replace(group, attachments=())))
+
+
+def _check_room_for_follow_ups(state: State, project: str, values: Options) -> None:
+    """The quota of tasks does not apply when a follow-up starts, so its items must fit now."""
+    for follow_up in (values.on_failure, values.on_success):
+        if follow_up is not None and follow_up.items:
+            check_quota(state, project, Level.NEW, 0, items=follow_up.items)
 
 
 def start(
@@ -374,7 +431,7 @@ def start(
         earlier = None
     if earlier is not None:
         return Receipt(token.client, token.number, earlier.uid, earlier.request.id, False, 0)
-    if admitted.templates or admitted.secrets:
+    if admitted.templates or admitted.secrets or admitted.needs_function:
         store(state, admitted)
     return jobs.start(state, request, token, sources)
 

@@ -10,7 +10,7 @@ from tiflow.core.state import cluster
 from tiflow.core.state.cluster import App, Release, Template
 from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, NotFound
-from tiflow.master.work import admission, options
+from tiflow.master.work import admission, options, payloads
 from tiflow.spec import cron, names, validate
 from tiflow.spec.deployed import apps
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
@@ -21,7 +21,7 @@ from tiflow.spec.job_file import in_project
 from tiflow.spec.limits import check_keys
 from tiflow.spec.model import ATTACHMENTS_MAX, JobSpec, Millis, Python
 from tiflow.spec.record import check_depth
-from tiflow.spec.rules import Length, check_fields
+from tiflow.spec.rules import InProject, Length, check_fields
 
 _encode = msgpack.Encoder().encode
 
@@ -53,9 +53,10 @@ def admit_version(app: str, version: AppVersion, wall_ms: Millis) -> AdmittedVer
         InvalidArgument: The version is invalid.
     """
     project = names.project_in(app)
+    InProject(apps.APP_NAME_CHARS_MAX).check("name", app)
     apps.check_app_name("app", names.bare(app))
     check_fields(version, "version.")
-    check_depth(version, "version.")
+    check_depth(version, "version.", depth=2)
     functions = {name: _with_defaults(function, project, wall_ms) for name, function in version.functions.items()}
     version = replace(version, functions=functions)
     _check_version(app, version)
@@ -65,6 +66,15 @@ def admit_version(app: str, version: AppVersion, wall_ms: Millis) -> AdmittedVer
     payload = _encode(replace(version, functions={}))
     release = Release(app, version.id, (), payload, admission.blobs_of(version.code.attachments), project=project)
     return AdmittedVersion(version, release, templates, tuple(follow_ups))
+
+
+def stored_version(state: State, app: str, version: str) -> AdmittedVersion | None:
+    """Return a version that the state has; None if there is none. A version never changes once it is stored."""
+    release = state.releases.get((app, version))
+    if release is None:
+        return None
+    functions = tuple(state.templates[name, version] for name in release.functions)
+    return AdmittedVersion(payloads.version_of(state, release), release, functions)
 
 
 def deploy(state: State, admitted: AdmittedVersion, token: str, replaces: int, by: str) -> App:
@@ -114,11 +124,11 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
         key,
         version.id,
         replace(group_options, **values),
-        _encode(function),
-        admission.blobs_of(job.groups[0].attachments),
-        tuple(parameters),
-        function.is_workflow,
-        function.timing,
+        payload=_encode(function),
+        blobs=admission.blobs_of(job.groups[0].attachments),
+        parameters=tuple(parameters),
+        is_workflow=function.is_workflow,
+        timing=function.timing,
         project=job.project,
     )
 

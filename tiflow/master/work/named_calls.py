@@ -4,6 +4,7 @@ The template was checked when it was stored, and each combination of a template 
 only once. So a call pays only for the check of its own arguments.
 """
 
+import re
 from collections.abc import Hashable, Mapping
 from hashlib import blake2b
 from typing import Any
@@ -31,13 +32,14 @@ from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD, match_argumen
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JOB_FIELDS
 from tiflow.spec.limits import LimitSpec, check_keys
-from tiflow.spec.model import SPEC_BYTES_MAX, GroupSpec, JobSpec, Python
+from tiflow.spec.model import DEFAULT_PROJECT, SPEC_BYTES_MAX, GroupSpec, JobSpec, Python
 from tiflow.spec.options import START, check_options, parsed
-from tiflow.spec.rules import InProject
+from tiflow.spec.rules import ID_CHARS, Between, InProject
 
 #: These options often differ in each call, so they are checked each time, and the other options stay in the cache.
 _VARYING = frozenset({"unique", "delay", "labels"})
-_JOB_ID = InProject()
+_is_id = re.compile(ID_CHARS).fullmatch
+_DIGEST = Between(1, (1 << 63) - 1)
 _ANY_ITEM = items_encode([None])
 _encode = msgpack.Encoder().encode
 
@@ -132,14 +134,17 @@ def admit_call(
     digest = 0
     if not is_id_generated and template.version:
         digest = arguments.digest or _digest_of(request)
+        _DIGEST.check("digest", digest)
     admitted = checked.admitted
     return Admitted(admitted.templates, replace(request, id=job_id, by=by, digest=digest), admitted.secrets)
 
 
 def _check_id(job_id: str, project: str) -> None:
-    _JOB_ID.check("id", job_id)
-    if job_id != names.key_of(project, names.bare(job_id)):
-        raise InvalidField("id", f"must be in the project of the function, {project}", job_id)
+    prefix = "" if project == DEFAULT_PROJECT else f"{project}:"
+    if job_id.startswith(prefix) and _is_id(job_id, len(prefix)):
+        return
+    InProject().check("id", job_id)
+    raise InvalidField("id", f"must be in the project of the function, {project}", job_id)
 
 
 def _digest_of(request: Request) -> int:
@@ -172,7 +177,7 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
     templates: list[Template] = []
     given_fields = {JOB_FIELDS.get(name) for name in given}
     values = options.job_options(spec, [name for name, field in options.JOB_OPTIONS.items() if field in given_fields])
-    values |= admission.own_follow_up_options(spec, call, template.name, templates)
+    values |= admission.own_follow_up_options(spec, call.explicit, template.name, templates)
     request = Request(
         template.name,
         project=project,
@@ -192,7 +197,7 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
 def _check_combination(spec: JobSpec, call: model.Call, group: GroupSpec) -> None:
     """Check the caller's options together with those of the function, with which they may conflict."""
     declared: dict[str, Any] = {key: None for key in ("on_failure", "on_success") if key not in call.explicit}
-    group = validate.with_any_keys(replace(group, items=_ANY_ITEM))
+    group = validate.with_any_keys(replace(group, items=_ANY_ITEM, attachments=()))
     validate.check_job(replace(spec, id="any", groups=(group,), call=None, **declared))
 
 
@@ -238,6 +243,10 @@ def _with_arguments(
     elif arguments.texts and checked.group.show_values:
         request = replace(request, preview=texts.join_arguments(parameters, arguments.texts))
     encoded = Arguments(items, arguments.attachments, arguments.positional, arguments.keywords, shown_parameters)
+    if arguments.functions:
+        if not checked.group.is_attached:
+            raise InvalidArgument("functions: apply only to the calls of submit and map")
+        encoded = replace(encoded, functions=arguments.functions)
     request = admission.with_tasks(request, encoded, keys)
     size = len(request.arguments) + len(request.limit_keys)
     if size > SPEC_BYTES_MAX:

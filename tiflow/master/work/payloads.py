@@ -142,7 +142,7 @@ def mismatch_of(template: Template, positional: int, keywords: tuple[str, ...]) 
         return mismatch
     mismatch = ""
     try:
-        check_arguments(bare(template.name), function_of(template), model.Call(positional, keywords))
+        check_arguments(bare(template.name), function_of(template), positional, keywords)
     except InvalidArgument as error:
         mismatch = str(error)
     return _mismatches.add(key, mismatch, len(template.payload) + sum(map(len, keywords)))
@@ -150,10 +150,9 @@ def mismatch_of(template: Template, positional: int, keywords: tuple[str, ...]) 
 
 def refusal_of(state: State, call: Call, arguments: Arguments) -> str:
     """Return why the version that a call was granted with cannot run the call; "" if it can."""
+    template = template_of(state, call)
     if call.kind is Kind.ITEMS:
-        template, call = template_of(state, call), state.calls[call.owner]
-    else:
-        template = template_of(state, call)
+        call = state.calls[call.owner]
     # A follow-up receives its cause only if it has a parameter, and a child's arguments come from its parent's code.
     if template is None or not template.version or call.request.cause is not None or is_child(call):
         return ""
@@ -204,6 +203,7 @@ def spec_of(state: State, job: Call, depth: int = 0) -> JobSpec:
         (group,),
         project=request.project,
         open=job.kind in (Kind.WORKFLOW, Kind.SUBMISSIONS),
+        client_ttl_ms=request.client_ttl_ms,
         is_call=job.kind is Kind.CALL and (bool(group.items) or group.has_pages),
         delay_ms=request.delay_ms,
         start_at_ms=request.start_at_ms,
