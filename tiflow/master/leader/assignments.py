@@ -7,11 +7,12 @@ from tiflow.core.actions.lookup import key_of
 from tiflow.core.state.calls import Call, Kind
 from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument
-from tiflow.master.work import payloads, steps
+from tiflow.master.work import outcomes, payloads, steps
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import items_slice
-from tiflow.spec.model import GRACE_MS, Attachment
+from tiflow.spec.model import GRACE_MS, Attachment, GroupSpec, Python
 
 _encode = msgpack.Encoder().encode
 
@@ -32,14 +33,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, st
 
     job, _, index = location_of(state, call)
     first = call.position if call.kind is Kind.ITEMS else 0  # among the items of the arguments
-    group = payloads.group_of(state, call)
-    if call.kind is Kind.WORKFLOW:
-        # Its `grace` is for the cleanup. The steps in its process use the default for tasks.
-        group = replace(group, grace_ms=min(group.grace_ms, GRACE_MS))
-    elif job.kind is Kind.WORKFLOW:
-        group = steps.group_of_step(state, call, group)
-    if arguments.functions:
-        group = replace(group, work=replace(group.work, functions=arguments.functions))
+    group = _group_of(state, call, job, arguments)
     if arguments.attachments:
         needed = [one for one in arguments.attachments if one.is_for(first, first + call.count)]
         group = replace(group, attachments=(*group.attachments, *(_shifted(one, index - first) for one in needed)))
@@ -72,6 +66,27 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, st
     if lease.left != (1 << call.count) - 1:
         message.left = lease.left.to_bytes((call.count + 7) // 8, "little")
     return message, group.secrets
+
+
+def _group_of(state: State, call: Call, job: Call, arguments: Arguments) -> GroupSpec:
+    """Return the code and the options of a call, with the fields that no template can know."""
+    group, request = payloads.group_of(state, call), call.request
+    if call.kind is Kind.ITEMS:
+        whole = state.calls[call.owner]
+        group, request = replace(group, count=whole.count, keys_by_item=arguments.keys_by_item), whole.request
+    elif call.kind is Kind.WORKFLOW:
+        # Its `grace` is for the cleanup. The steps in its process use the default for tasks.
+        group = replace(group, grace_ms=min(group.grace_ms, GRACE_MS))
+    elif job.kind is Kind.WORKFLOW:
+        group = steps.group_of_step(state, call, group)
+
+    if request.scheduled is not None:
+        group = replace(group, scheduled=request.scheduled)
+    if request.cause is not None:
+        group = replace(group, cause=payloads.cause_of(request.cause, outcomes.cause_text(request.cause)))
+    if arguments.functions and isinstance(group.work, Python):
+        group = replace(group, work=replace(group.work, functions=arguments.functions))
+    return group
 
 
 def _shifted(attachment: Attachment, offset: int) -> Attachment:

@@ -43,18 +43,21 @@ class Term:
         """Update `available` after a session has opened or closed, or its executor's condition may have changed."""
         uid = session.executor_uid
         current = self.sessions.get(uid)
-        if current is None or not current.takes_tasks:
-            self.available.discard(uid)
-        elif uid not in self.available:
+        takes_tasks = current is not None and current.takes_tasks
+        if takes_tasks == (uid in self.available):
+            return
+        if takes_tasks:
             self.available.add(uid)
-            self.proposer.wake_planner()
+        else:
+            self.available.remove(uid)
+        self.proposer.wake_planner()  # without this executor, a call may turn to one that it has avoided
 
     def remove_session(self, session: Session) -> bool:
         """Stop using a session. Return False if it was already removed or replaced."""
         if self.sessions.get(session.executor_uid) is not session:
             return False
         del self.sessions[session.executor_uid]
-        self.available.discard(session.executor_uid)
+        self.review_session(session)
         return True
 
     def redirect(self) -> pb.LeaderMessage:
