@@ -8,13 +8,13 @@ from typing import Any
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
+from tiflow.core.state.calls import Call
+from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.context import ID_CHARS_MAX, Context
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import REPLIES
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job
 from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Principal
 from tiflow.security.rights import Right
@@ -30,8 +30,8 @@ async def check_projects(context: Context, principal: Principal, right: Right, r
     if id:
         principal.check_sees(names.project_in(id), f"job {id[:ID_CHARS_MAX]}")
     if uid or (right.uid and not id):
-        project = (context.state.job_of(uid) or await find_job(context, id, uid)).spec.project
-        principal.check_sees(project, f"job {id[:ID_CHARS_MAX] or uid}")
+        job = _job_with_uid(context.state, uid) or await _find_job(context, id, uid)
+        principal.check_sees(job.request.project, f"job {id[:ID_CHARS_MAX] or uid}")
     if name := field(request, right.schedule, ""):
         principal.check_sees(names.project_in(name), f"schedule {name[:ID_CHARS_MAX]}")
     if name := field(request, right.app, ""):
@@ -48,8 +48,8 @@ def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any
     waiter = getattr(request, "waiter", None)
     if waiter is None:
         return request
-    job = state.job_of(waiter.job_uid)
-    is_allowed = principal.has_role(SUBMITTER) and principal.sees(job.spec.project if job else "")
+    job = _job_with_uid(state, waiter.job_uid)
+    is_allowed = principal.has_role(SUBMITTER) and principal.sees(job.request.project if job else "")
     return request if is_allowed else replace(request, waiter=None)
 
 
@@ -60,7 +60,7 @@ async def check_relayed(context: Context, principal: Principal, request: api.Rea
     right = rights.right_of(method)
     rights.check(principal, method, right)
     if right.uid and principal.projects:
-        principal.check_sees((await find_job(context, "", uid)).spec.project, f"the job with uid {uid}")
+        principal.check_sees((await _find_job(context, "", uid)).request.project, f"the job with uid {uid}")
 
 
 def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
@@ -81,16 +81,15 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
         return name, names.project_in(name)
     if type(request) is api.CreateToken:
         return f"{request.id} for {name} as {request.role}", ",".join(request.projects)
-    return name or getattr(request, "id", "") or getattr(request, "host", ""), name.rpartition("/")[
-        0
-    ]  # secrets begin with their project
+    project = name.rpartition("/")[0]  # secrets begin with their project
+    return name or getattr(request, "id", "") or getattr(request, "host", ""), project
 
 
 def _job_subject(state: State, id: str, uid: int) -> tuple[str, str]:
-    job = state.job_of(uid) if uid else state.jobs.get(id)
+    job = _job_with_uid(state, uid or state.index.jobs.get(id, 0))
     if job is None:
         return id or f"uid {uid}", names.project_in(id, "")
-    return job.id, job.spec.project
+    return job.request.id, job.request.project
 
 
 def _relayed_uid(request: api.ReadExecutor) -> int:
@@ -105,21 +104,28 @@ def _relayed_uid(request: api.ReadExecutor) -> int:
     return int(field(message, rights.right_of(f"Executor/{request.method}").uid, 0))
 
 
-async def find_job(context: Context, id: str, uid: int) -> Job:
+def _job_with_uid(state: State, uid: int) -> Call | None:
+    """Steps and the items of maps have uids too, but no request may name them."""
+    call = state.calls.get(uid)
+    if call is None or not call.request.id:
+        return None
+    return call
+
+
+async def _find_job(context: Context, id: str, uid: int) -> Call:
     """Return a job by its uid or, if that is 0, by its id. Raises NotFound."""
-    job = context.state.job_of(uid) if uid else context.state.jobs.get(id)
-    if job:
+    job = _job_with_uid(context.state, uid or context.state.index.jobs.get(id, 0))
+    if job is not None:
         return job
     state = await context.read()
     if id or not uid:
         return (await context.find(state, id, uid))[1]
-    job = state.job_of(uid)
-    if job is None:
+    if uid not in state.calls:
         state = await context.archived("", uid) or state
-        job = state.job_of(uid)
-    if job:
-        return job
-    raise NotFound(f"job with uid {uid} not found: it was deleted")
+    job = _job_with_uid(state, uid)
+    if job is None:
+        raise NotFound(f"job with uid {uid} not found: it was deleted")
+    return job
 
 
 def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:

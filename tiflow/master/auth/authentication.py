@@ -6,10 +6,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from tiflow.base import bitsets
+from tiflow.core.actions.calls import stop_by_owner
+from tiflow.core.actions.lookup import call_with_fence
+from tiflow.core.machine import Machine
+from tiflow.core.state.access import Access, AccessToken
+from tiflow.core.state.calls import Call, Code
+from tiflow.core.state.state import State
 from tiflow.errors import NotLeader, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import MasterIdentity
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.model import Access, AccessToken, Placement
+from tiflow.master.work.locations import location_of
 from tiflow.security import signed, tokens
 from tiflow.security.principal import (
     ADMIN,
@@ -73,10 +78,10 @@ class Authenticator:
     @property
     def tokens(self) -> dict[str, AccessToken]:
         """The tokens in this master's files and the replicated tokens, by id."""
-        access, admin = self._machine.state.access, self._identity.admin
-        if self._indexed[0] is not access or self._indexed[1] is not admin:
-            self._indexed, self._known = (access, admin), {}
-            self._tokens = {one.id: one for one in (admin, *self._identity.configured, *access.tokens)}
+        state, admin = self._machine.state, self._identity.admin
+        if self._indexed[0] is not state.access or self._indexed[1] is not admin:
+            self._indexed, self._known = (state.access, admin), {}
+            self._tokens = {token.id: token for token in (admin, *self._identity.configured)} | state.tokens
         return self._tokens
 
     @property
@@ -165,34 +170,37 @@ class Authenticator:
                     if not scope.expired():
                         scope.reschedule(0)
 
-    def _by_task_token(self, text: str, placement: int, start: int, stop: int) -> Principal | None:
+    def _by_task_token(self, text: str, fence: int, start: int, stop: int) -> Principal | None:
         state = self._machine.state
-        row = state.placements.get(placement)
+        call = call_with_fence(state, fence)
+        lease = None if call is None else call.lease
         try:
-            key = self.key_of(row.executor if row else "")
+            key = self.key_of("" if lease is None else lease.seat.executor)
         except NotLeader:
             return None
-        if row is None:
+        if call is None or lease is None:
             raise Unauthenticated(_TASK_ENDED)
         if not key:
             raise Unavailable("the executor of this task has no session with the leader yet; try again")
-        if not hmac.compare_digest(text, signed.task_token(key, placement, start, stop)):
+        if not hmac.compare_digest(text, signed.task_token(key, fence, start, stop)):
             raise wrong_token()
-        name, job = f"job/{row.job_id}"[:BY_CHARS_MAX], state.jobs[row.job_id]
-        # a canceled task can last for its grace period, and must not start a successor
-        is_canceled = job.closed or not _has_any(row, row.left & ~row.revoked, start, stop)
-        role, proof_id = VIEWER if is_canceled else SUBMITTER, f"{placement}-{start}-{stop}"
-        return self.check(Principal(TASK, name, role, (job.spec.project,), TASK, proof_id))
+
+        role = SUBMITTER
+        if _is_stopping(state, call) or not _items_of(state, call, start, stop) & ~lease.canceled:
+            role = VIEWER  # a canceled task can last for its grace period, and must not start a successor
+        name = f"job/{location_of(state, call).job.request.id}"[:BY_CHARS_MAX]
+        return self.check(Principal(TASK, name, role, (call.request.project,), TASK, f"{fence}-{start}-{stop}"))
 
     def _task_runs(self, proof_id: str) -> bool:
-        state, (placement, start, stop) = self._machine.state, map(int, proof_id.split("-"))
-        row = state.placements.get(placement)
-        if row is None:
-            return placement >= state.next_placement  # the leader has seen the placement, but this master has not yet
-        return _has_any(row, row.left, start, stop)
+        state = self._machine.state
+        fence, start, stop = map(int, proof_id.split("-"))
+        call = call_with_fence(state, fence)
+        if call is None:
+            return fence >= state.next_uid  # the leader has granted the lease, but this master has not seen it yet
+        return bool(_items_of(state, call, start, stop))
 
     def _refusal(self, principal: Principal) -> str:
-        proof = principal.proof
+        state, proof = self._machine.state, principal.proof
         if principal.kind == UNVERIFIED and not self.is_insecure:
             return NO_PROOF
         if principal.kind == MASTER:  # a wrong clock must not cut off its peers
@@ -208,13 +216,13 @@ class Authenticator:
                 return _has_ended(principal, "was revoked")
         if proof == "certificate":
             for project in principal.projects:
-                if principal.issued_at_ms <= self._machine.state.access.deleted_projects.get(project, -1):
+                deleted = state.deleted_projects.get(project)
+                if deleted is not None and principal.issued_at_ms <= deleted.at_ms:
                     return _has_ended(principal, f"is older than the deletion of the project {project}")
-        if proof in ("certificate", RENEWAL) and (
-            at_ms := self._machine.state.access.revoked_names.get(principal.name)
-        ):
+        if proof in ("certificate", RENEWAL) and principal.name in state.revoked_names:
             from tiflow.security.certificates import is_revoked
 
+            at_ms = state.revoked_names[principal.name].at_ms
             if is_revoked(principal, at_ms):
                 return f"{_has_ended(principal, 'was revoked')}; `tiflow cert issue` needs --after-revocation {at_ms}"
         return ""
@@ -231,9 +239,21 @@ class Authenticator:
             self._questions -= 1
 
 
-def _has_any(row: Placement, bits: int, start: int, stop: int) -> bool:
-    """Whether a bit set of a placement contains one of the tasks [start, stop)."""
-    return row.start <= start < stop <= row.stop and bool(bits & bitsets.mask(start, stop, row.start))
+def _items_of(state: State, call: Call, start: int, stop: int) -> int:
+    """Return which of the tasks [start, stop) of a job still run under the lease of a call, as in `Lease.left`."""
+    first = location_of(state, call).index
+    if call.lease is None or not first <= start < stop <= first + call.count:
+        return 0
+    return call.lease.left & bitsets.mask(start, stop, first)
+
+
+def _is_stopping(state: State, call: Call) -> bool:
+    """Whether a running call was canceled. Its owner may have been canceled before a chore has reached the call."""
+    if call.stop is not None or (call.lease is not None and call.lease.stop is Code.CANCELED):
+        return True
+    if call.request.id:
+        return False
+    return stop_by_owner(state, call) is not None or _is_stopping(state, state.calls[call.owner])
 
 
 def wrong_token() -> Unauthenticated:

@@ -19,18 +19,17 @@ from msgspec import Struct
 
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS, has_own_authority
+from tiflow.core.actions.admin.joining import OPEN_MS_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.master.auth.identity import DAYS
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.sched.state.bounds import Bounds
 from tiflow.security.certificates import is_key_of, new_authority
 from tiflow.security.files import write_file
 from tiflow.security.tls import shown_authorities, trust_on_first_use
 
 FILE_NAME = "open-join.json"
-OPEN_JOIN_MS = Bounds().open_join_ms
 CALL_S = 3.0
 RETRY_S = 0.5
 
@@ -48,7 +47,7 @@ class Founding(Struct, frozen=True):
 
     def is_open(self, now_ms: int) -> bool:
         # The lower bound ends an hour that began while the clock was far ahead, and allows for small corrections.
-        return not self.has_closed and self.until_ms - 2 * OPEN_JOIN_MS < now_ms < self.until_ms
+        return not self.has_closed and self.until_ms - 2 * OPEN_MS_MAX < now_ms < self.until_ms
 
 
 def founder_of(config: MasterConfig) -> str:
@@ -96,7 +95,7 @@ def _begin(config: MasterConfig) -> None:
 
 
 def _in_an_hour_ms() -> int:
-    return time.time_ns() // 1_000_000 + OPEN_JOIN_MS
+    return time.time_ns() // 1_000_000 + OPEN_MS_MAX
 
 
 def save(config: MasterConfig, founding: Founding) -> None:

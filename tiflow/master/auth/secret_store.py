@@ -2,18 +2,19 @@
 
 import os
 
+from tiflow.core.actions.admin.secrets import find_secret, reseal_secrets
+from tiflow.core.state.access import Secret
+from tiflow.core.state.calls import Call
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import FailedPrecondition
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.secret_keys import KEY_BYTES, SecretKeys
 from tiflow.master.replica.replica import Replica
-from tiflow.sched.apply.access import secrets_of
-from tiflow.sched.state.commands import ResealSecrets
-from tiflow.sched.state.model import Job, Secret
 from tiflow.security.principal import Caller
+from tiflow.spec.model import SECRET_FILE
 
 NONCE_BYTES = 12  #: random; see NIST SP 800-38D, 8.2.2
-RESEALED_MAX = 128  #: secrets in one command; at 32 KiB each, they fill half of an entry of the log
+RESEALED_MAX = 128  #: secrets in one action; at 32 KiB each, they fill half of an entry of the log
 FETCH_S = 1.0  #: interval at which a master looks for keys that it lacks, and deletes retired keys
 
 
@@ -31,9 +32,9 @@ class SecretStore:
         key_id, key = await self.keys.shared(self._used_keys(), self._replica.state.access.retired_keys)
         return Secret(name, key_id, _seal(key, name, value), by)
 
-    async def reseal(self, key_id: str = "") -> ResealSecrets:
-        """Store a key on all masters, and return the command that switches the next secrets to it. Without `key_id`,
-        the key is a new one.
+    async def reseal(self, key_id: str = "") -> tuple[str, bool]:
+        """Store a key on all masters, and switch some more secrets to it. Without `key_id`, the key is a new one.
+        Return the id of the key, and whether all secrets now use it.
 
         The other keys are retired only when no secret uses them. So an interrupted rotation leaves every secret
         readable, and the next rotation retires its key. Raises FailedPrecondition and Unavailable."""
@@ -41,7 +42,7 @@ class SecretStore:
         if key is None:
             raise FailedPrecondition(f"another rotation has retired the key {key_id[:16]}; try again")
         key_id, other_keys = await self.keys.store_everywhere(key)
-        remaining = [one for one in self._replica.state.access.secrets.values() if one.key_id != key_id]
+        remaining = [one for one in self._replica.state.secrets.values() if one.key_id != key_id]
         lost = [one.name for one in remaining if one.key_id not in self.key_ids]
         if lost:
             raise FailedPrecondition(
@@ -52,16 +53,18 @@ class SecretStore:
             one.name: (one.sealed[:NONCE_BYTES], _seal(key, one.name, self._open(one)))
             for one in remaining[:RESEALED_MAX]
         }
-        return ResealSecrets(key_id, sealed, tuple(sorted(other_keys)))
+        return key_id, await self._replica.proposer.propose(reseal_secrets, key_id, sealed, sorted(other_keys))
 
-    def reveal(self, job: Job, sources: dict[str, str], executor: Caller) -> dict[str, str]:
-        """Return a job's stored secrets by variable name. Check `missing_secret` first. Raises Rejected."""
-        project = job.spec.project
-        values = {one.name: self._open(one) for one in secrets_of(self._replica.state, project, sources.values())}
+    def reveal(self, job: Call, sources: dict[str, str], executor: Caller) -> dict[str, str]:
+        """Return a job's stored secrets by variable name. Check `is_usable` first. Raises Rejected."""
+        project, values = job.request.project, {}
+        for variable, source in sources.items():
+            if not source.startswith(SECRET_FILE):
+                values[variable] = self._open(find_secret(self._replica.state, project, source))
         for source in sources.values():
-            subject = f"{source} for {job.id}"
+            subject = f"{source} for {job.request.id}"
             self._audit.record(executor.principal, executor.peer, "ReadSecret", "OK", subject, project, repeats=True)
-        return {variable: values[source] for variable, source in sources.items() if source in values}
+        return values
 
     async def fetch_keys(self) -> None:
         await self.keys.fetch(self._used_keys())
@@ -73,7 +76,7 @@ class SecretStore:
             await next_round(FETCH_S)
 
     def _used_keys(self) -> set[str]:
-        return {one.key_id for one in self._replica.state.access.secrets.values()}
+        return {one.key_id for one in self._replica.state.secrets.values()}
 
     def _open(self, secret: Secret) -> str:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM

@@ -8,11 +8,12 @@ from datetime import timedelta
 from fnmatch import fnmatchcase
 
 from tiflow.base.values import is_loopback, parse_address
+from tiflow.core.actions.admin import joining, tokens
+from tiflow.core.state.access import JoinedExecutor
+from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
 from tiflow.master.context import Context
 from tiflow.rpc import api
-from tiflow.sched.state.commands import AdmitExecutor, RevokeCertificates, UseToken
-from tiflow.sched.state.model import Access, JoinedExecutor
 from tiflow.security.principal import EXECUTOR, JOIN, RENEWAL, STRANGER, Caller, Principal
 from tiflow.security.tls import covers
 from tiflow.spec.rules import check_id
@@ -44,16 +45,17 @@ class JoinService:
         host = await self._allowed_host(request.host, caller.peer)
         if await self._allowed_host(name, caller.peer) != name:  # some clients treat the common name as a host name
             raise PermissionDenied(f"name = {name}: is the host of a master; use another name")
-        access = (await self._context.read()).access
+        revoked_names = (await self._context.read()).revoked_names
         self._authenticator.check(principal)  # it may have been revoked in the meantime
         if principal.proof == RENEWAL:
             self._check_renewable(principal)
-        if f"{name}/{principal.proof_id}" in access.revoked_names:
+        if f"{name}/{principal.proof_id}" in revoked_names:
             raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new token")
         key = load_public_key(request.public_key)
         # `issued_at_ms` does not come from a clock: the certificate must count as older than any revocation that has
         # not been applied yet.
-        executor = Principal(EXECUTOR, name, issued_at_ms=access.revoked_names.get(name, 0) + 1)
+        revoked_at_ms = revoked_names[name].at_ms if name in revoked_names else 0
+        executor = Principal(EXECUTOR, name, issued_at_ms=revoked_at_ms + 1)
         # a renewal never expires before the certificate that it replaces, even if this clock is behind
         left_s = 0.0
         if principal.kind == EXECUTOR:
@@ -62,14 +64,12 @@ class JoinService:
         key_digest = hashlib.sha256(request.public_key).digest()
         if principal == STRANGER:
             self._check_not_reserved(name)
-            await self._proposer.propose(AdmitExecutor(JoinedExecutor(name, caller.peer, key_digest)))
+            await self._proposer.propose(joining.admit_executor, JoinedExecutor(name, caller.peer, key_digest))
         elif principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
-            await self._proposer.propose(UseToken(principal.proof_id, key_digest))
-        if principal.role == JOIN and _belongs_to_stranger(self._context.state.access, name, key_digest):
+            await self._proposer.propose(tokens.use_token, principal.proof_id, key_digest)
+        if principal.role == JOIN and _belongs_to_stranger(self._context.state, name, key_digest):
             # the owner of the token takes over the name, so the stranger must not keep a certificate for it
-            leader = self._context.leader
-            await self._proposer.propose(RevokeCertificates(name))
-            leader.dispatcher.send_access()
+            await self._proposer.propose(tokens.revoke_certificates, name)
             return await self.issue_certificate(request, caller)
         return authority.trusted(), certificate
 
@@ -85,7 +85,7 @@ class JoinService:
         since_ms = now_ms - self._ttl.total_seconds() * 1_000
         for executor in self._context.state.executors.values():
             is_same = executor.name == principal.name and executor.key_id == principal.key_id
-            if is_same and (executor.alive or executor.ended_at_ms > since_ms):
+            if is_same and (executor.is_alive or executor.ended_at_ms > since_ms):
                 return
         raise Unauthenticated(
             f"the certificate of {principal.name} has expired, and that executor was away for longer than "
@@ -109,11 +109,12 @@ class JoinService:
         return host if await calls_from(host, peer) else peer
 
 
-def _belongs_to_stranger(access: Access, name: str, key_digest: bytes) -> bool:
+def _belongs_to_stranger(state: State, name: str, key_digest: bytes) -> bool:
     """Whether an executor with another key joined under this name without a token, and has not been revoked."""
-    if access.open_join is None or name in access.revoked_names:
+    window = state.access.open_join
+    if window is None or name in state.revoked_names:
         return False
-    return any(one.name == name and one.key_digest != key_digest for one in access.open_join.executors)
+    return any(one.name == name and one.key_digest != key_digest for one in window.executors)
 
 
 async def calls_from(host: str, peer: str) -> bool:

@@ -15,6 +15,8 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base.values import parse_address
+from tiflow.core.actions.admin import joining
+from tiflow.core.state.access import Closure
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.master.api.access.joining import calls_from
@@ -23,12 +25,20 @@ from tiflow.master.auth.founding import Founding
 from tiflow.master.context import Context
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
-from tiflow.sched.apply.access import HOUR_HAS_PASSED
-from tiflow.sched.state.commands import CloseJoining, OpenJoining
 from tiflow.security.principal import Caller
 from tiflow.views.overview import OpenJoinInfo
 
 CHECK_S = 0.5  #: how often to check for the end of the hour, and for changes to log
+HOUR_HAS_PASSED = "the first hour of the cluster has passed"
+#: why joining is closed, by `OpenJoin.closed`
+_REASONS: dict[Closure, str] = {
+    "": "",
+    "expired": HOUR_HAS_PASSED,
+    "secret-stored": "a secret was stored",
+    "requested": "{by} closed it",
+    "restored": "the cluster was restored",
+    "disallowed": "master {by} became the leader and does not allow it",
+}
 
 log = structlog.get_logger()
 
@@ -56,18 +66,18 @@ class OpenJoinService:
 
     def info(self) -> OpenJoinInfo | None:
         """Return None if joining was never open."""
-        access, now_ms = self._machine.state.access, self._proposer.wall_ms()
-        window = access.open_join
+        state, now_ms = self._machine.state, self._proposer.wall_ms()
+        window = state.access.open_join
         if window is None:
             return self._info_before_forming(now_ms)
         if not window.until_ms:
             return None
-        closed = window.closed
+        closed = _REASONS[window.closed].format(by=window.closed_by)
         if not closed and window.has_expired(now_ms, self._proposer.now_ms()):
             closed = HOUR_HAS_PASSED
         executors = []
         for executor in window.executors:
-            revoked = ", revoked" if executor.name in access.revoked_names else ""
+            revoked = ", revoked" if executor.name in state.revoked_names else ""
             executors.append(f"executor {executor.name} (from {executor.host}{revoked})")
         masters = [f"master {address}" for address in window.masters]
         return OpenJoinInfo(window.until_ms, closed, (*masters, *executors))
@@ -88,12 +98,13 @@ class OpenJoinService:
         member = await asyncio.to_thread(read_identity, Path(self._config.data_dir, "raft"))
         assert member is not None, "a leader belongs to a cluster"
         is_first_member = not member.term_floor  # a master that replaces a lost one is new, but its cluster is not
-        if member.origin or state.restored_from:
-            await self._close("the cluster was restored")
+        if member.origin or state.cluster_row.restored_from:
+            await self._close("restored")
         elif self._founding is None or self._founding.has_closed:
-            await self._close(f"master {self._config.name} became the leader and does not allow it")
+            await self._close("disallowed", self._config.name)
         elif window is None and is_first_member:
-            await self._proposer.propose_internal(OpenJoining(self._founding.until_ms, self._admitted_masters()))
+            masters = self._admitted_masters()
+            await self._proposer.propose_internal(joining.open_joining, self._founding.until_ms, masters)
 
     def _admitted_masters(self) -> tuple[str, ...]:
         if self._config.security.ca_path:
@@ -101,13 +112,13 @@ class OpenJoinService:
         founder = founding.founder_of(self._config)
         return tuple(sorted(peer for peer in self._config.raft.addresses if peer != founder))
 
-    async def _close(self, reason: str) -> None:
+    async def _close(self, reason: Closure, by: str = "") -> None:
         window = self._machine.state.access.open_join
         if window is not None and not window.closed:
-            await self._proposer.propose_internal(CloseJoining(reason))
+            await self._proposer.propose_internal(joining.close_joining, reason, by)
 
     async def close_joining(self, request: api.CloseJoining, caller: Caller) -> None:
-        await self._proposer.propose(CloseJoining(f"{caller.name} closed it"))
+        await self._proposer.propose(joining.close_joining, "requested", caller.name)
 
     async def admit_master(self, request: api.AdmitMaster, caller: Caller) -> api.Admission:
         config, address = self._config, request.address
@@ -155,7 +166,7 @@ class OpenJoinService:
             if info is not None:
                 if info.closed and self._raft.is_leader:
                     with suppress(Unavailable, OutcomeUnknown):  # the next leader does it
-                        await self._close(info.closed)
+                        await self._close("expired")  # any other reason is already in the state
                 if info.closed:
                     await self._remember_closing()
                 _log_changes(logged, info)

@@ -1,18 +1,20 @@
 """The service for tokens and revocations."""
 
+from collections.abc import Collection
 from fnmatch import fnmatchcase
-from typing import Any
 
 from msgspec.structs import replace
 
+from tiflow.core.actions.admin import tokens
+from tiflow.core.state.access import AccessToken
+from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.master.api.masters import MasterService
 from tiflow.master.auth.authentication import wrong_token
 from tiflow.master.context import Context
+from tiflow.master.replica.ending import ends_work
 from tiflow.rpc import api
-from tiflow.sched.state.commands import AddToken, RevokeCertificates, RevokeToken
-from tiflow.sched.state.model import AccessToken
 from tiflow.security.principal import ADMIN, JOIN, METRICS, ROLES, Caller, Principal, check_role
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -48,25 +50,27 @@ class TokenService:
             request.id, request.digest, request.name, request.role, projects, caller.name, 0, until_ms
         )
         token = replace(token, authority=self._identity.authority_digest())
-        return self._info(await self._proposer.propose(AddToken(token)))
+        return self._info(await self._proposer.propose(tokens.add_token, token))
 
     async def share_token(self, request: api.ShareToken, caller: Caller) -> None:
         token = AccessToken(
             request.id, request.digest, ADMIN, ADMIN, by=caller.name, is_in_file=True, master=request.address
         )
-        await self._proposer.propose(AddToken(token, self._context.raft.member_addresses))
+        await self._proposer.propose(_replace_master_token, token, self._context.raft.member_addresses)
 
     async def list_tokens(self, request: api.ListTokens, caller: Caller) -> list[TokenInfo]:
         await self._context.read()
-        tokens = sorted(self._authenticator.tokens.values(), key=lambda one: (one.name, one.created_at_ms))
-        return [self._info(token) async for token in in_slices(tokens) if not token.is_deleted]
+        known = sorted(self._authenticator.tokens.values(), key=lambda one: (one.name, one.created_at_ms))
+        return [self._info(token) async for token in in_slices(known) if not token.is_deleted]
 
     async def revoke_token(self, request: api.RevokeToken, caller: Caller) -> TokenInfo:
         await self._context.read()
         token = self._authenticator.tokens.get(request.id)
         if token is None:
             raise NotFound(f"token {request.id} not found; `tiflow token list` lists the tokens")
-        return self._info(await self._revoke(RevokeToken(token)))
+        revoked = await self._proposer.propose(tokens.revoke_token, token)
+        self._authenticator.end_invalid()
+        return self._info(revoked)
 
     async def revoke_certificates(self, request: api.RevokeCertificates, caller: Caller) -> int:
         check_id("name", request.name)
@@ -74,25 +78,19 @@ class TokenService:
             raise FailedPrecondition("this cluster does not use certificates; use `tiflow token revoke` instead")
         joining = (one for one in self._authenticator.tokens.values() if one.role == JOIN)
         ids = tuple(one.id for one in joining if fnmatchcase(request.name, one.name))
-        await self._revoke(RevokeCertificates(request.name, ids))
+        revoked = await self._proposer.propose(tokens.revoke_certificates, request.name, ids)
+        self._authenticator.end_invalid()
         if request.name in {master.name for master in await self._masters.ask_masters()}:
             raise InvalidArgument(
                 f"name = {request.name}: is a master, whose certificate cannot be revoked; rotate the CA "
                 "(docs/operate/runbooks.md). The certificates of users and executors with this name were revoked"
             )
-        return self._context.state.access.revoked_names[request.name]
-
-    async def _revoke(self, command: RevokeToken | RevokeCertificates) -> Any:
-        leader = self._context.leader
-        reply = await self._proposer.propose(command)
-        leader.dispatcher.send_access()
-        self._authenticator.end_invalid()
-        return reply
+        return revoked.at_ms
 
     def _info(self, token: AccessToken) -> TokenInfo:
         has_expired = 0 < token.expires_at_ms <= self._proposer.wall_ms()
         # revoking an executor's certificates also invalidates the join tokens for its name
-        is_revoked = token.revoked_at_ms or f"{token.name}/{token.id}" in self._context.state.access.revoked_names
+        is_revoked = token.revoked_at_ms or f"{token.name}/{token.id}" in self._context.state.revoked_names
         if is_revoked:
             state = "revoked"
         elif token.used_by:
@@ -103,3 +101,9 @@ class TokenService:
             state = "valid"
         times = token.created_at_ms or None, token.expires_at_ms or None
         return TokenInfo(token.id, token.name, token.role, token.projects, state, token.by, *times, token.authority)
+
+
+@ends_work
+def _replace_master_token(state: State, token: AccessToken, masters: Collection[str]) -> None:
+    """This action revokes the master's earlier token, so a full disk must not prevent it."""
+    tokens.add_token(state, token, masters)
