@@ -7,7 +7,7 @@ import structlog
 
 from tiflow.core.actions.admin.cluster import name_history
 from tiflow.core.state.state import State
-from tiflow.daemon.tasks import Scope, first
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.api.handlers import Services
 from tiflow.master.archive.archive import Archive
@@ -86,9 +86,10 @@ class Leadership:
         leader = Leader(term, context.replica, archive, context.identity, context.secrets)
         context.set_leader(leader, archive)
         try:
-            async with Scope("backups") as scope:
+            async with Scope("leader") as scope:
                 scope.spawn(self._services.storage.backups.run())  # only now: the leader knows where the blobs are
-                await first(leader.run(), self._services.masters.upgrade.run())
+                scope.spawn(self._services.masters.upgrade.run())
+                await leader.run()
         finally:
             context.set_leader(None)
 

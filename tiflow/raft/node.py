@@ -298,17 +298,6 @@ class RaftNode(Driver):
         self._request_tick()
         return await future
 
-    async def replace_state(self, index: int, data: bytes) -> bool:
-        """Replace the state with another member's state as of entry `index`, and reapply the later entries.
-
-        Return False if the log no longer contains all of the later entries.
-        """
-        while self._core.raftLastApplied < index:
-            if not self._running:
-                raise Unavailable("this master is stopping")
-            await asyncio.sleep(0.005)
-        return self._core.replace_state(index, data)
-
     def _check_leader(self) -> None:
         if not self.is_leader:
             raise NotLeader(self._leader_address())

@@ -359,19 +359,6 @@ class Core(Replication):
             raise Fatal(f"the log contains an entry of kind {command[:1]!r}, which would change members or versions")
         return None
 
-    def replace_state(self, index: int, data: bytes) -> bool:
-        """Replace the state with another member's state as of entry `index`, and reapply the later entries.
-
-        Return False if the log does not contain all of the later entries.
-        """
-        place = index + 1 - self._journal.first_index
-        if place < 0 or self.raftLastApplied < index:
-            return False
-        self._machine.restore(data)
-        for command, _, _ in self._journal[place : place + self.raftLastApplied - index]:
-            self._SyncObj__doApplyCommand(command)
-        return True
-
     # ---- snapshots
 
     def _restore(self) -> None:
