@@ -5,7 +5,7 @@ from typing import Any
 
 import grpc
 
-from tiflow.rpc.api import METHODS, SERVICE, decode_request, encode
+from tiflow.rpc.api import METHODS, SERVICE, StartJobs, StartNews, decode_request, encode
 
 
 class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
@@ -19,6 +19,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
         if service != SERVICE:
             return None
         kind = METHODS[name]
+        if kind is StartJobs:
+            return grpc.stream_stream_rpc_method_handler(self._start_jobs)
         method = (lambda *_: b"") if name == "GetTicket" else getattr(self._master, _snake_case(name))
 
         def answer(data: bytes, context: Any) -> bytes:
@@ -30,6 +32,13 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
         if kind.streams:
             return grpc.unary_stream_rpc_method_handler(answers)
         return grpc.unary_unary_rpc_method_handler(answer)
+
+    def _start_jobs(self, messages: Any, context: Any) -> Any:
+        for data in messages:
+            message: Any = decode_request(StartJobs, data)
+            request = message.call or message.job
+            job = getattr(self._master, _snake_case(type(request).__name__))(request, context)
+            yield encode(StartNews(job.uid, job.id))
 
 
 def _snake_case(name: str) -> str:

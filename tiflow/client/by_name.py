@@ -77,16 +77,16 @@ class NamedFunction:
             AlreadyExists: A job with the same `id` has a different function or different arguments.
             Unavailable, OutcomeUnknown: No leader answered in time. Retry the call with ``id=error.job_id``.
         """
+        data = encode_plain([list(args), kwargs])
+        if data is not None and len(data) <= INLINE_BYTES_MAX:
+            submission.check_imported()
+            items = (msgpack.encode([msgpack.Ext(ARGUMENTS, data)]),)
+            return self._send(_of_one_call(items, args, kwargs, (), self._digest(args, kwargs)))
         with self._upload() as upload:
             attachments = Attachments()
-            data = encode_plain([list(args), kwargs])
-            if data is not None and len(data) <= INLINE_BYTES_MAX:
-                item = msgpack.Ext(ARGUMENTS, data)
-            else:
-                with pickler.only_importable():
-                    pickled = submission.pickle_item(submission.Arguments(args, kwargs), None, None, Packer(upload))
-                item = call_item(0, attachments.encode(pickled, 0))
-            items = (msgpack.encode([item]),)
+            with pickler.only_importable():
+                pickled = submission.pickle_item(submission.Arguments(args, kwargs), None, None, Packer(upload))
+            items = (msgpack.encode([call_item(0, attachments.encode(pickled, 0))]),)
             digest = self._digest(args, kwargs)
             return self._send(_of_one_call(items, args, kwargs, attachments.result(), digest), upload)
 
@@ -154,8 +154,9 @@ class NamedFunction:
         submission.check_imported()
         return self._client._new_upload(self._project() or self._client.project or DEFAULT_PROJECT)
 
-    def _send(self, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload) -> Job[Any]:
-        upload.flush()
+    def _send(self, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload | None = None) -> Job[Any]:
+        if upload is not None:
+            upload.flush()
         name = names.qualified(self.name, self._project())
         options = {key: value for key, value in self._options.items() if key not in ("id", "project")}
         own_id = self._options.get("id") or ""

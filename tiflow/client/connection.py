@@ -28,6 +28,7 @@ from tiflow.client.contexts import Context
 from tiflow.client.fetch import Fetcher
 from tiflow.client.job_waiter import JobWaiter
 from tiflow.client.outcomes import OutcomeReader
+from tiflow.client.start_streams import StartStreams
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
@@ -71,6 +72,8 @@ class Connection:
 
     `refused_s` is the time after which a request fails if all masters refuse the connection. Default: `timeout`.
     """
+
+    _starts: StartStreams | None = None  #: None in eager mode
 
     def __init__(
         self,
@@ -121,6 +124,7 @@ class Connection:
             project=chosen.project,
         )
         self._executors = ExecutorChannels(self._masters)
+        self._starts = StartStreams(self._masters)
         self._rng = random.SystemRandom()
         self._clock = SystemClock()
         self._job_waiter = JobWaiter(self._masters)
@@ -186,6 +190,7 @@ class Connection:
             self._own_calls.detach()
         self._own_calls = self._local = None
         self._job_waiter = JobWaiter(self._masters)
+        self._starts = StartStreams(self._masters)
 
     def close(self, *, cancel: bool = False) -> None:
         """Wait for pending `submit` and `map` calls, release the values stored with `put`, and disconnect.
@@ -222,6 +227,8 @@ class Connection:
                 local, self._local = self._local, None
             if local is not None:
                 local.stop(self._masters)
+            if self._starts is not None:
+                self._starts.close()
             self._masters.close()
 
     def _close_after(self, error: BaseException | None) -> None:

@@ -54,11 +54,24 @@ class _Missing(Exception):
 
 
 class Fetcher:
-    """Fetches results of a job. With `is_retry`, tasks whose results are lost run again even if the job has ended."""
+    """Fetches results of a job.
+
+    Args:
+        is_retry: Whether tasks whose results are lost run again even if the job has ended.
+        rerun: For submitted calls, runs the task of a lost result again, in place of a `RerunLost` request.
+    """
 
     def __init__(
-        self, masters: MasterChannel, executors: ExecutorChannels, job_id: str, uid: int, *, is_retry: bool = False
+        self,
+        masters: MasterChannel,
+        executors: ExecutorChannels,
+        job_id: str,
+        uid: int,
+        *,
+        is_retry: bool = False,
+        rerun: Callable[[Kept], bool] | None = None,
     ) -> None:
+        self._run_again = rerun
         self._masters = masters
         self._executors = executors
         self._job_id = job_id
@@ -239,7 +252,7 @@ class Fetcher:
             self._job_id, self._uid, kept.row.row, kept.task, missing, others_from, self._is_retry
         )
         try:
-            runs_again = self._masters.call(request)
+            runs_again = self._run_again(kept) if self._run_again else self._masters.call(request)
         except Rejected as error:
             return f"{problem}; the task cannot run again: {error}"
         if not runs_again:

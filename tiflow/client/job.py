@@ -19,9 +19,10 @@ from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.results import JobReader, Result, Results
+from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
-from tiflow.python.runner import wait_ms
+from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -87,6 +88,15 @@ class Job(HasFuture[R_co]):
             TaskFailed: A task crashed, timed out or exited with an error code, or the job missed its deadline.
             Canceled: The job was canceled.
         """
+        starts = self._client._starts
+        if starts is not None:
+            refuse_in_workflow()
+            wait_s = WAIT_S_MAX
+            if timeout is not None:  # this wait comes on top of the timeout
+                wait_s = min(wait_s, _seconds(timeout, "timeout") / 20)
+            encoded = starts.result(self.uid, wait_s)
+            if encoded is not None:
+                return _decoded(encoded)  # type: ignore[no-any-return]
         if timeout is not None:
             self.wait(timeout)
         value: R_co = JobReader(self._client, self.id, self.uid).result()
@@ -484,6 +494,8 @@ class Job(HasFuture[R_co]):
 
     def delete(self) -> None:
         """Delete the job with its results, logs and files. Raises FailedPrecondition if the job has not ended."""
+        if self._client._starts is not None:
+            self._client._starts.forget(self.uid)
         self._client._masters.call(api.DeleteJob(self.id, self.uid), done_if=NotFound)
 
     def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
@@ -511,6 +523,10 @@ class Job(HasFuture[R_co]):
             raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
         token = ids.new_uid(self._client._rng) if key is None else signal_token(name, key)
         self._client._masters.call(api.SendSignal(self.id, name, data, token, self.uid))
+
+
+def _decoded(encoded: bytes) -> Any:
+    return calls.decode(encoded) if encoded else None
 
 
 def _seconds(value: Any, key: str) -> float:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tiflow.client.fetch import Fetcher, Kept
 from tiflow.errors import RemoteError
 from tiflow.spec.model import KeptResult, decode_exception, decode_results
-from tiflow.views.records import JobUpdate
+from tiflow.views.records import Ended, JobUpdate
 
 FETCH_THREADS = 8
 
@@ -43,6 +43,26 @@ class Outcome(Struct, frozen=True, gc=False):
         return RemoteError(self.error)
 
 
+def outcomes_in(row: Ended, *, pickles: bool = True) -> list[Outcome]:
+    """Return the outcome of each task of a row. Without `pickles`, exceptions are only described."""
+    count, error = row.stop - row.start, ""
+    if row.outcome != "succeeded":
+        error = row.error or row.outcome
+    if row.exception:
+        exception = decode_exception(row.exception) if pickles else b""
+        values: Sequence[Any] = [exception] * count
+    elif error:
+        values = [None] * count
+    else:
+        values = decode_results(row.results) if row.results else [b""] * count
+    outcomes = []
+    for index, data in enumerate(values, start=row.start):
+        if isinstance(data, KeptResult):
+            data = Kept(row, index, data)
+        outcomes.append(Outcome(row.group, index, row.attempt, error, data))
+    return outcomes
+
+
 class OutcomeReader:
     """Turns the rows of one job into outcomes. Without `pickles`, exceptions are only described."""
 
@@ -59,20 +79,7 @@ class OutcomeReader:
             if row.row < first_row:
                 continue
             self.next_row = row.row + 1
-            count, error = row.stop - row.start, ""
-            if row.outcome != "succeeded":
-                error = row.error or row.outcome
-            if row.exception:
-                exception = decode_exception(row.exception) if self._pickles else b""
-                values: Sequence[Any] = [exception] * count
-            elif error:
-                values = [None] * count
-            else:
-                values = decode_results(row.results) if row.results else [b""] * count
-            for index, data in enumerate(values, start=row.start):
-                if isinstance(data, KeptResult):
-                    data = Kept(row, index, data)
-                yield Outcome(row.group, index, row.attempt, error, data)
+            yield from outcomes_in(row, pickles=self._pickles)
 
     def fetch(self, outcome: Outcome, others_from: Callable[[Kept], int] | None = None) -> Outcome | None:
         """Return an outcome with its large result, or None if it is lost and the task reruns. See `Fetcher`."""

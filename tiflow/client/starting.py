@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from threading import Event
@@ -245,18 +244,27 @@ def submit(
 
     A generated id begins with `name`, the function or the command. For `stop`, see `MasterChannel.call`.
     """
-    while not id:
-        # at hundreds of jobs per second, two jobs generate the same id every few minutes
-        with suppress(AlreadyExists):
-            return submit(client, _new_id(client, name), request, name, stop=stop)
-    with ids.submission_token() as token:
-        try:
-            job = client._masters.call(request(id, token, client._clock.now_ms()), stop=stop)
-        except (Unavailable, OutcomeUnknown) as error:
-            error.job_id = id
-            error.add_note(f"tiflow: to repeat the request without starting a second job, give it the id {id}")
-            raise
-    return Job(client, job.id, job.uid)
+    while True:
+        job_id = id or _new_id(client, name)
+        with ids.submission_token() as token:
+            try:
+                job = _send(client, request(job_id, token, client._clock.now_ms()), stop)
+                return Job(client, job.id, job.uid)
+            except AlreadyExists:
+                if id:  # a generated id is simply replaced
+                    raise
+            except (Unavailable, OutcomeUnknown) as error:
+                error.job_id = job_id
+                error.add_note(
+                    f"tiflow: to repeat the request without starting a second job, give it the id {job_id}"
+                )
+                raise
+
+
+def _send(client: Connection, request: api.Request[JobInfo], stop: Event | None) -> JobInfo | api.StartNews:
+    if client._starts is not None and isinstance(request, api.StartCall | api.SubmitJob):
+        return client._starts.start(request)
+    return client._masters.call(request, stop=stop)
 
 
 def _new_id(client: Connection, name: str) -> str:

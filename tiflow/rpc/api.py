@@ -38,8 +38,8 @@ from tiflow.spec.data.blobs import (
 from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.model import (
     ARGUMENTS_MAX,
+    CLIENT_TTL_MS_MAX,
     DEFAULT_PROJECT,
-    POOL_GROUPS_MAX,
     Attachment,
     Blob,
     GroupSpec,
@@ -55,6 +55,7 @@ from tiflow.views.hosts import HostInfo
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ClusterOverview, Overview, Problem
 from tiflow.views.records import (
+    Ended,
     EventPage,
     ExecutorInfo,
     JobInfo,
@@ -63,7 +64,6 @@ from tiflow.views.records import (
     JobUpdate,
     LimitInfo,
     MasterInfo,
-    PoolInfo,
     ProjectInfo,
     ScheduleInfo,
     SecretInfo,
@@ -79,8 +79,6 @@ HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be 
 JSON_ARGUMENTS_BYTES_MAX = 1 << 20
 HOSTS_PER_PAGE = 100
 WAITED_JOBS_MAX = 2_000
-WATCHED_JOBS_MAX = 1_000
-RENEWED_JOBS_MAX = 10_000
 WAIT_MS_MAX = 1_000  #: longest wait of `WaitJobs`; shorter than a client's time limit for one attempt
 TTL_MS_MAX = 3_650 * 86_400_000
 
@@ -100,7 +98,7 @@ class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_un
     #: whether a healthy master may need longer than the usual time limit of an attempt
     is_slow: ClassVar[bool] = False
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
-    is_frequent: ClassVar[bool] = False  #: whether one stream can carry many such requests; see `rpc.channel`
+    is_duplex: ClassVar[bool] = False  #: whether the caller also sends a stream; see `rpc.duplex`
     anywhere: ClassVar[bool] = False  #: whether any master can answer, and not only the leader
 
     def __init_subclass__(cls) -> None:
@@ -124,7 +122,6 @@ class Task(Struct, frozen=True, forbid_unknown_fields=True):
 
 class SubmitJob(Request[JobInfo], frozen=True):
     right = Right(SUBMITTER, submits=True, spec="spec")
-    is_frequent = True
     spec: JobSpec
     token: Text  #: generated once per submission, so that the request can be repeated
     token_at_ms: AtMs
@@ -160,13 +157,13 @@ class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     #: parameter names
     texts: Annotated[Sequence[tuple[Text, Text]], Meta(max_length=100)] = ()
     digest: Annotated[int, Meta(ge=0)] = 0
+    functions: tuple[bytes, ...] = ()  #: see `Arguments.functions`
 
 
 class StartCall(Request[JobInfo], frozen=True):
     """Start a job that calls a function of an app."""
 
     right = Right(SUBMITTER, submits=True, app="function")
-    is_frequent = True
     function: Text  #: APP/FUNCTION
     arguments: JsonArguments | EncodedArguments
     new_id: Text
@@ -306,22 +303,6 @@ class WatchJob(Request[JobUpdate], frozen=True):
     only_results: bool = False  #: whether only new rows and the end of the job count as changes
 
 
-class WatchCalls(Request[JobUpdate], frozen=True):
-    """Stream the new rows of the jobs that hold a client's calls, until all of these jobs have ended.
-
-    The placement progress is sent at most every 50 ms. An update identifies its job only by uid. The last update of a
-    job also contains the job's state (or "deleted") and its error. An update with uid 0 means that there is nothing
-    else to send.
-    """
-
-    right = Right(SUBMITTER)
-    reads = True
-    streams = True
-    #: uid and first row of each job
-    jobs: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=WATCHED_JOBS_MAX)]
-    waiter: Task | None = None
-
-
 class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
     """Wait up to `wait_ms` until one of the jobs has ended, and return some of the ended jobs.
 
@@ -441,59 +422,136 @@ class GetJobStory(Request[JobStory], frozen=True):
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
-# ---- open jobs (pools of clients): groups are added until the job is sealed. Each call renews the client's lease
+# ---- the streams of calls. A client sends its next message only after the reply to the previous message
+
+OPEN_JOBS_MAX = 10_000  #: jobs that one stream of submitted calls follows
+PARTS_MAX = 64  #: parts in one message
+PART_CALLS_MAX = 1_024
+CHANGES_MAX = 200  #: entries in each of the other lists of one message
+RELEASED_MAX = 500  #: positions in one message
+STREAM_IDLE_S = 30.0  #: a master may end a stream that has carried no message of the client for this time
+Position: TypeAlias = Annotated[int, Meta(ge=0, lt=(1 << 32) - PART_CALLS_MAX)]  #: of a submitted call in its job
+ClientName: TypeAlias = Annotated[str, Meta(pattern="^[0-9a-f]{32}$", max_length=32)]  #: random and secret
 
 
-ADDED_GROUPS_MAX = 64  #: per request
-GroupNames = Annotated[tuple[Annotated[str, Meta(max_length=128)], ...], Meta(max_length=POOL_GROUPS_MAX)]
+class Refusal(Struct, frozen=True, array_like=True):
+    """An error that concerns only a part of a stream."""
+
+    kind: str  #: a key of `errors.CLASSES`
+    text: str
 
 
-class AddGroups(Request[PoolInfo], frozen=True):
-    right = Right(SUBMITTER, repeats=True, uid="uid")
-    is_frequent = True
-    uid: Count  #: uid of the job
-    number: Count  #: sequence number of the first added group, starting at 1
-    groups: Annotated[tuple[GroupSpec, ...], Meta(min_length=1, max_length=ADDED_GROUPS_MAX)]
-    drop: GroupNames = ()  #: ended groups whose results were read
+class StartNews(Struct, frozen=True, array_like=True):
+    """The reply to a start, which has an `id` or a `refusal`. Otherwise, the news that the job `uid` has ended."""
+
+    uid: int = 0
+    id: str = ""
+    refusal: Refusal | None = None
+    reports_end: bool = False  #: in a reply, whether the news of the job's end will follow
+    #: the encoded result of a call that has succeeded; None if the client must read the outcome with `WatchJob`
+    value: bytes | None = None
+
+
+class StartJobs(Request[StartNews], frozen=True):
+    """Start one job after another. Until the next message, the leader also reports the end of the newest job."""
+
+    right = Right(SUBMITTER, submits=True)
+    streams = is_duplex = True
+
+    call: StartCall | None = None
+    job: SubmitJob | None = None
+
+
+class OpenCalls(Request[JobInfo], frozen=True):
+    """Start a job for the calls that a client submits. The job fails if the client is silent for `ttl_ms`."""
+
+    right = Right(SUBMITTER, submits=True, spec="spec")
+
+    spec: JobSpec  #: its group has no tasks, and describes the first calls
+    client: ClientName
+    ttl_ms: Annotated[Millis, Meta(ge=1, le=CLIENT_TTL_MS_MAX)]
+    token: Text
+    token_at_ms: AtMs
     waiter: Task | None = None
 
 
-class AppendCalls(Request[PoolInfo], frozen=True):
-    """Add calls to a group that already has their code and options."""
+class CallsPart(Struct, frozen=True, array_like=True):
+    """Calls with one template, at consecutive positions of a job. The scheduler sees one call or one map."""
 
-    right = Right(SUBMITTER, repeats=True, uid="uid")
-    is_frequent = True
     uid: Count
-    number: Count  #: from the same sequence as the numbers of `AddGroups`
-    group: Text
-    items: bytes  #: one block; see `spec.data.items`
-    drop: GroupNames = ()
+    position: Position
+    template: Text | GroupSpec  #: a group without tasks, or the name that the leader has given to that group
+    arguments: EncodedArguments
+
+
+class Cancellation(Struct, frozen=True, array_like=True):
+    """Cancels the calls [start, stop) of the part at `position`. Their outcomes or their starts follow as news."""
+
+    uid: Count
+    position: Position
+    start: Position
+    stop: Position
+    force: bool  #: whether running calls are stopped, too
+
+
+class LostResult(Struct, frozen=True, array_like=True):
+    """Runs a call of the part at `position` again, unless that has already happened since `attempt`."""
+
+    uid: Count
+    position: Position
+    index: Position
+    attempt: Count
+
+
+class ReadParts(Struct, frozen=True, array_like=True):
+    """What the client no longer needs of a job; see `submissions.release`."""
+
+    uid: Count
+    acknowledged: Position
+    positions: Annotated[tuple[Position, ...], Meta(max_length=RELEASED_MAX)]
+    #: index, attempt and executor of large results
+    files: Annotated[tuple[tuple[Position, Position, Text], ...], Meta(max_length=RELEASED_MAX)] = ()
+
+
+class CallsOfJob(Struct, frozen=True, array_like=True):
+    """The news of one job of submitted calls. A new stream repeats the news of all parts that were not released."""
+
+    uid: int
+    rows: tuple[Ended, ...] = ()  #: the outcomes of calls, which may also be "canceled"
+    ended: tuple[int, ...] = ()  #: the positions of the parts that the client can release
+    started: tuple[tuple[int, int], ...] = ()  #: ranges [start, stop) of calls that have a lease
+    executors: tuple[str, ...] = ()  #: the addresses of the executors of these calls
+    state: str = ""  #: set in the last news of a job, after its end
+    error: str = ""
+
+
+class CallsNews(Struct, frozen=True, array_like=True):
+    jobs: tuple[CallsOfJob, ...] = ()
+    #: Only in the reply to a message: for each part, the name of its template, or why the part was refused. The name
+    #: is "" if the template is no longer stored, and if the part must be sent again because an earlier one must.
+    answers: tuple[str | Refusal, ...] | None = None
+
+
+class SubmitCalls(Request[CallsNews], frozen=True):
+    """Add calls to the jobs of a client, and read their outcomes. Each message renews the client's lease.
+
+    A message can be repeated in a new stream without any further effect.
+    """
+
+    right = Right(SUBMITTER, also=(TASK,))  # a canceled task can no longer add calls, but can still end them
+    streams = is_duplex = True
+
+    client: ClientName = "0" * 32  #: only in the first message of a stream, like `connection`
+    connection: Count = 0  #: increases with each stream of the client, so that an older stream has no effect
+    #: the uids of further jobs whose news this stream sends
+    follow: Annotated[tuple[Count, ...], Meta(max_length=OPEN_JOBS_MAX)] = ()
+    parts: Annotated[tuple[CallsPart, ...], Meta(max_length=PARTS_MAX)] = ()
+    cancel: Annotated[tuple[Cancellation, ...], Meta(max_length=CHANGES_MAX)] = ()
+    lost: Annotated[tuple[LostResult, ...], Meta(max_length=CHANGES_MAX)] = ()
+    read: Annotated[tuple[ReadParts, ...], Meta(max_length=CHANGES_MAX)] = ()
+    close: Annotated[tuple[Count, ...], Meta(max_length=CHANGES_MAX)] = ()  #: jobs that get no further calls
+    abort: Annotated[tuple[Count, ...], Meta(max_length=CHANGES_MAX)] = ()  #: jobs to cancel
     waiter: Task | None = None
-
-
-class CloseGroups(Request[PoolInfo], frozen=True):
-    right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
-    uid: Count
-    drop: GroupNames = ()  #: as in `AddGroups`
-
-
-class CancelTasks(Request[tuple[tuple[int, int], ...]], frozen=True):
-    """Cancel tasks [start, stop) of a group. Return the ranges of tasks that have ended as canceled."""
-
-    right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
-    uid: Count
-    group: Text
-    start: Count
-    stop: Count
-    force: bool = False  #: whether running tasks are canceled, too
-
-
-class RenewClient(Request[PoolInfo], frozen=True):
-    right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
-    reads = True
-    uid: Count
-    #: further jobs whose leases are renewed; those outside of the caller's projects are ignored
-    others: Annotated[tuple[Count, ...], Meta(max_length=RENEWED_JOBS_MAX)] = ()
 
 
 # ---- schedules
@@ -816,7 +874,6 @@ class BackupCluster(Request[bytes], frozen=True):
     right = Right(ADMIN, is_audited=True)
     reads = True
     streams = True
-    state_only: bool = False  #: whether to leave out the archive
     as_file: bool = False  #: whether the parts form the file when concatenated; such a stream cannot start over
 
 
@@ -1041,9 +1098,6 @@ class IsHolderDown(Request[bool], frozen=True):
     holder: Text
 
 
-GPU_HOLDERS_MAX = 1_000
-
-
 class RefusePlacement(Request[bool], frozen=True):
     """Tell the leader that an executor lacks the room that tasks need. Return whether they can run elsewhere."""
 
@@ -1051,10 +1105,6 @@ class RefusePlacement(Request[bool], frozen=True):
     reads = True
     placement: Count
     reason: Text = ""
-    #: if the executor's GPUs are full: placement and index of the tasks that occupy them, one of which must end first
-    gpu_holders: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=GPU_HOLDERS_MAX)] | None = None
-    must_leave: bool = False  #: whether these tasks are blocked, which makes waiting for their GPUs pointless
-    gang_room: Count = 0  #: with `must_leave`: how many members of a gang fit beside these tasks
 
 
 class JoinGang(Request[tuple[str, int] | None], frozen=True):
@@ -1190,8 +1240,11 @@ encode = msgpack.Encoder().encode
 
 
 def encode_request(request: Request[Any]) -> bytes:
-    for name in request.__struct_fields__:
-        value = getattr(request, name)
+    with_records: Request[Any] = request
+    if type(request) is StartJobs:
+        with_records = request.job or request
+    for name in with_records.__struct_fields__:
+        value = getattr(with_records, name)
         parts = value if type(value) is tuple else (value,)
         for part in parts:
             if isinstance(part, Record):

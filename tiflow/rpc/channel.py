@@ -3,27 +3,20 @@
 grpcio runs native threads, which do not survive a fork and which gevent cannot schedule. This channel has no thread
 and no shared lock: each call has exclusive use of a connection, which the calling thread reads and writes. A forked
 child closes its copies of the sockets. The interface is the part of `grpc.Channel` that clients use.
-
-Opening a stream costs both sides more than a small message does. So a stream can stay open after its reply, and the
-next call with the same headers on that connection only sends its message. The server may end such a stream between
-two requests, with the status OK. A request that is sent while the server ends the stream is not processed, so the
-channel resends it in a new stream.
 """
 
 import base64
 import math
 import socket
 import ssl
-import struct
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, InvalidStateError
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Self
-from urllib.parse import unquote
 
 from h2 import events
 from h2.config import H2Configuration
@@ -34,10 +27,11 @@ from h2.settings import SettingCodes
 
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
-from tiflow.base.values import address_host, address_port
-from tiflow.rpc.metadata import STAYS_OPEN
+from tiflow.base.values import address_host
+from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
-from tiflow.rpc.status import UNSENT, CallError, Metadata, StatusCode
+from tiflow.rpc.status import UNSENT, CallError, Metadata, StatusCode, error_in, no_answer
+from tiflow.rpc.wire import PREFIX, READ_BYTES, WINDOW_BYTES, Wire, time_until
 from tiflow.security.principal import MASTER_HOST
 from tiflow.security.tls import Tls
 
@@ -47,10 +41,7 @@ PING_S, PONG_S = 5.0, 4.0  #: a call pings a server that is silent for PING_S, a
 IDLE_S_MAX = 20.0
 IDLE_MAX = 16  #: connections that a channel keeps for later calls
 IDLE_READS_MAX = 4  #: a connection is not reused if the server keeps sending between calls
-OPEN_STREAM_BYTES_MAX = 32 << 10  #: a larger request is sent in a new stream, for which the server waits longer
-READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
-_PREFIX = struct.Struct(">BI")  #: prefix of a gRPC message: whether the message is compressed, and its size
-_CODES = {str(code.value): code for code in StatusCode}
+
 _CONFIG = H2Configuration(validate_outbound_headers=False, validate_inbound_headers=False, header_encoding="latin-1")
 
 
@@ -73,59 +64,32 @@ class _Http(H2Connection):
 
 
 class _Connection:
-    """An HTTP/2 connection, which one thread uses at a time. Its methods raise OSError and H2Error.
+    """An HTTP/2 connection, which one thread uses at a time. Its methods raise OSError and H2Error."""
 
-    TLS runs on memory buffers, so that another thread can safely shut down the plain socket to cancel a call.
-    """
-
-    def __init__(self, address: str, timeout_s: float) -> None:
-        self.socket = socket.create_connection((address_host(address), address_port(address)), timeout_s)
-        weakref.finalize(self, self.socket.close).atexit = False
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    def __init__(self, wire: Wire) -> None:
+        self.socket = wire.socket
         self.http = _Http()
         self.is_draining = False  #: whether the server has stopped accepting calls on this connection
         self.used_s = time.monotonic()
-        self.open_streams: dict[object, int] = {}  #: the streams that await another request, by their headers
-        self._tls: ssl.SSLObject | None = None
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._wire = wire
 
-    def shake_hands(self, context: ssl.SSLContext | None, host: str, timeout_s: float) -> None:
+    def shake_hands(self, timeout_s: float) -> None:
         deadline_s = time.monotonic() + timeout_s
-        if context is not None:
-            self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
-            while True:
-                with suppress(ssl.SSLWantReadError):
-                    self._tls.do_handshake()
-                    break
-                self._write(self._outgoing.read())
-                self._incoming.write(self._read(_time_until(deadline_s)))
-            deadline_s = time.monotonic() + timeout_s
         self.http.initiate_connection()
         settings = {SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES, SettingCodes.MAX_FRAME_SIZE: READ_BYTES}
         settings[SettingCodes.ENABLE_PUSH] = 0
         self.http.update_settings({int(code): value for code, value in settings.items()})
         self.http.increment_flow_control_window(WINDOW_BYTES)
         while self.http.local_settings.initial_window_size != WINDOW_BYTES:  # until the server has agreed
-            self.receive(_time_until(deadline_s))
+            self.receive(time_until(deadline_s))
 
     def flush(self) -> None:
-        data = self.http.data_to_send()
-        if data and self._tls is not None:
-            self._tls.write(data)
-            data = self._outgoing.read()
-        self._write(data)
+        self._wire.write(self.http.data_to_send())
 
     def receive(self, timeout_s: float) -> list[events.Event]:
         """Send any pending data, and return the events for the next bytes that arrive."""
         self.flush()
-        data = self._read(timeout_s)
-        if self._tls is not None:
-            self._incoming.write(data)
-            parts = []
-            with suppress(ssl.SSLWantReadError):
-                while part := self._tls.read(READ_BYTES):
-                    parts.append(part)
-            data = b"".join(parts)
+        data = self._wire.read(timeout_s)
         if data.startswith(b"HTTP/1.") and self.http.local_settings.initial_window_size != WINDOW_BYTES:
             raise ConnectionError("it is an http1.x server")
         received = self.http.receive_data(data)
@@ -134,8 +98,6 @@ class _Connection:
                 self.http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             elif isinstance(event, events.ConnectionTerminated):
                 self.is_draining = True
-            elif isinstance(event, events.StreamEnded | events.StreamReset):
-                self.open_streams = {key: id for key, id in self.open_streams.items() if id != event.stream_id}
         return received
 
     def is_reusable(self) -> bool:
@@ -150,22 +112,6 @@ class _Connection:
             return False
         return False
 
-    def _read(self, timeout_s: float) -> bytes:
-        self.socket.settimeout(timeout_s)
-        data = self.socket.recv(READ_BYTES)
-        if not data:
-            raise ConnectionError("Socket closed")
-        return data
-
-    def _write(self, data: bytes) -> None:
-        left = memoryview(data)
-        while left:
-            self.socket.settimeout(PING_S + PONG_S)
-            try:
-                left = left[self.socket.send(left) :]
-            except TimeoutError:
-                raise ConnectionError("the server accepts no data") from None
-
 
 class Channel:
     """A channel to one server. With TLS and `to_master`, the server must be a master. Thread-safe."""
@@ -175,25 +121,24 @@ class Channel:
         self._host = MASTER_HOST if to_master else address_host(address)
         self._context: ssl.SSLContext | None = None
         self._idle: list[_Connection] = []
-        self._connections: dict[int, weakref.ref[_Connection]] = {}  #: includes the connections that are in use
-        self._calls: dict[int, weakref.ref[Call]] = {}
+        self._wires: dict[int, weakref.ref[Wire]] = {}  #: includes the connections that are in use
+        self._calls: dict[int, weakref.ref[Call | Duplex]] = {}
         after_fork(self._close_sockets)
 
     def unary_unary(self, path: str) -> "_Unary":
         return _Unary(partial(Call, self, path))
 
-    def exchange(self, path: str, request: bytes, timeout_s: float, metadata: Metadata) -> bytes:
-        """Return the reply to a request, and leave its stream open for the next request. Raises CallError."""
-        if len(request) <= OPEN_STREAM_BYTES_MAX:
-            call = Call(self, path, request, timeout_s, metadata, stays_open=True)
-            reply = next(call, None)
-            if reply is not None:
-                call.leave_open()
-                return reply
-        return _only_reply(Call(self, path, request, timeout_s, metadata))
-
     def unary_stream(self, path: str, **_: Any) -> Callable[..., "Call"]:
         return partial(Call, self, path)
+
+    def duplex(self, path: str, timeout_s: float, metadata: Metadata) -> Duplex:
+        """Open a stream on a new connection. Raises CallError."""
+        timeout_s = min(CONNECT_S, timeout_s)
+        with _unsent():
+            stream = Duplex(self._connect(timeout_s))
+            _remember(self._calls, stream)
+            stream.open(_request_headers(self, path, None, metadata), timeout_s)
+        return stream
 
     def close(self) -> None:
         """Cancel all calls, and close all connections."""
@@ -203,8 +148,8 @@ class Channel:
 
     def _close_sockets(self) -> None:
         """Close a forked child's copies of the sockets. Sending anything would corrupt the parent's connections."""
-        for connection in _living(self._connections):
-            connection.socket.close()
+        for wire in _living(self._wires):
+            wire.socket.close()
         self._idle.clear()
 
     def _take_connection(self, left_s: float) -> _Connection:
@@ -214,23 +159,28 @@ class Channel:
                 if connection.is_reusable():
                     return connection
         timeout_s = min(CONNECT_S, left_s)
-        try:
-            if self.tls is not None and self._context is None:
-                self._context = self.tls.grpc_context()
-            connection = _Connection(self.address, timeout_s)
-            _remember(self._connections, connection)
-            connection.shake_hands(self._context, self._host, timeout_s)
-        except (OSError, H2Error, ValueError) as error:
-            raise CallError(StatusCode.UNAVAILABLE, f"{UNSENT}: {_describe(error)}") from None
+        with _unsent():
+            connection = _Connection(self._connect(timeout_s))
+            connection.shake_hands(timeout_s)
         return connection
 
+    def _connect(self, timeout_s: float) -> Wire:
+        if self.tls is not None and self._context is None:
+            self._context = self.tls.grpc_context()
+        wire = Wire(self.address, timeout_s)
+        _remember(self._wires, wire)
+        if self._context is not None:
+            wire.start_tls(self._context, self._host, timeout_s)
+        return wire
 
-def _time_until(deadline_s: float) -> float:
-    """Return the seconds until the deadline. Raises TimeoutError if no time is left."""
-    left_s = deadline_s - time.monotonic()
-    if left_s <= 0:
-        raise TimeoutError
-    return left_s
+
+@contextmanager
+def _unsent() -> Iterator[None]:
+    """Convert the error of a connection attempt."""
+    try:
+        yield
+    except (OSError, H2Error, ValueError) as error:
+        raise CallError(StatusCode.UNAVAILABLE, f"{UNSENT}: {_describe(error)}") from None
 
 
 def _remember(references: dict[int, weakref.ref[Any]], value: object) -> None:
@@ -268,8 +218,6 @@ class Call:
         request: bytes,
         timeout: float | None = None,
         metadata: Metadata = (),
-        *,
-        stays_open: bool = False,
     ) -> None:
         self._channel = channel
         self._deadline_s = math.inf if timeout is None else time.monotonic() + timeout
@@ -280,8 +228,8 @@ class Call:
         self._status: dict[str, str] | None = None  #: the headers that have ended the call
         self._headers: dict[str, str] = {}
         self._is_canceled = self._is_reading = False
-        self._request, self._stays_open = request, stays_open
-        self._request_headers = _request_headers(channel, path, timeout, metadata, stays_open=stays_open)
+        self._request = request
+        self._request_headers = _request_headers(channel, path, timeout, metadata)
         _remember(channel._calls, self)
 
     def __iter__(self) -> Self:
@@ -302,15 +250,6 @@ class Call:
         if message is None:
             raise StopIteration
         return message
-
-    def leave_open(self) -> None:
-        """End this call after its reply, and offer its stream to the next call."""
-        if not self._reset_once.acquire(blocking=False):  # another thread is canceling it
-            return
-        connection, self._connection = self._connection, None
-        if connection is not None and not (self._is_canceled or self._buffer):
-            connection.open_streams[self._request_headers] = self._stream
-            self._give_back(connection)
 
     def cancelled(self) -> bool:
         return self._is_canceled
@@ -337,7 +276,7 @@ class Call:
             raise CallError(StatusCode.CANCELLED, "the call was canceled")
         left_s = self._deadline_s - time.monotonic()
         if left_s <= 0:
-            raise CallError(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+            raise no_answer()
         return left_s
 
     def _next_message(self) -> bytes | None:
@@ -346,13 +285,13 @@ class Call:
         if not self._stream:
             self._send()
         while True:
-            if len(self._buffer) >= _PREFIX.size:
-                is_compressed, size = _PREFIX.unpack_from(self._buffer)
+            if len(self._buffer) >= PREFIX.size:
+                is_compressed, size = PREFIX.unpack_from(self._buffer)
                 if is_compressed or size > MESSAGE_BYTES_MAX:
                     raise CallError(StatusCode.RESOURCE_EXHAUSTED, f"the reply is too large: {size} bytes")
-                end = _PREFIX.size + size
+                end = PREFIX.size + size
                 if len(self._buffer) >= end:
-                    message = bytes(memoryview(self._buffer)[_PREFIX.size : end])
+                    message = bytes(memoryview(self._buffer)[PREFIX.size : end])
                     del self._buffer[:end]
                     return message
             if self._status is not None:
@@ -361,12 +300,11 @@ class Call:
             self._receive()
 
     def _check_status(self, status: dict[str, str]) -> None:
-        code = _CODES.get(status.get("grpc-status", ""), StatusCode.UNAVAILABLE)
-        if code is StatusCode.OK and self._buffer:
+        error = error_in(status)
+        if error is not None:
+            raise error
+        if self._buffer:
             raise ConnectionError("the reply is incomplete")
-        if code is not StatusCode.OK:
-            details = status.get("grpc-message", f"the call ended with HTTP status {status.get(':status')}")
-            raise CallError(code, unquote(details), tuple(status.items()))
 
     def _send(self) -> None:
         if len(self._request) > MESSAGE_BYTES_MAX:
@@ -375,13 +313,9 @@ class Call:
         self._connection = connection = self._channel._take_connection(self._check_wanted())
         self._check_wanted()
         http = connection.http
-        self._stream = connection.open_streams.pop(self._request_headers, 0)
-        if self._stream:
-            self._headers[":status"] = "200"  # the status was sent with the first reply
-        else:
-            self._stream = http.get_next_available_stream_id()
-            http.send_headers(self._stream, self._request_headers)
-        left = memoryview(_PREFIX.pack(0, len(self._request)) + self._request)
+        self._stream = http.get_next_available_stream_id()
+        http.send_headers(self._stream, self._request_headers)
+        left = memoryview(PREFIX.pack(0, len(self._request)) + self._request)
         while left and self._status is None:
             size = min(len(left), http.local_flow_control_window(self._stream), http.max_outbound_frame_size)
             if size <= 0:
@@ -389,7 +323,7 @@ class Call:
                 if len(self._buffer) > MESSAGE_BYTES_MAX:
                     raise ConnectionError("the server replied without reading the request")
                 continue
-            http.send_data(self._stream, bytes(left[:size]), end_stream=size == len(left) and not self._stays_open)
+            http.send_data(self._stream, bytes(left[:size]), end_stream=size == len(left))
             left = left[size:]
             connection.flush()
 
@@ -429,9 +363,7 @@ class Call:
             self._channel._idle.append(connection)
 
 
-def _request_headers(
-    channel: Channel, path: str, timeout_s: float | None, metadata: Metadata, *, stays_open: bool
-) -> tuple[Any, ...]:
+def _request_headers(channel: Channel, path: str, timeout_s: float | None, metadata: Metadata) -> tuple[Any, ...]:
     headers: list[tuple[str, str | bytes]] = [
         (":method", "POST"),
         (":scheme", "http" if channel.tls is None else "https"),
@@ -440,9 +372,7 @@ def _request_headers(
         ("te", "trailers"),
         ("content-type", "application/grpc"),
     ]
-    if timeout_s is not None and stays_open:
-        headers.append((STAYS_OPEN, str(math.ceil(timeout_s))))
-    elif timeout_s is not None and timeout_s < 1e7:  # gRPC allows eight digits
+    if timeout_s is not None and timeout_s < 1e7:  # gRPC allows eight digits
         headers.append(("grpc-timeout", f"{math.ceil(timeout_s)}S"))
     for key, value in metadata:
         if isinstance(value, bytes):

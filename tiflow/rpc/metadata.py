@@ -13,9 +13,6 @@ FORWARDED = "tiflow-forwarded"  #: name of the follower that forwarded the call;
 ON_BEHALF = "tiflow-principal-bin"  #: the principal and host on whose behalf a follower calls, in msgpack
 RENEWS = "tiflow-renewal-bin"  #: the proof of an executor that renews its certificate; see `prove_renewal`
 PROJECT = "tiflow-project"  #: see `Caller.project`
-#: The caller sends more requests in this stream, each after the previous reply. The value is the time limit of each
-#: request in whole seconds.
-STAYS_OPEN = "tiflow-stays-open"
 STALE = "tiflow-stale"  #: the caller accepts an answer from a follower's copy of the state
 USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
 

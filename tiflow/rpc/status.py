@@ -7,9 +7,10 @@ Clients do not import grpcio, which would add a fifth to the time that a command
 errors as well as `CallError`, so they compare the names of codes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Any, NoReturn, TypeAlias
+from urllib.parse import unquote
 
 from tiflow.errors import (
     CLASSES,
@@ -54,6 +55,22 @@ class CallError(Exception):
         return self._metadata
 
 
+_CODES = {str(code.value): code for code in StatusCode}
+
+
+def no_answer() -> CallError:
+    return CallError(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+
+
+def error_in(headers: Mapping[str, str]) -> CallError | None:
+    """Return the error in the headers that have ended a call; None if the call has succeeded."""
+    code = _CODES.get(headers.get("grpc-status", ""), StatusCode.UNAVAILABLE)
+    if code is StatusCode.OK:
+        return None
+    details = headers.get("grpc-message", f"the call ended with HTTP status {headers.get(':status')}")
+    return CallError(code, unquote(details), tuple(headers.items()))
+
+
 async def abort(context: Any, error: TiflowError, more: Metadata = ()) -> NoReturn:
     """End a call on a grpc.aio server with an error."""
     import grpc
@@ -67,10 +84,14 @@ async def abort(context: Any, error: TiflowError, more: Metadata = ()) -> NoRetu
     raise AssertionError("context.abort returned")
 
 
+def class_name(error: TiflowError) -> str:
+    """Return the key of `errors.CLASSES` under which an error is sent."""
+    return next(kind.__name__ for kind in type(error).__mro__ if CLASSES.get(kind.__name__) is kind)
+
+
 def trailing_metadata(error: TiflowError) -> tuple[tuple[str, str], ...]:
     """Return the metadata that marks an error of a tiflow server."""
-    known = next(kind for kind in type(error).__mro__ if CLASSES.get(kind.__name__) is kind)
-    mark = ((ERROR_KEY, known.__name__),)
+    mark = ((ERROR_KEY, class_name(error)),)
     if isinstance(error, NotLeader) and error.leader:
         return (*mark, (LEADER_KEY, error.leader))
     return mark

@@ -484,16 +484,14 @@ class Hold(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Deleted(_message.Message):
-    __slots__ = ("job_uids", "groups", "secrets", "results")
+    __slots__ = ("job_uids", "secrets", "results")
     JOB_UIDS_FIELD_NUMBER: _ClassVar[int]
-    GROUPS_FIELD_NUMBER: _ClassVar[int]
     SECRETS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     job_uids: _containers.RepeatedScalarFieldContainer[int]
-    groups: _containers.RepeatedScalarFieldContainer[str]
     secrets: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.RepeatedCompositeFieldContainer[FetchRequest]
-    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[str]] = ..., secrets: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[_Union[FetchRequest, _Mapping]]] = ...) -> None: ...
+    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., secrets: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[_Union[FetchRequest, _Mapping]]] = ...) -> None: ...
 
 class Ended(_message.Message):
     __slots__ = ("job_uids", "programs")
@@ -683,20 +681,18 @@ class OutputRequest(_message.Message):
     def __init__(self, job_uid: _Optional[int] = ..., position: _Optional[int] = ..., follow: bool = ..., reader: _Optional[str] = ...) -> None: ...
 
 class OutputPiece(_message.Message):
-    __slots__ = ("group", "index", "stream", "data", "position", "job_uid")
-    GROUP_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("job_uid", "index", "stream", "data", "position")
+    JOB_UID_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
-    JOB_UID_FIELD_NUMBER: _ClassVar[int]
-    group: str
+    job_uid: int
     index: int
     stream: str
     data: bytes
     position: int
-    job_uid: int
-    def __init__(self, group: _Optional[str] = ..., index: _Optional[int] = ..., stream: _Optional[str] = ..., data: _Optional[bytes] = ..., position: _Optional[int] = ..., job_uid: _Optional[int] = ...) -> None: ...
+    def __init__(self, job_uid: _Optional[int] = ..., index: _Optional[int] = ..., stream: _Optional[str] = ..., data: _Optional[bytes] = ..., position: _Optional[int] = ...) -> None: ...
 
 class LogChunk(_message.Message):
     __slots__ = ("stream", "data", "attempt", "end", "at_ms")

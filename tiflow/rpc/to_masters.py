@@ -29,9 +29,10 @@ from tiflow.errors import (
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import Channel
+from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
-from tiflow.rpc.status import CallError, StatusCode, from_rpc_error, is_ours
+from tiflow.rpc.status import CallError, StatusCode, from_rpc_error, is_ours, no_answer
 from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
 
@@ -206,10 +207,7 @@ class MasterChannel:
             try:
                 channel = self.channel(address)
                 limit_s = self.timeout_s if kind.is_slow else attempts.attempt_s()
-                if kind.is_frequent:
-                    reply = channel.exchange(api.path(kind), data, limit_s, metadata)
-                else:
-                    reply = channel.unary_unary(api.path(kind))(data, timeout=limit_s, metadata=metadata)
+                reply = channel.unary_unary(api.path(kind))(data, timeout=limit_s, metadata=metadata)
             except CallError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
@@ -221,14 +219,49 @@ class MasterChannel:
                     raise
             else:
                 attempts.succeeded(address)
-                self._count_call()
+                self.count_call()
                 return api.decode_reply(kind, reply)
+
+    def open_duplex(
+        self,
+        request: api.Request[Reply],
+        *,
+        stop: threading.Event | None = None,
+        failed: tuple[str, CallError] | None = None,
+    ) -> tuple[Duplex, str, Reply]:
+        """Like `call`, for the first message of a stream. Return the stream, its master's address and the reply.
+
+        `failed` has the address and the error of the stream that this one replaces. It counts as the first attempt.
+        """
+        kind, data = type(request), api.encode_request(request)
+        attempts = _Attempts(self, self.timeout_s)
+        if failed is not None and failed[1].code() is not StatusCode.UNAUTHENTICATED:  # the token may be new
+            attempts.failed(*failed, write=True)
+        while stop is None or not stop.is_set():
+            address, limit_s = attempts.address, attempts.attempt_s()
+            metadata = self.metadata(address)
+            try:
+                stream = self.channel(address).duplex(api.path(kind), limit_s, metadata)
+                stream.send(data, limit_s)
+                reply = stream.receive(limit_s)
+                if reply is None:
+                    stream.close()
+                    raise no_answer()
+            except CallError as error:
+                if not self._has_new_token(error, address, metadata):
+                    attempts.failed(address, error, write=True)
+            else:
+                attempts.succeeded(address)
+                self.count_call()
+                return stream, address, api.decode_reply(kind, reply)
+        raise OutcomeUnknown("the request was abandoned")
 
     def _has_new_token(self, error: CallError, address: str, sent: object) -> bool:
         """Whether a call was refused, and the token has changed since, for example because its file was written."""
         return error.code() is StatusCode.UNAUTHENTICATED and self.metadata(address) != sent
 
-    def _count_call(self) -> None:
+    def count_call(self) -> None:
+        """Count an answered request. After a few of them, the leader becomes `preferred`."""
         self._calls += 1
         if self._calls < LEADER_SEARCH_CALLS:
             return

@@ -80,6 +80,10 @@ class Channels:
         answers: AsyncIterator[bytes] = call(data, timeout=timeout_s, metadata=metadata)
         return answers
 
+    def forward_duplex(self, address: str, kind: type[api.Request[Any]], metadata: Metadata) -> Any:
+        """Open a stream in which both sides send encoded messages. Return the call, with `read` and `write`."""
+        return self._channel(address).stream_stream(api.path(kind))(metadata=metadata)
+
     async def ask_holder(self, route: Route, request: api.HolderRequest[Reply], timeout_s: float) -> Reply:
         """Send a request to a blob holder, or to a master that relays it. Raises TiflowError."""
         path, metadata = holder_call(route, type(request))

@@ -17,6 +17,8 @@ class Arguments(Record, frozen=True):
     keywords: tuple[str, ...] = ()
     #: for a map, the names of the function's first positional parameters, for the previews of its items
     parameters: tuple[str, ...] = ()
+    #: For submitted calls, the pickles that replace `Python.functions`. A closure may differ in each call.
+    functions: tuple[bytes, ...] = ()
     keys_by_item: bool = False  #: see `GroupSpec.keys_by_item`; only the masters set it
 
 

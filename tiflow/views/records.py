@@ -293,16 +293,6 @@ class JobUpdate(Struct, frozen=True):
     next_row: int = 0  #: all rows with lower numbers have been sent
 
 
-class PoolInfo(Struct, frozen=True):
-    """The state of an open job."""
-
-    state: str
-    error: str = ""
-    kept: tuple[str, ...] = ()  #: groups that could not be dropped because they have not ended
-    preparing: tuple[str, ...] = ()  #: what executors are preparing before calls can start
-    added: int = 0  #: number of the last addition of a group or of calls
-
-
 class ProjectInfo(Struct, frozen=True):
     """The quotas of a project and their usage. For `slots_max`, `tasks_max` and `jobs_max`, 0 means unlimited."""
 
@@ -311,7 +301,7 @@ class ProjectInfo(Struct, frozen=True):
     tasks_max: int  #: maximum number of waiting tasks
     jobs_max: int  #: maximum number of unfinished jobs
     weight: int  #: share of the slots relative to other projects
-    running: int  #: number of tasks that are placed on an executor or running
+    running: int  #: number of slots that its tasks use
     waiting: int  #: number of waiting tasks
     #: number of unfinished jobs. Jobs started by `on_failure` or `on_success` do not count toward the quota, and are
     #: excluded
@@ -551,9 +541,6 @@ class MasterInfo(Struct, frozen=True):
     disk: str = "ok"  #: one of "ok", "low" (free space is below the reserve) or "full" (writes wait for free space)
     disk_free_bytes: int = 0  #: free disk space
     disk_reserve_bytes: int = 0  #: free space below which the master accepts no new work
-    differs: str = ""  #: how this master's state differs from the other masters' state; "" if it does not
-    #: pairs of a revision and a digest of the state at that revision, oldest first. They are used to compare masters
-    marks: tuple[tuple[int, int], ...] = ()
     missing: int = 0  #: number of archived jobs that are not on this master's disk yet
     #: whether this leader is still searching the metadata database for the jobs of a lost cluster
     restoring: bool = False

@@ -92,7 +92,7 @@ def test_a_build_is_shown_at_once(capsys):
 def test_a_pool_shows_the_build_of_each_executor_once(capsys):
     output, builds = ShownOutput(Mock()), "builds the environment"
     shown = set[str]()
-    output.add_group("f-1", "f", 0)
+    output.add_calls(1, 0, "f")
 
     for line in ("e1 fetches 1MiB", f"e1 {builds}", f"e1 {builds} (and 1 more)", "e2 fetches 2MiB", f"e2 {builds}"):
         output.show_preparations([line], shown)

@@ -116,7 +116,7 @@ async def test_an_invalid_assignment_fails_only_its_own_tasks(start, leader):
     newer = command(1, "true")
     newer.group = msgpack.encode(msgpack.decode(newer.group) | {"of_tomorrow": 1})
 
-    leader.send(deleted=pb.Deleted(job_uids=[1], groups=["../g"]))
+    leader.send(deleted=pb.Deleted(results=[pb.FetchRequest(job_uid=1, group="../g")]))
     leader.assign(
         newer,
         command(2, "true", name="../g"),

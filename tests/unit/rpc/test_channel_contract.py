@@ -11,10 +11,12 @@ import grpc
 import pytest
 
 from tiflow.base.grpc_channel import new_channel
-from tiflow.rpc.channel import WINDOW_BYTES, Channel
+from tiflow.rpc.channel import Channel
+from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.options import CHANNEL_OPTIONS, MESSAGE_BYTES_MAX
 from tiflow.rpc.status import CallError, StatusCode
 from tiflow.rpc.to_peers import Channels
+from tiflow.rpc.wire import WINDOW_BYTES
 
 LARGE = Random(0).randbytes(WINDOW_BYTES + 1)
 
@@ -49,21 +51,21 @@ def hang(request: bytes, context: Any) -> Iterator[bytes]:
         ended.wait()
 
 
-def number_three(requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
-    """The end of this stream always crosses the fourth request."""
+def converse(requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
     for number, request in enumerate(requests):
-        if number == 3:
-            return
         if request == b"fail":
-            context.abort(grpc.StatusCode.NOT_FOUND, "missing")
-        yield b"%d %s %s" % (number, request, dict(context.invocation_metadata())["user"].encode())
+            context.abort(grpc.StatusCode.NOT_FOUND, "kein Glück")
+        if request == b"end":
+            return
+        yield b"%d %s " % (number, dict(context.invocation_metadata())["user"].encode())
+        yield request
 
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
     methods = echo, repeat, too_much, fail_late, show_metadata, hang
     handlers = {method.__name__: grpc.unary_stream_rpc_method_handler(method) for method in methods}
-    handlers["number_three"] = grpc.stream_stream_rpc_method_handler(number_three)
+    handlers["converse"] = grpc.stream_stream_rpc_method_handler(converse)
     options = [("grpc.max_receive_message_length", MESSAGE_BYTES_MAX)]
     with ThreadPoolExecutor(32) as threads:
         server = grpc.server(threads, [grpc.method_handlers_generic_handler("test", handlers)], options=options)
@@ -116,18 +118,51 @@ def test_a_canceled_call_never_disturbs_the_next_call_on_its_connection(address:
         list(callers.map(work, range(200)))
 
 
-def test_requests_with_equal_metadata_share_a_stream_until_it_ends(address: str):
-    channel = Channel(address, None)
+def open_duplex(address: str, method: str = "converse") -> Duplex:
+    return Channel(address, None).duplex(f"/test/{method}", 60, (("user", "ada"),))
 
-    def ask(request: bytes, user: str = "a") -> bytes:
-        return channel.exchange("/test/number_three", request, 60, (("user", user),))
 
-    assert [ask(b"p"), ask(b"q", "b"), ask(b"r")] == [b"0 p a", b"0 q b", b"1 r a"]
-    assert channel.unary_unary("/test/echo")(b"between", timeout=60) == b"between"
-    assert [ask(b"s"), ask(b"t"), ask(b"u", "b")] == [b"2 s a", b"0 t a", b"1 u b"]
-    with pytest.raises(CallError, match="missing"):
-        ask(b"fail", "b")
-    assert ask(b"v", "b") == b"0 v b"
+def test_a_duplex_stream_carries_more_than_its_windows_in_both_directions(address: str):
+    stream = open_duplex(address)
+
+    for number, request in enumerate((b"", LARGE, b"small", LARGE, LARGE)):
+        stream.send(request, 60)
+        assert stream.receive(60) == b"%d ada " % number
+        assert stream.receive(60) == request
+
+    assert stream.receive(0) is None
+    assert stream.receive(0.01) is None
+    assert stream.is_reusable()
+
+
+@pytest.mark.parametrize(
+    ("method", "last", "code", "details"),
+    [
+        ("converse", b"fail", StatusCode.NOT_FOUND, "kein Glück"),
+        ("converse", b"end", StatusCode.UNAVAILABLE, "the server has ended the stream"),
+        ("unknown", LARGE, StatusCode.UNIMPLEMENTED, "Method not found"),
+    ],
+    ids=["error", "end", "unknown"],
+)
+def test_a_duplex_stream_reports_how_it_has_ended(address: str, method: str, last: bytes, code, details: str):
+    stream = open_duplex(address, method)
+    stream.send(last, 60)
+
+    with pytest.raises(CallError, match=details) as caught:
+        stream.receive(60)
+
+    assert caught.value.code() is code
+    assert not stream.is_reusable()
+
+
+def test_another_thread_can_cancel_a_duplex_stream(address: str):
+    stream = open_duplex(address)
+
+    with ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(stream.receive, 60)
+        stream.cancel()
+
+    assert isinstance(waiting.exception(), CallError)
 
 
 async def test_a_server_that_is_stopping_can_still_call_its_peers(address: str):

@@ -2,18 +2,20 @@
 
 A call passes through these stages. Only the first one runs in the user's thread, and it never uses the network.
 
-1. `runner` pickles the function and the arguments. `templates` turns the call options into the fields of a group.
+1. `runner` pickles the function and the arguments. `templates` turns the call options into a template.
 2. `inputs` holds back a call until the futures among its arguments are done and its large values are uploaded.
 3. `queue` holds back a call while its executor is at `max_workers`. A connection has one queue, and so does each
    executor. Calls with the same job options form a lane. The function's name is one of these options, as a label,
    so that job lists can show it.
-4. `job` sends the calls of a lane to an open job, in which calls with the same call options share a group. It then
-   reads their outcomes and resolves each `future`, while `output` prints what the calls print. `link` runs the
-   threads that do this for all jobs of a queue.
+4. `job` gives the calls of a lane their positions in a job, and `parts` encodes them. The leader receives a template
+   only once, and answers with its name.
+5. `conversation` puts the parts of all jobs into one message at a time, and matches the leader's news to each
+   `future`. The modules of this stage and the previous one do no I/O.
+6. `link` runs the conversation over one stream, and ends the futures. `large_results` fetches what the news only
+   refers to, and `output` prints what the calls print.
 
-A small batch of calls that needs no new code or options is appended to the newest group, so that only the arguments
-are sent. Groups whose calls have succeeded are dropped from the job, and only their counts remain. A group is kept if
-it has a failure, or the only copy of its output. Once a job has many kept groups, its lane continues in a new job.
+The leader keeps a part until the client has its outcomes and releases it. After that, the job has only the counts and
+the failures. `tiflow.master.leader.clients` is the other side.
 
 `executor` offers the same calls as a `concurrent.futures.Executor`. All objects of one connection share one lock,
 which is never held during a request or a callback.

@@ -196,7 +196,7 @@ def _check_initializer(queue: Queue, future: standard.Future[Any]) -> None:
         queue.refusal = error
         queue.close()
         for other in queue.open_futures():
-            if other.group is None:
+            if other.part is None:
                 queue.finish(other, error)
 
 

@@ -58,10 +58,12 @@ class CallFuture(InputFuture):
     """The future of a call. The base class sees it as pending until it is done, so it can always be canceled."""
 
     job: Any = None  #: the `CallsJob` that has the call
-    group: Any = None  #: the `SentGroup` of the call; None: it was not sent
-    index = 0  #: position in the group
-    #: exists once the call has a group; set when the masters have answered the request that added the call
-    added: threading.Event
+    part: Any = None  #: the `Part` of the call; None: it was not sent
+    index = 0  #: position in the job
+    is_answered = False  #: whether the leader has sent the outcome, or has refused the call
+    is_canceled_by_leader = False
+    lost_attempt = 0  #: the newest attempt whose result was lost
+    file: tuple[int, int, str] | None = None  #: a large result that its executor can delete once the future is done
     is_claimed = False  #: whether a thread has taken over ending the future
     is_started = False
     is_wanted = True  #: whether a large result is fetched at once, and not only after `prefetch`
@@ -190,7 +192,7 @@ class CallFuture(InputFuture):
         `asyncio.wrap_future` cancels from an event loop callback, which must not wait for the leader. In such a
         callback, a sent call is stopped unless it is known to be running, and this method returns False.
         """
-        if not force and self.group is not None and not self.done() and _is_in_loop_callback():
+        if not force and self.part is not None and not self.done() and _is_in_loop_callback():
             self.abandon()
             return False
         self.queue.cancel([self], force=force)

@@ -1,234 +1,417 @@
 """The threads that connect the jobs of a queue to the cluster. Their number does not depend on the number of jobs.
 
-A few sender threads make the jobs' requests, at most one at a time per job. One reader thread follows the rows of all
-jobs in a single stream, and resolves the futures. Additional threads fetch large results as needed.
+The network thread opens the jobs, and runs the `Conversation` over one stream. It runs no code of the user, so a slow
+callback cannot cost the client its lease. The result thread ends the futures, which unpickles their results and runs
+their callbacks. Further threads fetch large results as needed.
 """
 
-import itertools
+import logging
+import math
+import queue as standard_queue
+import re
+import selectors
+import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, TypeVar
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
 
 from tiflow.base.threads import OwnThread
+from tiflow.client import starting
+from tiflow.client.calls.conversation import LATER_S, Conversation, Received
+from tiflow.client.calls.future import CallFuture
+from tiflow.client.calls.job import CallsJob
+from tiflow.client.calls.large_results import LargeResults
 from tiflow.client.calls.output import ShownOutput
 from tiflow.client.connection import Connection
-from tiflow.client.outcomes import FETCH_THREADS
+from tiflow.client.fetch import Kept
+from tiflow.client.submission import usable_slots
 from tiflow.client.threads import Threads
-from tiflow.errors import CallCanceled, OutcomeUnknown, Unavailable
+from tiflow.errors import CallCanceled, OutcomeUnknown, ResourceExhausted, TiflowError, Unauthenticated, Unavailable
+from tiflow.python.pickling import pickler
 from tiflow.rpc import api
+from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.to_masters import Stop
+from tiflow.rpc.status import CallError, from_rpc_error, is_ours, no_answer
+from tiflow.rpc.to_masters import ATTEMPT_S_MAX
 
-T = TypeVar("T")
-
-SENDERS_MAX = 4
-FETCH_BYTES_MAX = 4 << 20  #: size of results that are fetched at the same time; a larger one is fetched alone
 RETRY_S = 0.1
-KEEPALIVE_S = 5.0  #: the leader sends something at least this often
+SILENT_S = 10.0  #: time without a reply after which a notebook says that no master answers
+EXPLAIN_S = 2.0  #: interval at which one job is asked why its calls wait
+REASON_S_MAX = 1.0  #: time limit for that question
+CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
+NAME_CHARS_MAX = 40
 
 
 class Link:
     """Serves the jobs of a queue until that queue is closed and has no calls or jobs left, or until `stop`.
 
-    `queue` is the `Queue`, and the jobs are `CallsJob` objects. `ttl_s` is the duration of their leases.
+    `queue` is the `Queue`, and `ttl_s` is the duration of the client's lease.
     """
 
     def __init__(self, client: Connection, queue: Any, lock: Any, ttl_s: float) -> None:
-        self.client, self.queue, self.lock = client, queue, lock
-        self.ttl_s, self.renew_s = ttl_s, ttl_s / 4
-        self.jobs: dict[Any, None] = {}  #: the jobs that have not ended, oldest first
-        self.group_numbers = itertools.count(1)  #: the names of groups are unique across jobs, for their output
-        self.output = ShownOutput(client._executors)
-        self.fetchers = Threads("tiflow-fetch", FETCH_THREADS)
+        self.jobs: dict[CallsJob, None] = {}  #: the jobs whose futures have not all ended, oldest first
         self.stopped = threading.Event()  #: set once the link stops accepting jobs and making requests
         self.ended = threading.Event()  #: set once the remaining output has been printed as well
-        self._due = threading.Condition(lock)  #: notified when a job has something to send
-        self._changed = threading.Condition(lock)  #: notified when the reader or a fetch may continue
-        self._unserved: dict[Any, None] = {}  #: the jobs that wait for their first step, oldest first
-        self._served: dict[Any, None] = {}  #: the other jobs
-        self._busy: set[Any] = set()  #: the jobs that senders are serving
-        self._senders = self._fetching_bytes = 0
-        self._answered_s = time.monotonic()
-        self._watch = Stop()  #: ends the current stream
-        self._is_following = False  #: whether that stream has delivered the outcomes that existed at its start
-        self._is_outdated = False  #: whether the jobs have changed since it was opened
-        self.receivers = {_start(self._read)}  #: the threads that must keep running for more results to arrive
+        self.receivers: set[threading.Thread] = set()  #: the threads that must keep running for results to arrive
+        self._output = ShownOutput(client._executors)
+        self.conversation = Conversation(ttl_s, self._output.reader, self.wake)
+        self.large_results = LargeResults(client, queue, lock, self.receivers, self._end_if_read)
+        self._client, self._masters = client, client._masters
+        self._queue, self._lock, self._ttl_s = queue, lock, ttl_s
+        self._news = threading.Condition(lock)  #: notified for the threads that wait for a cancellation
+        self._cancellers = 0
+        self._received: standard_queue.SimpleQueue[Callable[[], None] | None] = standard_queue.SimpleQueue()
+        self._explainer = Threads("tiflow-calls", 1)
+        self._task = own_task()
+        self._waker, self._woken = socket.socketpair()
+        self._is_woken = False
+
+        # Only the network thread uses these.
+        self._unopened: deque[CallsJob] = deque()
+        self._open_at_s = 0.0  #: when a quota may have room for another job
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(self._woken, selectors.EVENT_READ)
+        self._stream: Duplex | None = None
+        self._address = ""
+        self._failed: tuple[str, CallError] | None = None  #: how the previous stream has broken
+        self._has_reply = False  #: whether a message other than the first one was answered in this stream
+        self._reply_by_s = math.inf
+        self._answered_s = self._explain_at_s = time.monotonic()
+
+        self.receivers.add(_start(self._deliver_all))
+        _start(self._converse)
 
     # ---- the caller must hold the lock for these methods, and for the constructor
 
-    def add(self, job: Any) -> None:
+    def add(self, job: CallsJob) -> None:
         if not self.jobs:
             self._answered_s = time.monotonic()
-        self.jobs[job] = self._unserved[job] = None
-        if self._senders < min(len(self.jobs), SENDERS_MAX):
-            self._senders += 1
-            _start(self._send)
+        self.jobs[job] = None
+        self._unopened.append(job)
+        self.wake()
 
     def wake(self) -> None:
-        """Let a sender look for a job that has something to send."""
-        self._due.notify()
+        """Let the network thread look for something to send."""
+        if not self._is_woken:
+            self._is_woken = True
+            self._waker.send(b"!")
 
     def wake_all(self) -> None:
-        """Let all threads look at the jobs and at the queue again."""
-        if self.queue.is_drained() and not self.jobs:
+        """Let the network thread look at all jobs and at the queue again."""
+        if self._queue.is_drained() and not self.jobs:
             self.stopped.set()
-        self._due.notify_all()
-        self._changed.notify_all()
+        for job in self.jobs:
+            if job.is_aborted or not job.has_calls():
+                self.conversation.send_soon(job)
+        self.wake()
 
     # ---- for any thread
 
     def is_silent(self) -> bool:
-        return bool(self.jobs) and time.monotonic() - self._answered_s > self.renew_s + KEEPALIVE_S
+        return bool(self.jobs) and time.monotonic() - self._answered_s > SILENT_S
 
-    def live_jobs(self) -> list[Any]:
-        """Return the jobs that exist in the cluster and have not ended there, oldest first."""
-        return [job for job in list(self._served) if job.uid and job.last_error is None]
-
-    def call(self, request: api.Request[T]) -> T:
-        reply = self.client._masters.call(request, stop=self.stopped)
-        self._answered_s = time.monotonic()
-        return reply
-
-    def end(self, job: Any, error: BaseException) -> None:
-        """Stop serving a job. Its calls that are not done end with `error`."""
-        self.queue.fail(job, error)
-        job.created.set()
-        if job.uid:
-            job.reader.stop.set()
-        with self.lock:
-            for jobs in (self.jobs, self._unserved, self._served):
-                jobs.pop(job, None)
-            self.wake_all()
-        if job.last_error is None or len(self._served) >= api.WATCHED_JOBS_MAX:  # the stream has the wrong jobs
-            self.watch_again()
-
-    def end_idle_jobs(self) -> None:
-        """Let the jobs without calls end, because they count toward the quota of their project."""
-        with self.lock:
-            for job in self._served:
-                if not job.has_calls():
-                    job.accepts_calls = False
-            self.wake_all()
+    def cancel_waiting(self, futures: Sequence[CallFuture]) -> None:
+        """Ask the leader to cancel the sent calls that have not started, and wait for its word."""
+        undecided, until_s = list(futures), time.monotonic() + CANCEL_S_MAX
+        with self._lock:
+            for future in futures:
+                future.job.cancel(future, force=False)
+            self._cancellers += 1
+            try:
+                while undecided and (left_s := until_s - time.monotonic()) > 0:
+                    if _is_decided(undecided[-1]):
+                        undecided.pop()
+                    else:
+                        self._news.wait(min(left_s, RETRY_S))
+            finally:
+                self._cancellers -= 1
+        for future in futures:
+            if future.is_canceled_by_leader:
+                self._queue.finish(future, None)  # this may be the result thread, in the callback of another future
+                with suppress(CancelledError, TimeoutError):
+                    Future.exception(future, CANCEL_S_MAX)  # or that thread may be just ending the future
+            elif not _is_decided(future):
+                error = CallCanceled("the call is stopped, but may have started: the masters do not answer")
+                self._queue.finish(future, error)
 
     def stop(self) -> None:
-        """End all threads. A job that the masters still have fails when its lease expires."""
-        with self.lock:
+        """End all threads. A job that the masters still have fails when the client's lease expires."""
+        with self._lock:
             self.stopped.set()
-            self.wake_all()
-        self._watch.set()
-        self.output.stop(read_rest=False)
-        self._end_all(CallCanceled("the calls were canceled"))
-
-    def _end_all(self, error: BaseException, is_affected: Callable[[Any], object] = bool) -> None:
-        with self.lock:
-            jobs = list(filter(is_affected, self.jobs))
+            self.wake()
+            jobs = list(self.jobs)
+        self._output.stop(read_rest=False)
         for job in jobs:
-            self.end(job, error)
+            self._end(job, CallCanceled("the calls were canceled"))
 
-    def _wait_for_masters(self, error: Exception) -> None:
-        """Wait before a retry. All jobs fail if the masters were silent for too long."""
-        if time.monotonic() - self._answered_s > self.ttl_s + self.client._masters.timeout_s:
-            self._end_all(error, lambda job: job.uid)
-        self.stopped.wait(RETRY_S)
+    def _end(self, job: CallsJob, error: Exception) -> None:
+        """Stop serving a job. Its calls that are not done end with `error`."""
+        with self._lock:
+            job.last_error = job.last_error or error
+            self.conversation.abandon(job)
+        self._queue.fail(job, error)
+        job.created.set()
+        self.large_results.end(job)
+        with self._lock:
+            self.jobs.pop(job, None)
+            if self._queue.is_drained() and not self.jobs:
+                self.stopped.set()
+                self.wake()
 
-    @contextmanager
-    def room_for(self, size_bytes: int) -> Iterator[None]:
-        """Limit the memory that the current fetches need."""
-        with self.lock:
-            while self._fetching_bytes and self._fetching_bytes + size_bytes > FETCH_BYTES_MAX:
-                self._changed.wait()
-            self._fetching_bytes += size_bytes
-            self.receivers.add(threading.current_thread())
-        try:
-            yield
-        finally:
-            with self.lock:
-                self._fetching_bytes -= size_bytes
-                self.receivers.remove(threading.current_thread())
-                self._changed.notify_all()
+    def _end_if_read(self, job: CallsJob) -> None:
+        if job.last_error is not None and not self.large_results.is_fetching(job):
+            self._end(job, job.last_error)
 
-    # ---- the senders
+    # ---- the result thread
 
-    def _send(self) -> None:
-        while (job := self._next_job()) is not None:
-            try:
-                job.step()
-            except (Unavailable, OutcomeUnknown) as error:
-                if job.uid:
-                    self._wait_for_masters(error)
-                else:  # the other new jobs would fail in the same way, one after another
-                    self.end(job, error)
-                    self._end_all(error, lambda other: not other.uid and other not in self._busy)
-            except Exception as error:  # noqa: BLE001  the futures raise it
-                self.end(job, error)
-            with self.lock:
-                self._busy.remove(job)
-
-    def _next_job(self) -> Any:
-        """Wait for the job whose step is due first. Return None when the link has stopped."""
-        with self.lock:
-            while not self.stopped.is_set():
-                now_s = time.monotonic()
-                jobs = [*self._served, *itertools.islice(self._unserved, 1)]
-                times = {job: job.due_s(now_s) for job in jobs if job not in self._busy}
-                job = min(times, key=times.__getitem__, default=None)
-                wait_s = times.get(job, now_s + self.renew_s) - now_s
-                if wait_s <= 0:
-                    self._unserved.pop(job, None)
-                    self._served[job] = None
-                    self._busy.add(job)
-                    return job
-                self._due.wait(min(wait_s, self.renew_s))
-        return None
-
-    # ---- the reader
-
-    def watch_again(self) -> None:
-        """Open a stream for the current jobs. Each stream catches up first, so new jobs do not starve older jobs."""
-        with self.lock:
-            self._is_outdated = True
-            self._changed.notify_all()
-            if self._is_following:
-                self._watch.set()
-
-    def _read(self) -> None:
-        while jobs := self._next_watched():
-            try:
-                self._follow(jobs)
-            except (Unavailable, OutcomeUnknown) as error:
-                self._wait_for_masters(error)
-            except Exception as error:  # noqa: BLE001  the futures raise it
-                self._end_all(error, lambda job: job.uid in jobs)
-        self.output.stop(read_rest=True)
+    def _deliver_all(self) -> None:
+        while (deliver := self._received.get()) is not None:
+            deliver()
+        self._output.stop(read_rest=True)
         self.ended.set()
 
-    def _next_watched(self) -> dict[int, Any]:
-        """Wait for jobs whose rows must be read, and return them by uid. The dict is empty once the link stops."""
-        with self.lock:
-            while not self.stopped.is_set():
-                jobs = self.live_jobs()
-                if jobs:
-                    self._watch, self._is_following, self._is_outdated = Stop(), False, False
-                    return {job.uid: job for job in jobs[: api.WATCHED_JOBS_MAX]}
-                self._changed.wait()
-        return {}
+    def _deliver(self, received: Received) -> None:
+        for futures, error in received.refusals:
+            self._queue.finish_all(futures, error)
+        for future, outcome in received.arrivals:
+            if outcome is not None and type(outcome.data) is Kept:
+                with self._lock:
+                    self._queue.release(future)
+                    self.large_results.fetch(outcome, future)
+            else:
+                self._queue.finish(future, outcome)
+        for job in received.ended:
+            self._end_if_read(job)
 
-    def _follow(self, jobs: dict[int, Any]) -> None:
-        def request() -> api.WatchCalls:
-            rows = tuple((uid, job.reader.next_row) for uid, job in jobs.items() if job.last_error is None)
-            return api.WatchCalls(rows, own_task())
+    # ---- the network thread
 
-        for update in self.client._masters.stream(request, moves=True, stop=self._watch):
-            self._answered_s = time.monotonic()
-            if update.job.uid:
-                jobs[update.job.uid].take(update)
-                continue
-            with self.lock:
-                self._is_following = True
-                if self._is_outdated:
+    def _converse(self) -> None:
+        while not self.stopped.is_set():
+            try:
+                self._step()
+            except CallError as failure:
+                if not is_ours(failure):  # otherwise the master works, and should be tried again first
+                    self._failed = self._address, failure
+                error = from_rpc_error(failure, write=True)
+                self._recover(error, may_pass=isinstance(error, Unavailable | OutcomeUnknown | Unauthenticated))
+            except TiflowError as error:
+                self._recover(error, may_pass=isinstance(error, Unavailable | OutcomeUnknown))
+            except Exception as bug:  # the futures raise it
+                logging.getLogger(__name__).exception("the connection for submitted calls has failed")
+                self._recover(bug, may_pass=False)
+        self._disconnect()
+        with self._lock:
+            self._is_woken = True
+            for resource in (self._selector, self._waker, self._woken):
+                resource.close()
+        self._received.put(None)
+
+    def _recover(self, error: Exception, *, may_pass: bool) -> None:
+        """Prepare for a new stream. All jobs fail if that cannot help, or if the masters were silent for too long."""
+        has_worked = self._has_reply
+        self._disconnect()
+        if not may_pass or time.monotonic() - self._answered_s > self._ttl_s + self._masters.timeout_s:
+            with self._lock:
+                self.conversation.drop_unanswered()
+                self._give_up(list(self.conversation.jobs.values()), error)
+        if not has_worked:
+            self.stopped.wait(RETRY_S)
+
+    def _give_up(self, jobs: Iterable[CallsJob], error: Exception) -> None:
+        """Let the result thread end jobs. The caller holds the lock."""
+        for job in jobs:
+            self.conversation.abandon(job)
+            self._received.put(partial(self._end, job, error))
+
+    def _step(self) -> None:
+        """Send what is due, and then wait for the next thing to do. Raises CallError and TiflowError."""
+        conversation, now_s = self.conversation, time.monotonic()
+        stream = self._stream
+        if stream is not None and conversation.unanswered is None and not self._is_wanted(stream):
+            self._disconnect()
+            stream = None
+        if stream is None and conversation.jobs:
+            stream = self._connect()
+
+        due_s, message = math.inf, None
+        with self._lock:
+            if self._is_woken:
+                self._is_woken = False
+                self._woken.recv(1)
+            if stream is not None:
+                message = conversation.next_message(now_s, self._task, is_drained=self._queue.is_drained())
+                due_s = min(conversation.due_s(), self._reply_by_s, self._explain_at_s)
+        if stream is not None and message is not None:
+            self._send(stream, message)
+        if self._unopened and len(conversation.jobs) < api.OPEN_JOBS_MAX:
+            due_s = min(due_s, self._open_at_s)
+            if now_s >= self._open_at_s:
+                self._open_next()
+        if not self.stopped.is_set():
+            self._wait(stream, due_s - now_s)
+
+    def _is_wanted(self, stream: Duplex) -> bool:
+        """A stream moves to the leader once the client has found it, and to a new connection if the server asks."""
+        return bool(self.conversation.jobs) and not stream.is_draining and self._address == self._masters.preferred
+
+    def _wait(self, stream: Duplex | None, wait_s: float) -> None:
+        if stream is None:
+            self._selector.select(None if wait_s == math.inf else wait_s)
+            return
+        is_readable = bool(stream.messages) or stream.has_ended
+        if not is_readable:
+            for key, _ in self._selector.select(wait_s):
+                is_readable |= key.fileobj is not self._woken
+        now_s = time.monotonic()
+        if is_readable:
+            data = stream.receive(0)
+            if data is not None:
+                self._take(api.decode_reply(api.SubmitCalls, data), now_s)
+        elif now_s >= self._reply_by_s:
+            raise no_answer()
+        if now_s >= self._explain_at_s:
+            self._explain(now_s)
+
+    def _connect(self) -> Duplex:
+        with self._lock:
+            hello = self.conversation.hello()
+        failed, self._failed = self._failed, None
+        stream, self._address, news = self._masters.open_duplex(hello, stop=self.stopped, failed=failed)
+        self._stream = stream
+        self._selector.register(stream.socket, selectors.EVENT_READ)
+        self._take(news, time.monotonic(), is_hello=True)
+        if self.conversation.unanswered is not None:
+            self._send(stream, self.conversation.unanswered)
+        return stream
+
+    def _disconnect(self) -> None:
+        stream, self._stream = self._stream, None
+        self._has_reply, self._reply_by_s = False, math.inf
+        if stream is not None:
+            self._selector.unregister(stream.socket)
+            stream.close()
+
+    def _send(self, stream: Duplex, message: api.SubmitCalls) -> None:
+        for job, part in self.conversation.sent_parts:
+            template = part.calls[0].template
+            job.sent_s = time.monotonic()
+            job.has_packages |= template.group.packages is not None
+            if template.shows_output:
+                self._output.add_calls(job.uid, part.position, template.name)
+        stream.send(api.encode(message), ATTEMPT_S_MAX)
+        self._reply_by_s = time.monotonic() + ATTEMPT_S_MAX
+
+    def _take(self, news: api.CallsNews, now_s: float, *, is_hello: bool = False) -> None:
+        with self._lock:
+            received = self.conversation.take(news, now_s, is_hello=is_hello)
+            if self._cancellers:
+                self._news.notify_all()
+        if self._output.is_shown:  # first, because the end of the last job also ends the output
+            for of_job in news.jobs:
+                self._output.read_from({*of_job.executors, *[row.address for row in of_job.rows]}, of_job.uid)
+        if received.arrivals or received.refusals or received.ended:
+            self._received.put(partial(self._deliver, received))
+        if news.answers is not None and not is_hello:
+            self._has_reply, self._answered_s, self._reply_by_s = True, now_s, math.inf
+            self._masters.count_call()
+
+    # ---- opening jobs
+
+    def _open_next(self) -> None:
+        job = self._unopened[0]
+        try:
+            if job.is_aborted:
+                raise CallCanceled(f"job {job.id} was canceled")
+            self._open(job)
+        except ResourceExhausted as error:
+            if self._waits_for_quota(job):
+                return
+            failed, failure = [job], error
+        except (Unavailable, OutcomeUnknown) as error:  # the other new jobs would fail one after another
+            failed, failure = list(self._unopened), error
+        except (Exception, CallCanceled) as error:  # noqa: BLE001  the futures raise it
+            failed, failure = [job], error
+        else:
+            self._unopened.popleft()
+            return
+        with self._lock:
+            for _ in failed:
+                self._unopened.popleft()
+            self._give_up(failed, failure)
+
+    def _open(self, job: CallsJob) -> None:
+        call, conversation = job.first_call, self.conversation
+        assert call is not None
+        with self._lock:
+            group = conversation.parts.template_of(call, pickler.dump_main()).group
+        usable_slots(self._masters, group.selectors, self.stopped)  # refuses other versions of Python
+        group = replace(group, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
+        spec = replace(job.lane.spec, groups=(group,), open=False)
+
+        def request(id: str, token: str, at_ms: int) -> api.OpenCalls:
+            ttl_ms = round(self._ttl_s * 1_000)
+            return api.OpenCalls(replace(spec, id=id), conversation.client, ttl_ms, token, at_ms, self._task)
+
+        opened = starting.submit(self._client, job.id, request, _identifier(job.lane.name), self.stopped)
+        self._answered_s = time.monotonic()
+        with self._lock:
+            job.id, job.uid, job.first_call, job.refused_s = opened.id, opened.uid, None, math.inf
+            conversation.add(job)
+        job.created.set()
+
+    def _waits_for_quota(self, job: CallsJob) -> bool:
+        """Let the jobs without calls end, because they count toward the quota of their project."""
+        now_s = time.monotonic()
+        with self._lock:
+            has_waited = job.refused_s < math.inf
+            if not ((has_waited or self.conversation.jobs) and self.conversation.waits_for_room(job, now_s)):
+                return False
+            for other in self.conversation.jobs.values():
+                if not other.has_calls():
+                    other.accepts_calls = False
+            self.wake_all()
+        self._open_at_s = now_s + LATER_S
+        return True
+
+    # ---- why calls wait
+
+    def _explain(self, now_s: float) -> None:
+        """Show what executors build for a job, or why none of its calls has started. The jobs take turns."""
+        self._explain_at_s = now_s + min(EXPLAIN_S, self._ttl_s / 4)
+        if not self._output.is_shown:
+            return
+        with self._lock:
+            for job in sorted(self.conversation.jobs.values(), key=lambda job: job.explained_s):
+                is_quiet = now_s >= job.sent_s + self._ttl_s / 4
+                is_stuck = is_quiet and not any(future.is_started for future in job.sent.values())
+                if job.sent and (is_stuck or job.has_packages):
+                    job.explained_s = now_s
+                    self._explainer.run(partial(self._show_why_calls_wait, job, is_stuck))
                     return
+
+    def _show_why_calls_wait(self, job: CallsJob, is_stuck: bool) -> None:
+        with suppress(TiflowError):
+            info = self._masters.call(api.GetJob(job.id, uid=job.uid), timeout_s=REASON_S_MAX, stop=self.stopped)
+            lines = list(info.preparing)
+            if is_stuck:
+                lines += [f"calls wait: {reason}" for reason in info.waiting[:1]]
+            self._output.show_preparations(lines, job.shown_reasons)
+
+
+def _is_decided(future: CallFuture) -> bool:
+    return future.is_claimed or future.is_started or future.is_answered
+
+
+def _identifier(name: str) -> str:
+    """Return the name of a function as the beginning of a job id."""
+    return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "call"
 
 
 def _start(work: Callable[[], None]) -> threading.Thread:

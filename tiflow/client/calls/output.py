@@ -8,9 +8,11 @@ import os
 import sys
 import threading
 import time
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable
 from contextlib import suppress
+from operator import itemgetter
 
 from tiflow.base.threads import OwnThread
 from tiflow.client.display.progress_bar import hidden
@@ -21,32 +23,38 @@ from tiflow.rpc.to_masters import Stop
 from tiflow.spec.packages import BUILDING
 
 EXECUTORS_MAX = 64  #: maximum number of executors whose output is printed; other output is only in the logs
-GROUPS_MAX = 10_000  #: maximum number of groups whose output is printed; the newest groups are printed
+JOBS_MAX = 10_000  #: maximum number of jobs whose output is printed; the newest jobs are printed
+NAMES_MAX = 10_000  #: of a job, the newest changes of the function that are remembered
 PREPARATIONS_MAX = 10  #: maximum number of lines about what executors are preparing
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0  #: each attempt to reach a gone executor is work for the masters
 LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls have ended
 
 
 class ShownOutput:
-    """Prints the output of the groups that were added to it."""
+    """Prints the output of the calls that were added to it."""
 
     def __init__(self, executors: ExecutorChannels) -> None:
         self.reader = os.urandom(16).hex()  #: see `Python.reader`
-        self.is_shown = False  #: whether a group was added
+        self.is_shown = False  #: whether calls were added
         self._executors = executors
         self._job_uid = 0  #: the most recently active job; executors check the permission to read that job
         self._lock = threading.Lock()
         self._readers: dict[str, tuple[threading.Thread, Stop]] = {}  #: by address of the executor
-        self._groups: OrderedDict[str, tuple[str, int]] = OrderedDict()  #: function name, number of the first call
+        #: by the uid of the job: the positions at which the function changes, with the name of the function
+        self._names: OrderedDict[int, list[tuple[int, str]]] = OrderedDict()
         self._closed = False
-        self._partial: dict[tuple[str, int, str], bytes] = {}  #: (group, index, stream) → incomplete line
+        self._partial: dict[tuple[int, int, str], bytes] = {}  #: (job, index, stream) → incomplete line
 
-    def add_group(self, group: str, function_name: str, first_number: int) -> None:
+    def add_calls(self, job_uid: int, position: int, function_name: str) -> None:
+        """Note the function of the calls from this position on."""
         with self._lock:
             self.is_shown = True
-            self._groups[group] = function_name, first_number
-            if len(self._groups) > GROUPS_MAX:
-                self._groups.popitem(last=False)
+            names = self._names.setdefault(job_uid, [])
+            if not names or (position > names[-1][0] and function_name != names[-1][1]):
+                names.append((position, function_name))
+                del names[:-NAMES_MAX]
+            if len(self._names) > JOBS_MAX:
+                self._names.popitem(last=False)
 
     def read_from(self, addresses: Iterable[str], job_uid: int) -> None:
         """Start to read the output from executors that run calls of a job."""
@@ -105,7 +113,7 @@ class ShownOutput:
                 self._show(piece)
 
     def _show(self, piece: pb.OutputPiece) -> None:
-        key = (piece.group, piece.index, piece.stream)
+        key = (piece.job_uid, piece.index, piece.stream)
         with self._lock:
             if self._closed:
                 return
@@ -116,14 +124,16 @@ class ShownOutput:
             if rest:
                 self._partial[key] = rest
 
-    def _print(self, key: tuple[str, int, str], line: bytes) -> None:
-        group, index, stream = key
-        if group not in self._groups:  # its output is only logged
+    def _print(self, key: tuple[int, int, str], line: bytes) -> None:
+        job_uid, index, stream = key
+        names = self._names.get(job_uid, [])
+        after = bisect_right(names, index, key=itemgetter(0))
+        if not after:  # its output is only logged
             return
-        name, first = self._groups[group]
+        name = names[after - 1][1]
         text = line.decode("utf-8", "backslashreplace")
         file = sys.stderr if stream == "stderr" else sys.stdout
         with suppress(OSError, ValueError):  # the stream is closed; the output is still in the logs
             if hasattr(file, "isatty") and file.isatty():  # programs replace these streams with other objects
                 text = escape(text.removesuffix("\r"), keep="\t")
-            print(f"{name}[{first + index}] {text}", file=file, flush=True)
+            print(f"{name}[{index}] {text}", file=file, flush=True)

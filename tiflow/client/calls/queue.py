@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -31,7 +31,7 @@ ABORT_S_MAX = 2.0  #: canceling gives up if no job ends for this long
 class Queue:
     """The calls of `submit` and `map` through a connection, or the calls of an executor. Thread-safe.
 
-    The queue passes each call to the job of its lane, and starts a new job when that job is full or has failed.
+    The queue passes each call to the job of its lane, and starts a new job when that job has ended.
     """
 
     def __init__(self, client: Connection, lock: Any, unread: Unread, client_ttl_s: float = CLIENT_TTL_S) -> None:
@@ -58,7 +58,7 @@ class Queue:
         lane = self._lanes.pop(key, None)
         if lane is None:
             labels = {"function": name[:LABEL_CHARS_MAX], **options.get("labels", {})}
-            spec = job_spec((), options | {"labels": labels}, open=True, client_ttl_ms=round(self._ttl_s * 1_000))
+            spec = job_spec((), options | {"labels": labels}, open=True)
             check_job(replace(spec, id=spec.id or "generated"))
             lane = Lane(spec, name)
         self._lanes[key] = lane
@@ -97,18 +97,18 @@ class Queue:
             self._running.add(call.future)
         lane = call.future.lane
         if lane.job is None or not lane.job.accepts_calls:
-            lane.job = self._new_job(lane)
+            lane.job = self._new_job(lane, call)
         lane.job.add(call)
         self.newest = lane.job
 
-    def _new_job(self, lane: Lane) -> CallsJob:
+    def _new_job(self, lane: Lane, first_call: Call) -> CallsJob:
         id = lane.spec.id
         self._id_counts[id] += 1
         if id and self._id_counts[id] > 1:
             id = f"{id}-{self._id_counts[id]}"
         if self._link is None or self._link.stopped.is_set():
             self._link = Link(self._client, self, self._lock, self._ttl_s)
-        job = CallsJob(self._link, lane, id)
+        job = CallsJob(self._link.conversation, lane, id, first_call)
         self._link.add(job)
         return job
 
@@ -170,24 +170,22 @@ class Queue:
 
     def cancel(self, futures: Sequence[CallFuture], *, force: bool = False) -> None:
         """Cancel the calls that have not started, or with `force` all of them."""
-        sent: defaultdict[CallsJob, list[CallFuture]] = defaultdict(list)
         with self._lock:
-            claimed = self._claim([future for future in futures if force or future.group is None])
-            for future in futures:
-                if not (future.is_claimed or future.is_started):
-                    sent[future.job].append(future)
+            claimed = self._claim([future for future in futures if force or future.part is None])
+            sent = [future for future in futures if not (future.is_claimed or future.is_started)]
+            link = self._link
         for future in claimed:
             self._resolve(future, None)
-        for job, asked in sent.items():
-            job.cancel_waiting(asked)
+        if sent and link is not None:
+            link.cancel_waiting(sent)
 
     def prefetch(self, future: CallFuture) -> None:
         """Fetch a large result, because it will be read soon."""
         with self._lock:
             future.is_wanted = True
             kept, future.kept = future.kept, None
-            if kept is not None:
-                future.job.fetch(kept, future)
+            if kept is not None and self._link is not None:
+                self._link.large_results.fetch(kept, future)
 
     def open_futures(self) -> list[CallFuture]:
         with self._lock:

@@ -1,4 +1,4 @@
-"""Turns call options into the fields that the groups of these calls have in common. This needs no network."""
+"""Turns call options into a template, which describes what these calls have in common. This needs no network."""
 
 import glob
 import os
@@ -31,7 +31,7 @@ _SHIPPED = ("working_dir", "inputs", "packages", "image")  #: options that send 
 
 @dataclass(frozen=True, eq=False)
 class Template:
-    """Calls with the same template can share a group."""
+    """Calls with the same template can share a part of a message."""
 
     name: str  #: name of the function
     group: GroupSpec  #: its work is an attached `Python` without functions

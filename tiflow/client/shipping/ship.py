@@ -43,7 +43,7 @@ def with_modules(group: GroupSpec, modules: bytes, upload: Upload) -> GroupSpec:
 
 
 def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
-    """Like `ship_job`, for one group. The calls of `submit` use it once, for the fields that their groups share."""
+    """Like `ship_job`, for one group. The calls of `submit` use it once, for their template."""
     if group.files is not None:
         from tiflow.client.shipping.sent_files import ship_files  # imported late: most jobs do not need it
 

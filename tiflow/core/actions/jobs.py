@@ -199,8 +199,6 @@ def _kind_of(request: Request, template: Template, options: Options) -> Kind:
 
 def _owned_by(call: Call, owner: Call, position: int, template: Template) -> Call:
     call = replace(call, owner=owner.uid, position=position)
-    if owner.kind is not Kind.WORKFLOW:
-        return call
     overrides = call.request.overrides
     has_own_priority = call.priority != DEFAULT_PRIORITY or (overrides is not None and "priority" in overrides.names)
     if not has_own_priority:

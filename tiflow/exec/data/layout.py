@@ -33,7 +33,6 @@ Standard library only: worker processes import this.
 
 import hashlib
 import os
-from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -173,9 +172,7 @@ def store_dirs(data_dir: str, job_uid: int) -> list[str]:
     return [directory for name, _, directory in names if name == "shared" and shared_store.is_directory(directory)]
 
 
-def remove_job(data_dir: str, job_uid: int, groups: Collection[str]) -> None:
-    """Remove the results, files and logs of a job, or of some of its groups."""
+def remove_job(data_dir: str, job_uid: int) -> None:
+    """Remove the results, files and logs of a job."""
     for kind in KINDS:
-        job = f"{data_dir}/{kind}/{job_uid}"
-        for path in [f"{job}/{group}" for group in groups] or [job]:
-            remove_tree(path)
+        remove_tree(f"{data_dir}/{kind}/{job_uid}")

@@ -17,7 +17,7 @@ READERS_MAX = 64  #: beyond that, the reader with the oldest output is dropped
 class Piece(Struct, frozen=True, gc=False):
     """The data of one read from a pipe."""
 
-    group: str
+    job_uid: int
     index: int
     stream: str  #: stdout or stderr
     data: bytes
@@ -39,7 +39,7 @@ class RecentOutput:
         self._outputs: OrderedDict[str, _Output] = OrderedDict()  #: by reader, least recently written first
         self._began = asyncio.Event()  #: pulses when a reader gets its first output
 
-    def add(self, reader: str, group: str, index: int, stream: str, data: bytes) -> None:
+    def add(self, reader: str, job_uid: int, index: int, stream: str, data: bytes) -> None:
         """Add output of a task."""
         if reader not in self._outputs:
             self._outputs[reader] = _Output()
@@ -49,7 +49,7 @@ class RecentOutput:
         self._outputs.move_to_end(reader)
         output.end += len(data)
         output.kept_bytes += len(data)
-        output.pieces.append(Piece(group, index, stream, data, output.end))
+        output.pieces.append(Piece(job_uid, index, stream, data, output.end))
         while output.kept_bytes > KEPT_BYTES_MAX and len(output.pieces) > 1:
             output.kept_bytes -= len(output.pieces.popleft().data)
         self._wake(output)

@@ -172,7 +172,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
     async def Output(self, request: pb.OutputRequest, context: _Context) -> AsyncIterator[pb.OutputPiece]:
         async for piece in self._recent.read(request.reader, request.position, follow=request.follow):
             yield pb.OutputPiece(
-                group=piece.group, index=piece.index, stream=piece.stream, data=piece.data, position=piece.end
+                job_uid=piece.job_uid, index=piece.index, stream=piece.stream, data=piece.data, position=piece.end
             )
 
     def _stored(self, request: pb.StoredRequest) -> bytes:

@@ -1,7 +1,9 @@
 """Removes or sets aside what an executor stores for jobs, as the leader directs."""
 
 import asyncio
+import os
 from collections.abc import Sequence
+from contextlib import suppress
 
 import structlog
 
@@ -13,6 +15,7 @@ from tiflow.exec.data.lineage import LineageStore
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.rules import check_id
 from tiflow.store.local import Store
 
 log = structlog.get_logger()
@@ -41,31 +44,43 @@ class JobData:
         """Return the uids of the jobs that have results or logs here. Blocks."""
         return layout.job_uids(self._context.data_dir)
 
-    def remove(self, job_uids: Sequence[int], groups: Sequence[str] = ()) -> None:
-        """Remove the results and logs of deleted jobs, or of some of their groups, in the background."""
-        if not groups:
+    def remove(self, job_uids: Sequence[int]) -> None:
+        """Remove the results and logs of deleted jobs in the background."""
+        if job_uids:
             self._forget(self._context.cluster.id, job_uids)
-        asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_files, job_uids, groups)
+            asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_files, job_uids)
+
+    def remove_results(self, results: Sequence[pb.FetchRequest]) -> None:
+        """Remove single large results in the background. Those that remain are removed with their job."""
+        if results:
+            asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_results, results)
 
     def _forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:
         context = self._context
         self._workers.end_jobs(job_uids)
         context.tasks.spawn(context.ended_attempts.forget(cluster_id, job_uids))
 
-    def _remove_files(self, job_uids: Sequence[int], groups: Sequence[str]) -> None:
+    def _remove_files(self, job_uids: Sequence[int]) -> None:
         url = self._context.settings.results_url.rstrip("/")
         for uid in job_uids:
             try:
                 if url:
-                    self._remove_shared(url, uid, groups)
+                    self._remove_shared(url, uid)
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
                 log.warning("result_removal_failed", job_uid=uid, store=url, error=str(error))
                 continue  # the mark stays, so that the removal is retried after the next `Kept` message
-            layout.remove_job(self._context.data_dir, uid, groups)
+            layout.remove_job(self._context.data_dir, uid)
 
-    def _remove_shared(self, url: str, uid: int, groups: Sequence[str]) -> None:
+    def _remove_shared(self, url: str, uid: int, part: str = "") -> None:
         for directory in layout.store_dirs(self._context.data_dir, uid):
-            job_url = shared_store.job_url(url, directory, uid)
-            for group in groups or ("",):
-                with task_user.file_access():
-                    shared_store.remove(f"{job_url}/{group}".rstrip("/"))
+            with task_user.file_access():
+                shared_store.remove(f"{shared_store.job_url(url, directory, uid)}/{part}".rstrip("/"))
+
+    def _remove_results(self, results: Sequence[pb.FetchRequest]) -> None:
+        data_dir, url = self._context.data_dir, self._context.settings.results_url.rstrip("/")
+        for result in results:
+            with suppress(Exception):  # fsspec's backends raise their own
+                check_id("group", result.group)
+                if url:
+                    self._remove_shared(url, result.job_uid, f"{result.group}/{result.index}.{result.attempt}")
+                os.unlink(layout.result_path(data_dir, result.job_uid, result.group, result.index, result.attempt))

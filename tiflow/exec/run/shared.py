@@ -314,7 +314,7 @@ class _Channel:
         file.close()  # there may be thousands of calls
         work = assignment.spec.work
         if data and is_shown and isinstance(work, Python) and work.reader:
-            self._context.recent_output.add(work.reader, assignment.group, call.index, stream, data)
+            self._context.recent_output.add(work.reader, assignment.job_uid, call.index, stream, data)
 
     def _finish(self, call: _Call) -> None:
         self._step_calls.forget(call.request_id)

@@ -11,6 +11,7 @@ from tiflow.master.api.access.tokens import TokenService
 from tiflow.master.api.apps import AppService
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
+from tiflow.master.api.call_streams import SubmissionService
 from tiflow.master.api.calls import CallService
 from tiflow.master.api.executors import ExecutorService
 from tiflow.master.api.hosts import HostService
@@ -18,7 +19,6 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.api.limits import LimitService
 from tiflow.master.api.masters import MasterService
 from tiflow.master.api.overview import OverviewService
-from tiflow.master.api.pools import PoolService
 from tiflow.master.api.projects import ProjectService
 from tiflow.master.api.read_relay import ReadRelay
 from tiflow.master.api.repairs import RepairService
@@ -54,11 +54,11 @@ class Services:
         self.open_join = open_join
         self.jobs = JobService(context)
         self.calls = CallService(context, self.jobs)
-        self.pools = PoolService(context)
+        self.submissions = SubmissionService(context, self.jobs)
         self.repairs = RepairService(context, self.jobs)
         self.apps = AppService(context, self.jobs, activity)
         self.schedules = ScheduleService(context, self.jobs)
-        self.projects = ProjectService(context, self.jobs)
+        self.projects = ProjectService(context)
         self.limits = LimitService(context)
         self.executors = ExecutorService(context, activity)
         self.masters = MasterService(context, storage, holder, upgrade_timer)
@@ -75,7 +75,7 @@ class Services:
         self.joining = JoinService(context)
 
     def handlers(self) -> dict[type[api.Request[Any]], Handler]:
-        """Return the handler of each request."""
+        """Return the handler of each request. The streams of calls are served by `master.server.duplex`."""
         return {
             api.SubmitJob: self.jobs.submit_job,
             api.CloneJob: self.jobs.clone_job,
@@ -96,14 +96,9 @@ class Services:
             api.GetGrid: self.jobs.get_grid,
             api.SendSignal: self.jobs.send_signal,
             api.GetArguments: self.jobs.get_arguments,
-            api.ListSteps: self.jobs.list_steps,
+            api.ListSteps: self.repairs.list_steps,
             api.StartCall: self.calls.start_call,
-            api.AddGroups: self.pools.add_groups,
-            api.AppendCalls: self.pools.append_calls,
-            api.CloseGroups: self.pools.close_groups,
-            api.CancelTasks: self.pools.cancel_tasks,
-            api.WatchCalls: self.pools.watch_calls,
-            api.RenewClient: self.pools.renew_client,
+            api.OpenCalls: self.submissions.open_calls,
             api.ListTasks: self.attempts.list_tasks,
             api.GetAttempts: self.attempts.get_attempts,
             api.GetStack: self.attempts.get_stack,
@@ -158,7 +153,7 @@ class Services:
             api.RenewLeases: self.blobs.renew_leases,
             api.FindBlobs: self.blobs.find_blobs,
             api.IsHolderDown: self.blobs.is_holder_down,
-            api.RefusePlacement: self.blobs.refuse_placement,
+            api.RefusePlacement: self.executors.refuse_placement,
             api.JoinGang: self.executors.join_gang,
             api.ReportBlobs: self.blobs.report_blobs,
             api.WriteBlobs: self.blobs.write_blobs,

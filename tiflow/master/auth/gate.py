@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Throttled, Unauthenticated
+from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
 from tiflow.rpc.api import METHODS, IssueCertificate
@@ -19,7 +19,6 @@ from tiflow.rpc.metadata import (
     PROJECT,
     RENEWS,
     STALE,
-    STAYS_OPEN,
     USER,
     printable,
 )
@@ -60,8 +59,6 @@ class GrpcGate:
         if principal is None:
             principal, peer, forwarded = await self._identify(method, context, metadata, peer)
         left_s = context.time_remaining()
-        if STAYS_OPEN in metadata:
-            left_s = _seconds(metadata[STAYS_OPEN])
         timeout_s = inf if left_s is None else max(0.0, left_s - REASON_S)
         if project := metadata.get(PROJECT, ""):
             check_id(PROJECT, project)
@@ -120,12 +117,6 @@ class GrpcGate:
                 "insecure = false: the masters run with --insecure, so this executor would refuse their calls; "
                 "start the executor with --insecure, too"
             )
-
-
-def _seconds(text: str) -> int:
-    if not (text.isdecimal() and len(text) <= 8):
-        raise InvalidArgument(f"{STAYS_OPEN} = {text[:20]!r}: must be a whole number of seconds, for example 5")
-    return int(text)
 
 
 def _renewing_executor(tls: Tls, proof: bytes) -> Principal:

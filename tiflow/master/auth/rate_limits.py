@@ -25,7 +25,6 @@ class Allowance:
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[None]] = deque()  # a semaphore would cost more than all other checks
         self.uploads = Uploads()
-        self.open_streams = Uploads()  #: streams that await another request; they must not crowd out new streams
         self._calls = self._bytes = 0
         self._call_due_s = self._submission_due_s = 0.0
 
@@ -70,7 +69,7 @@ class Allowance:
             self._waiting.popleft().set_result(None)
 
     def is_idle(self, now_s: float) -> bool:
-        if self._calls or self.uploads.count or self.open_streams.count:
+        if self._calls or self.uploads.count:
             return False
         return max(self._call_due_s, self._submission_due_s) <= now_s
 

@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import Coroutine, Iterator
+from functools import partial
 from typing import Any, NoReturn
 
 import structlog
 
 from tiflow.core.actions.admin.secrets import is_usable
+from tiflow.core.actions.submissions import expire_client
 from tiflow.core.machine import Applied
 from tiflow.core.plan.fit import Conditions
 from tiflow.core.plan.planner import Planner
@@ -19,12 +21,12 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.leader.clients.registry import Clients
 from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.executors.registration import Registration
 from tiflow.master.leader.executors.session_reader import SessionReader
 from tiflow.master.leader.items import ItemReader
-from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.refusals import Refusals
 from tiflow.master.leader.steps import StepRequests
@@ -59,10 +61,11 @@ class Leader:
         masters = tuple(member.address for member in replica.members)
 
         self.leases = ExecutorLeases(term)
-        self.pool_leases = PoolLeases(now_s)
+        self.clients = Clients(replica.machine.state, now_s)
         self.waits = Waits(term)
         self.watchers = Watchers()
         self.blobs = BlobReplicator(replica, term.sessions, archive)
+        term.listeners.append(self.blobs.rows.follow)
         self.progress = ProgressTracker(replica.machine, self.watchers)
         self.items = ItemReader(replica.machine, term.sessions, replica.channels)
 
@@ -71,6 +74,7 @@ class Leader:
         self.refusals = Refusals(term, self.conditions, self.waits)
         self.dispatcher = Dispatcher(term, identity, secrets)
         term.listeners.append(self.dispatcher.follow)
+        term.listeners.append(self.clients.on_applied)
 
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
@@ -86,9 +90,11 @@ class Leader:
         self._proposer.wake_planner()
 
     async def run(self) -> None:
-        """Lead until canceled, or until the leadership is found to be lost."""
+        """Lead until canceled, or until the leadership is found to be lost.
+
+        Call this in the turn of the event loop that has created the leader, so that its parts miss no log entry.
+        """
         self.leases.table.begin_term(self._machine.state, asyncio.get_running_loop().time())
-        self.pool_leases.begin_term(self._machine.state)
         async with self.term.tasks:
             self._machine.listeners.append(self._follow)
             self._proposer.start_scheduling(self.conditions, self._grants_from_ms())
@@ -100,6 +106,7 @@ class Leader:
                 self._machine.listeners.remove(self._follow)
                 self.term.available.clear()
                 self.watchers.end_term()
+                self.clients.end_term()
                 redirect = self.term.redirect()
                 for session in list(self.sessions.values()):
                     session.close(redirect)
@@ -129,6 +136,8 @@ class Leader:
             await next_round(REVIEW_S)
             self.dispatcher.send_access()
             self.refusals.update()
+            for client in self.clients.expired():  # after a failure, the next round proposes it again
+                self._proposer.enqueue(partial(expire_client, client=client))
             if key_ids != set(self._secrets.key_ids):
                 key_ids = set(self._secrets.key_ids)
                 self.wake_planner()

@@ -8,6 +8,8 @@ between the masters, the sessions of executors, and the requests of clients. `gr
 request, calls the handler in `tiflow.master.api`, and writes the audit log. A follower forwards the request to the
 leader instead, once, unless every master can answer it. An unexpected exception fails only that request.
 
+`duplex.py` serves the streams over which Python clients start and submit calls.
+
 A follower sends an executor to the leader. If the executor cannot reach the leader, the follower passes its messages
 on instead (`session_relay.py`).
 

@@ -1,6 +1,5 @@
 """The gRPC server of a master: client requests and executor sessions on one port."""
 
-import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -17,6 +16,7 @@ from tiflow.master.api.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.context import Context
 from tiflow.master.leader.executors.registration import LeaseNotEnded
+from tiflow.master.server.duplex import DuplexServer
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.session_relay import Relay
 from tiflow.raft.network.streams import STREAM_ERRORS
@@ -27,7 +27,6 @@ from tiflow.rpc.api import METHODS, SERVICE, path
 from tiflow.rpc.server import read_request
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
-NEXT_REQUEST_S = 1.0  #: time for which the stream of a frequent method stays open without a request
 OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
 SERVER_OPTIONS = [
@@ -50,11 +49,11 @@ class ServerCounts:
 class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     """Serves the methods of `rpc.api`."""
 
-    def __init__(self, api: RequestRouter, gate: GrpcGate, counts: ServerCounts) -> None:
+    def __init__(self, master: Context, api: RequestRouter, gate: GrpcGate, counts: ServerCounts) -> None:
         self._counts = counts
         self._api = api
         self._gate = gate
-        self._reads = Scope("open streams")
+        self._duplex = DuplexServer(master, api, gate, counts.requests)
         self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
 
     def service(self, call: Any) -> Any:
@@ -68,19 +67,6 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         kind = METHODS.get(name)
 
         async def answer(_: Any, context: Any) -> bytes:
-            return (await answer_one(context))[0]
-
-        async def answer_each(_: Any, context: Any) -> None:
-            request = None
-            while True:
-                reply, caller = await answer_one(context, request)
-                await context.write(reply)
-                request = await self._read_next(context, caller)
-                if request is None:
-                    return
-
-        async def answer_one(context: Any, request: bytes | None = None) -> tuple[bytes, Caller]:
-            """Each request of a stream is authenticated, because its token may have expired or been revoked."""
             code = "CANCELLED"
             try:
                 caller = await self._gate.caller(name if kind else "other", context)
@@ -89,10 +75,8 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
                         f"method {name[:80]} not found: this master runs release {__version__}; use a client of the "
                         "same release"
                     )
-                if request is None:
-                    request = await self._read(context, caller)
-                reply, code = await self._api.answer(kind, request, caller), "OK"
-                return reply, caller
+                reply, code = await self._api.answer(kind, await self._read(context, caller), caller), "OK"
+                return reply
             except TiflowError as error:
                 code = error.code
                 await status.abort(context, error)
@@ -104,10 +88,14 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             code = "CANCELLED"
             try:
                 caller = await self._gate.caller(name, context)
-                parts = self._api.answers(kind, await self._read(context, caller), caller)
-                async with self._gate.authenticator.while_valid(caller.principal), aclosing(parts):
-                    async for part in parts:
-                        await context.write(part)
+                request = await self._read(context, caller)
+                if kind.is_duplex:
+                    await self._duplex.serve(kind, context, caller, request)
+                else:
+                    parts = self._api.answers(kind, request, caller)
+                    async with self._gate.authenticator.while_valid(caller.principal), aclosing(parts):
+                        async for part in parts:
+                            await context.write(part)
                 code = "OK"
             except TiflowError as error:
                 code = error.code
@@ -118,22 +106,7 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         # serve all methods as streams, because gRPC would buffer a unary request before its caller is known
         if kind is not None and kind.streams:
             return grpc.stream_stream_rpc_method_handler(answers)
-        if kind is not None and kind.is_frequent:
-            return grpc.stream_stream_rpc_method_handler(answer_each)
         return grpc.stream_unary_rpc_method_handler(answer)
-
-    async def _read_next(self, context: Any, caller: Caller) -> bytes | None:
-        """Return the next request of a stream, or None to end the stream. A client then opens another one."""
-        if caller.forwarded:
-            return None
-        # The read ends with its stream. It is never canceled, because grpcio would not free its memory.
-        reading = self._reads.spawn_contained(
-            self._api.limits.of(caller.principal).open_streams.read(context), expected=(TiflowError, *STREAM_ERRORS)
-        )
-        await asyncio.wait([reading], timeout=NEXT_REQUEST_S)
-        if not reading.done() or reading.exception():
-            return None
-        return bytes(reading.result())
 
     async def _read(self, context: Any, caller: Caller) -> bytes:
         data: bytes

@@ -39,7 +39,6 @@ from tiflow.rpc.api import (
     STALE_READS,
     CloneJob,
     ReadExecutor,
-    RenewClient,
     Request,
     StartCall,
     check_request_size,
@@ -75,8 +74,7 @@ class RequestRouter:
 
     async def answer(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         """Return the encoded answer to an encoded request. Raises TiflowError."""
-        # a pool must keep its lease while its other calls wait
-        allowance = await self._admit(kind, data, caller, waits=kind is not RenewClient)
+        allowance = await self.admit(kind, data, caller)
         try:
             try:
                 reply: bytes = await _guarded(kind, lambda: self._answer_here(kind, data, caller))
@@ -92,7 +90,7 @@ class RequestRouter:
             if allowance is not None:
                 allowance.leave(len(data))
 
-    async def _admit(
+    async def admit(
         self, kind: type[Request[Any]], data: bytes, caller: Caller, *, waits: bool = True
     ) -> Allowance | None:
         """Run the checks that are possible before the request is decoded, and wait for the caller's turn."""
@@ -121,9 +119,14 @@ class RequestRouter:
 
     async def _answer_here(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         self._check_leader(kind)
-        request = with_keys(await _decode(kind, data), caller)
+        request = with_keys(await decode(kind, data), caller)
         reply = await self._handle(request, caller)
         return encode(with_names(reply, caller.current_project))
+
+    async def answer_decoded(self, request: Request[T], caller: Caller) -> T:
+        """On the leader, answer a request that is a part of a message which has passed `admit`."""
+        reply: T = await _guarded(type(request), lambda: self._handle(with_keys(request, caller), caller))
+        return with_names(reply, caller.current_project)
 
     async def _handle(self, request: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
@@ -159,7 +162,7 @@ class RequestRouter:
             raise InvalidArgument(
                 f"{kind.__name__}: must have at most {STREAM_REQUEST_BYTES_MAX} bytes, got {len(data)}"
             )
-        allowance = await self._admit(kind, data, caller)
+        allowance = await self.admit(kind, data, caller)
         if allowance is not None:
             allowance.leave(len(data))  # open streams have a limit of their own
         parts: AsyncGenerator[Any, None] | None = None
@@ -168,7 +171,7 @@ class RequestRouter:
             nonlocal parts
             if parts is None:
                 self._check_leader(kind)
-                parts = await self._handle(with_keys(await _decode(kind, data), caller), caller)
+                parts = await self._handle(with_keys(await decode(kind, data), caller), caller)
             part = await anext(parts, None)
             if part is None:
                 return None
@@ -221,7 +224,7 @@ class RequestRouter:
             _ = self._context.reading_leader
 
 
-async def _decode(kind: type[Request[Any]], data: bytes) -> Request[Any]:
+async def decode(kind: type[Request[Any]], data: bytes) -> Request[Any]:
     if len(data) > INLINE_BYTES_MAX and has_more_values(data, INLINE_VALUES_MAX):
         return await offload(lambda: decode_request(kind, data))
     return decode_request(kind, data)

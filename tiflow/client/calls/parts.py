@@ -1,0 +1,133 @@
+"""Turns calls into the parts of a message. A part has calls with one template, at consecutive positions of a job."""
+
+from collections import deque
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from tiflow.client.calls.inputs import Call
+from tiflow.client.calls.templates import Template
+from tiflow.client.shipping.refs import Attachments
+from tiflow.python.encoding import call_item
+from tiflow.rpc import api
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.model import GroupSpec
+from tiflow.spec.record import share_defaults
+
+#: A part takes no further calls at this size. Each lease of its calls takes its functions and blobs to an executor.
+PART_BYTES, PART_BLOBS = 256 << 10, 256
+CALL_BYTES, BLOB_BYTES = 24, 100  #: what the encoding of a call and of a blob adds
+TEMPLATES_MAX = 1_000  #: whose names are remembered
+
+
+@dataclass(eq=False)
+class SentTemplate:
+    """A template as the leader receives it: with the pickle of the first call's function."""
+
+    group: GroupSpec
+    function: bytes
+    size_bytes: int
+    name: str = ""  #: the name under which the leader has stored it; "" until it has answered
+
+
+def _sent_template(call: Call, main: bytes, reader: str) -> SentTemplate:
+    template = call.template
+    work = replace(template.group.work, functions=(call.function,), main=main)
+    if template.shows_output:
+        work = replace(work, reader=reader)
+    group = replace(template.group, name="main", work=work, count=0)
+    share_defaults(group)
+    return SentTemplate(group, call.function, len(api.encode(group)))
+
+
+class Part:
+    """Calls that the leader accepts or refuses together.
+
+    Attributes:
+        calls: The calls, until the leader has answered. They keep their blobs in the cluster.
+        open: The number of its futures that are not done.
+    """
+
+    def __init__(self, template: SentTemplate) -> None:
+        self.template = template
+        self.position = 0
+        self.calls: list[Call] = []
+        self.open = self.size_bytes = self._blobs = 0
+        self.is_accepted = False
+        self._functions: dict[bytes, int] = {}  #: the number of each pickled function
+
+    def add(self, call: Call) -> int:
+        """Add a call, and return by how many bytes the part has grown."""
+        size_bytes = CALL_BYTES + len(call.arguments) + len(call.text) + BLOB_BYTES * len(call.blobs)
+        size_bytes += sum(map(len, call.keys))
+        if call.function not in self._functions:
+            self._functions[call.function] = len(self._functions)
+            size_bytes += len(call.function)
+        self.calls.append(call)
+        self.open += 1
+        self.size_bytes += size_bytes
+        self._blobs += len(call.blobs)
+        return size_bytes
+
+    def has_room_for(self, call: Call) -> bool:
+        if len(self.calls) >= api.PART_CALLS_MAX or self.size_bytes >= PART_BYTES:
+            return False
+        return not call.blobs or self._blobs + len(call.blobs) <= PART_BLOBS
+
+    def message(self, job_uid: int) -> api.CallsPart:
+        calls, template = self.calls, self.template
+        items = [call_item(self._functions[call.function], call.arguments, [("", call.text)]) for call in calls]
+        arguments = api.EncodedArguments(items_encode(items), 0)
+        if len(calls) > 1:
+            arguments = replace(arguments, map_count=len(calls))
+        if tuple(self._functions) != (template.function,):
+            arguments = replace(arguments, functions=tuple(self._functions))
+        if self._blobs:
+            attachments = Attachments()
+            for index, call in enumerate(calls):
+                attachments.add(call.blobs, index)
+            arguments = replace(arguments, attachments=attachments.result())
+        if calls[0].keys:
+            names = tuple(use.limit.key for use in template.group.limits if use.limit.key)
+            columns = zip(*(call.keys for call in calls), strict=True)
+            keys = tuple(column[:1] if len(set(column)) == 1 else column for column in columns)
+            arguments = replace(arguments, keywords=names, keys=keys)
+        return api.CallsPart(job_uid, self.position, template.name or template.group, arguments)
+
+
+class Parts:
+    """Distributes calls over parts, and remembers which templates the leader has."""
+
+    def __init__(self, reader: str) -> None:
+        self._reader = reader
+        self._templates: dict[tuple[Template, bytes], SentTemplate] = {}
+
+    def template_of(self, call: Call, main: bytes) -> SentTemplate:
+        """`main` is the present value of `Python.main`."""
+        key = call.template, main
+        if key not in self._templates:
+            if len(self._templates) >= TEMPLATES_MAX:
+                self._templates.clear()
+            self._templates[key] = _sent_template(call, main, self._reader)
+        return self._templates[key]
+
+    def take(self, pending: deque[Call], main: bytes, parts_max: int, room_bytes: int) -> list[Part]:
+        """Remove the oldest calls from `pending`, and return their parts. The last call may exceed the room."""
+        parts: list[Part] = []
+        growing: dict[Template, Part] = {}
+        while pending and room_bytes > 0:
+            call = pending[0]
+            if call.future.is_claimed:
+                pending.popleft()
+                continue
+            part = growing.get(call.template)
+            if part is None or not part.has_room_for(call):
+                if len(parts) == parts_max:
+                    break
+                part = growing[call.template] = Part(self.template_of(call, main))
+                parts.append(part)
+                if not part.template.name:
+                    part.size_bytes = part.template.size_bytes
+                    room_bytes -= part.size_bytes
+            room_bytes -= part.add(pending.popleft())
+        return parts

@@ -1,0 +1,120 @@
+"""Starts jobs over streams that stay open. A stream also brings the result of the job that it has started last.
+
+A thread takes a stream for itself, and reads and writes it directly. No other thread is involved, so `start` works in
+forked children and with gevent.
+"""
+
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from msgspec import msgpack
+
+from tiflow.errors import CLASSES, Internal
+from tiflow.python.runner import refuse_in_workflow
+from tiflow.rpc import api
+from tiflow.rpc.channel import IDLE_S_MAX
+from tiflow.rpc.duplex import Duplex
+from tiflow.rpc.status import CallError, no_answer
+from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChannel
+
+IDLE_MAX = 64  #: streams that are kept for later starts
+#: The result in a stream is used only if the program asks for it this soon after the start. Later, another process
+#: may have deleted the job, which only the leader knows.
+RESULT_S_MAX = 0.1
+
+_decode = msgpack.Decoder(api.StartNews).decode
+
+
+class _Idle(NamedTuple):
+    stream: Duplex
+    route: object  #: the channel and the credentials; a stream is reused only while they are the same
+    used_s: float
+
+
+class StartStreams:
+    """Thread-safe without a lock, which another thread could be holding during a fork."""
+
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+        #: by the uid of the job whose end a stream will report, or else by a negative number; oldest first
+        self._idle: dict[int, _Idle] = {}
+
+    def start(self, request: api.StartCall | api.SubmitJob) -> api.StartNews:
+        """Start a job, and return the reply. Raises the same errors as `MasterChannel.call`."""
+        refuse_in_workflow()
+        masters, address = self._masters, self._masters.preferred
+        message = api.StartJobs(request) if isinstance(request, api.StartCall) else api.StartJobs(job=request)
+        route = masters.channel(address), masters.metadata(address)
+        stream, reply, failed = self._take_idle(route), None, None
+        if stream is not None:
+            try:
+                reply = self._ask(stream, api.encode_request(message))
+            except CallError as error:
+                failed = address, error
+        if stream is None or reply is None:
+            stream, answering, reply = masters.open_duplex(message, failed=failed)
+            if answering != address:
+                route = masters.channel(answering), masters.metadata(answering)
+
+        self._keep(reply.uid if reply.reports_end else -id(stream), _Idle(stream, route, time.monotonic()))
+        if reply.refusal is not None:
+            raise CLASSES.get(reply.refusal.kind, Internal)(reply.refusal.text)
+        return reply
+
+    def _ask(self, stream: Duplex, message: bytes) -> api.StartNews:
+        masters = self._masters
+        limit_s = min(masters.timeout_s, FIRST_ATTEMPT_S_MAX if len(masters.addresses) > 1 else ATTEMPT_S_MAX)
+        stream.send(message, limit_s)
+        while (data := stream.receive(limit_s)) is not None:
+            news = _decode(data)
+            if news.id or news.refusal is not None:  # otherwise it is the end of the previous job
+                masters.count_call()
+                return news
+        stream.close()
+        raise no_answer()
+
+    def result(self, uid: int, timeout_s: float) -> bytes | None:
+        """Wait for the encoded result of a job that was just started. Return None if the caller must ask for it."""
+        idle = self._idle.pop(uid, None)
+        if idle is None:
+            return None
+        stream, value = idle.stream, None
+        try:
+            data = None
+            if time.monotonic() < idle.used_s + RESULT_S_MAX:
+                data = stream.receive(timeout_s)
+        except CallError:
+            return None
+        if data is not None:
+            value = _decode(data).value
+        self._keep(-id(stream), idle)
+        return value
+
+    def forget(self, uid: int) -> None:
+        """Make sure that `result` asks the leader, because the job is about to be deleted."""
+        idle = self._idle.pop(uid, None)
+        if idle is not None:
+            self._keep(-id(idle.stream), idle)
+
+    def close(self) -> None:
+        with suppress(KeyError):
+            while True:
+                self._idle.popitem()[1].stream.close()
+
+    def _take_idle(self, route: object) -> Duplex | None:
+        while self._idle:
+            try:
+                stream, its_route, used_s = self._idle.popitem()[1]
+                if its_route == route and time.monotonic() < used_s + IDLE_S_MAX and stream.is_reusable():
+                    return stream
+                stream.close()
+            except KeyError:  # another thread was faster
+                break
+        return None
+
+    def _keep(self, key: int, idle: _Idle) -> None:
+        self._idle[key] = idle
+        if len(self._idle) > IDLE_MAX:
+            for old_key in list(self._idle)[:-IDLE_MAX]:
+                self._idle.pop(old_key, None)  # its socket is closed when the stream is freed

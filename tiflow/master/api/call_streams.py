@@ -1,0 +1,330 @@
+"""The handlers of Python calls: `OpenCalls`, and the leader's ends of the streams `StartJobs` and `SubmitCalls`."""
+
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, TypeAlias
+
+from tiflow.core.state.calls import Call, Code, Kind
+from tiflow.daemon.eventloop import Wakeup
+from tiflow.daemon.offload import offload
+from tiflow.errors import InvalidArgument, NoSpace, NotLeader, OutcomeUnknown, Rejected, TiflowError, Unauthenticated
+from tiflow.master.api.authorization import with_allowed_waiter
+from tiflow.master.api.jobs import JobService
+from tiflow.master.auth.audit import UNKNOWN
+from tiflow.master.context import Context
+from tiflow.master.leader.clients import actions
+from tiflow.master.leader.clients.actions import Submitter
+from tiflow.master.leader.clients.feed import Feed
+from tiflow.master.work import admission, named_calls
+from tiflow.master.work.admission import Admitted
+from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.master.work.outcomes import decode_result
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.status import class_name
+from tiflow.security.principal import Caller
+from tiflow.spec import names
+from tiflow.spec.model import GroupSpec
+from tiflow.views.records import JobInfo
+
+#: A larger call by name takes the path of ordinary requests, which may check it in a thread.
+PLAIN_CALL_BYTES_MAX, PLAIN_CALL_OPTIONS_MAX = 4 << 10, 8
+
+#: checks, handles and audits a decoded request
+Answer: TypeAlias = Callable[[api.Request[JobInfo], Caller], Awaitable[JobInfo]]
+
+
+class SubmissionService:
+    def __init__(self, context: Context, jobs: JobService) -> None:
+        self._context = context
+        self._jobs = jobs
+
+    async def open_calls(self, request: api.OpenCalls, caller: Caller) -> JobInfo:
+        if admission.is_expensive(request.spec):
+            admitted = await offload(partial(actions.admit_job, request, caller.name))
+        else:
+            admitted = actions.admit_job(request, caller.name)
+        at_ms = self._context.proposer.log_time_ms(request.token_at_ms)
+        token = admission.token_of(request.token, at_ms, request.spec.id)
+        return await self._jobs.started_info(await self._jobs.start(admitted, token, request.waiter))
+
+
+class Stream:
+    """The leader's end of one stream. One task passes it the client's messages, and another task sends its own.
+
+    Raises NotLeader on any other master.
+
+    Attributes:
+        wakeup: Is set when `next_message` may have a message, or when `error` is set.
+        error: Why the stream must end.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self.wakeup = Wakeup()
+        self.error: TiflowError | None = None
+        self.is_closed = False
+        self._context = context
+        self._leader = context.leader
+        self._clients = self._leader.clients
+        self._clients.streams.add(self._end_with_term)
+
+    async def take(self, message: Any, size_bytes: int, caller: Caller) -> tuple[str, str]:
+        """Handle a message. Return a method and a status code for the metrics. An error ends the stream."""
+        raise NotImplementedError
+
+    def next_message(self) -> object | None:
+        raise NotImplementedError
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._clients.streams.discard(self._end_with_term)
+
+    def _end_with_term(self) -> None:
+        # not NotLeader, which would promise that a message in progress has had no effect
+        self.error = OutcomeUnknown("this master has lost its leadership")
+        self.wakeup.set()
+
+
+class StartStream(Stream):
+    """Serves `StartJobs`."""
+
+    def __init__(self, context: Context, answer: Answer) -> None:
+        super().__init__(context)
+        self._answer = answer
+        self._reply: api.StartNews | None = None
+        self._end: api.StartNews | None = None
+        self._awaited = 0  #: the uid of the job whose end the client will be told
+        self._caller: Caller | None = None
+
+    async def take(self, message: api.StartJobs, size_bytes: int, caller: Caller) -> tuple[str, str]:
+        self._stop_awaiting()
+        self._caller = caller
+        request = message.call or message.job
+        if request is None:
+            raise InvalidArgument("StartJobs: must have a call or a job")
+        try:
+            started = None
+            if message.call is not None and size_bytes <= PLAIN_CALL_BYTES_MAX:
+                started = await self._start_plain_call(message.call, caller)
+            if started is None:
+                job = await self._answer(request, caller)
+                started = job.uid, job.id
+        except Unauthenticated:
+            raise
+        except Rejected as error:
+            self._reply = api.StartNews(refusal=api.Refusal(class_name(error), str(error)))
+            self.wakeup.set()
+            return type(request).__name__, error.code
+
+        uid, job_id = started
+        reports_end = request.waiter is None and self._await_end(uid)  # a waiting task must give up its slot
+        self._reply = api.StartNews(uid, job_id, reports_end=reports_end)
+        self.wakeup.set()
+        return type(request).__name__, "OK"
+
+    async def _start_plain_call(self, call: api.StartCall, caller: Caller) -> tuple[int, str] | None:
+        """Start a call that needs nothing special, and return its uid and its id.
+
+        Return None for any other call, and after a rejection. The ordinary handler then finds the exact answer.
+        """
+        context, arguments = self._context, call.arguments
+        if call.waiter is not None or not call.is_id_generated or len(call.options) > PLAIN_CALL_OPTIONS_MAX:
+            return None
+        if type(arguments) is not api.EncodedArguments:
+            return None
+        proposer, state, current = context.proposer, context.state, caller.current_project
+        function = names.resolve(call.function, current)
+        project = names.project_in(function)
+        job_id = names.key_of(project, call.new_id)
+        if not caller.principal.sees(project) or ":" in call.new_id:
+            return None
+        if admission.may_be_archived(job_id, proposer.wall_ms()):
+            return None
+
+        outcome = UNKNOWN
+        try:
+            named_calls.find_function(state, function, call.target)
+            admitted = named_calls.admit_call(state, function, arguments, call.options, caller.name, job_id)
+            token = admission.token_of(call.token, proposer.log_time_ms(call.token_at_ms), job_id)
+            receipt = await proposer.propose(admission.start, admitted, token)
+            outcome, job_id = "OK", receipt.job_id
+        except Rejected:
+            outcome = ""
+            return None
+        finally:
+            if outcome:
+                subject = f"{job_id} from {function}"
+                context.audit.record(caller.principal, caller.peer, "StartCall", outcome, subject, project)
+        return receipt.uid, names.shown(job_id, current)
+
+    def _await_end(self, uid: int) -> bool:
+        """Arrange to tell the client the end of a job. Return False if the client must ask."""
+        job = self._context.state.calls.get(uid)
+        if job is None or job.kind is Kind.MAP or job.outcome is not None:
+            return False
+        if self.is_closed or uid in self._clients.awaited:
+            return False
+        self._awaited = uid
+        self._clients.awaited[uid] = self._on_end
+        return True
+
+    def _stop_awaiting(self) -> None:
+        self._clients.awaited.pop(self._awaited, None)
+        self._awaited, self._end = 0, None
+
+    def _on_end(self, job: Call) -> None:
+        context, caller, outcome = self._context, self._caller, job.outcome
+        assert caller is not None
+        self._awaited, self._end = 0, api.StartNews(job.uid)
+        self.wakeup.set()
+        if outcome is None or outcome.code is not Code.SUCCEEDED or len(outcome.values) != 1:
+            return
+        workflow = context.state.workflows.get(job.uid)
+        value = decode_result(outcome.values[0])
+        if type(value) is bytes and not (workflow and workflow.signals):  # a signal may have left a warning
+            self._end = api.StartNews(job.uid, value=value)
+            request = job.request
+            context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", request.id, request.project)
+
+    def next_message(self) -> api.StartNews | None:
+        message, self._reply = self._reply, None
+        if message is None:
+            message, self._end = self._end, None
+        return message
+
+    def close(self) -> None:
+        super().close()
+        self._stop_awaiting()
+
+
+class SubmitStream(Stream):
+    """Serves `SubmitCalls`."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._feed = Feed(self._on_news)
+        self._submitter: Submitter | None = None
+        self._answers: tuple[str | api.Refusal, ...] | None = None
+        self._is_answering = False
+
+    def _on_news(self, has_outcomes: bool) -> None:
+        if has_outcomes or not self._is_answering:  # otherwise the reply takes the news along
+            self.wakeup.set()
+
+    async def take(self, message: api.SubmitCalls, size_bytes: int, caller: Caller) -> tuple[str, str]:
+        context, submitter = self._context, self._submitter
+        if context.leader is not self._leader:
+            raise NotLeader(None)
+        if submitter is None:
+            submitter = self._submitter = Submitter(message.client, caller.principal)
+            self._clients.connect(message.client, message.connection, self._feed)
+        self._is_answering = True
+        self._clients.renew(submitter.client, self._feed)
+        if message.follow:
+            await self._follow(submitter, message.follow, caller)
+        task = None
+        if message.waiter is not None:
+            task = self._record_wait(with_allowed_waiter(context.state, caller.principal, message).waiter)
+
+        templates: list[Admitted | Rejected | None] = []
+        for part in message.parts:
+            if type(part.template) is str:
+                templates.append(None)
+            else:
+                templates.append(await self._admit_template(submitter, part))
+                self._clients.renew(submitter.client, self._feed)  # a newer stream may have come in the meantime
+        self._answers = await self._propose(submitter, message, templates, task)
+        self._is_answering = False
+        self.wakeup.set()
+
+        uids = {*message.close, *message.abort}
+        for change in (*message.parts, *message.cancel, *message.lost):
+            uids.add(change.uid)
+        self._audit(submitter, uids, caller)
+        for read in message.read:
+            if read.files and submitter.job(context.state, read.uid) is not None:
+                self._delete_results(read)
+        return "SubmitCalls", "OK"
+
+    async def _follow(self, submitter: Submitter, uids: tuple[int, ...], caller: Caller) -> None:
+        if not all(uid in self._context.state.calls for uid in uids):
+            await self._context.read()  # a deposed leader must not say that a job is gone
+            self._clients.renew(submitter.client, self._feed)
+        if len(self._feed.jobs) + len(uids) > 2 * api.OPEN_JOBS_MAX:
+            raise InvalidArgument(f"follow: a stream can follow at most {api.OPEN_JOBS_MAX} jobs")
+        for uid in uids:
+            self._clients.follow(submitter, self._feed, uid)
+        self._audit(submitter, uids, caller)
+
+    def _record_wait(self, waiter: api.Task | None) -> Call | None:
+        """Let a task give up its slot while its calls run. Return the call of that task."""
+        if waiter is None or self._submitter is None:
+            return None
+        for uid in self._feed.jobs:
+            if self._submitter.job(self._context.state, uid) is not None:
+                self._context.record_wait(waiter, uid)
+        return self._leader.waits.caller_of(waiter)
+
+    async def _admit_template(self, submitter: Submitter, part: api.CallsPart) -> Admitted | Rejected | None:
+        job, group = submitter.job(self._context.state, part.uid), part.template
+        if job is None or not isinstance(group, GroupSpec):
+            return None
+        if admission.is_expensive(group):
+            return await offload(partial(actions.admit_template, group, job.request.project))
+        return actions.admit_template(group, job.request.project)
+
+    async def _propose(
+        self,
+        submitter: Submitter,
+        message: api.SubmitCalls,
+        templates: list[Admitted | Rejected | None],
+        task: Call | None,
+    ) -> tuple[str | api.Refusal, ...]:
+        """Propose two actions for one entry. The changes come first, because they may make room in a quota."""
+        proposer, parts = self._context.proposer, message.parts
+        changing = None
+        if actions.has_changes(message):
+            changing = proposer.enqueue(partial(actions.change_calls, submitter=submitter, message=message))
+        answers: tuple[str | api.Refusal, ...] = ()
+        try:
+            if parts:
+                answers = await proposer.propose(actions.add_parts, submitter, parts, templates, task)
+        except NoSpace as error:  # the stream must stay open, so that the client can still read and cancel its calls
+            answers = actions.refuse_parts(self._context.state, submitter, parts, error)
+        if changing is not None:
+            await changing
+        return answers
+
+    def _audit(self, submitter: Submitter, uids: Iterable[int], caller: Caller) -> None:
+        audit = self._context.audit
+        for uid in uids:
+            job = submitter.job(self._context.state, uid)
+            if job is not None:
+                job_id, project = job.request.id, job.request.project
+                audit.record(caller.principal, caller.peer, "SubmitCalls", "OK", job_id, project, repeats=True)
+
+    def _delete_results(self, read: api.ReadParts) -> None:
+        """An executor that misses this message keeps the results until their job is deleted."""
+        by_executor: dict[str, list[pb.FetchRequest]] = {}
+        for index, attempt, executor in read.files:
+            result = pb.FetchRequest(job_uid=read.uid, group=MAIN_GROUP, index=index, attempt=attempt)
+            by_executor.setdefault(executor, []).append(result)
+        for executor, results in by_executor.items():
+            session = self._leader.sessions.get(executor)
+            if session is not None:
+                session.send(pb.LeaderMessage(deleted=pb.Deleted(results=results)))
+
+    def next_message(self) -> api.CallsNews | None:
+        feed, answers = self._feed, self._answers
+        if answers is None and not feed.due:
+            return None
+        self._answers = None
+        jobs = feed.news(self._context.state)
+        if answers is None and not jobs and not feed.due:
+            return None
+        return api.CallsNews(jobs, answers)
+
+    def close(self) -> None:
+        super().close()
+        if self._submitter is not None:
+            self._clients.disconnect(self._submitter.client, self._feed)

@@ -1,0 +1,232 @@
+"""The actions that carry out a client's `SubmitCalls` message."""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.core.actions import calls, jobs, limits, maps, results, retries, submissions
+from tiflow.core.actions.lookup import options_of
+from tiflow.core.state.calls import Call, Kind, Phase
+from tiflow.core.state.state import State
+from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
+from tiflow.master.replica.ending import ends_work
+from tiflow.master.work import admission, named_calls, payloads
+from tiflow.master.work.admission import Admitted
+from tiflow.rpc import api
+from tiflow.rpc.status import class_name
+from tiflow.security.principal import SUBMITTER, Principal
+from tiflow.spec.model import GroupSpec
+
+SEND_AGAIN = ""  #: see `CallsNews.answers`
+
+
+class Submitter(Struct, frozen=True):
+    """Who sends the messages of a stream."""
+
+    client: str
+    principal: Principal
+
+    def job(self, state: State, uid: int) -> Call | None:
+        """Return a job that this client has opened; None for any other uid."""
+        job = state.calls.get(uid)
+        if job is None or job.request.client != self.client or not self.principal.sees(job.request.project):
+            return None
+        return job
+
+
+def admit_job(request: api.OpenCalls, by: str) -> Admitted:
+    """Check the description of a job for submitted calls. Raises InvalidArgument."""
+    spec = request.spec
+    if spec.delay_ms or spec.start_at_ms or spec.unique:
+        raise InvalidArgument("delay and unique: do not apply to submitted calls; use start")
+    for group in spec.groups:
+        _check_attached(group)
+    admitted = admission.admit(spec, by)
+    own = replace(admitted.request, client=request.client, client_ttl_ms=request.ttl_ms, items=None, arguments=b"")
+    return replace(admitted, request=own)
+
+
+def admit_template(group: GroupSpec, project: str) -> Admitted | Rejected:
+    """Check the template of a part. An error is returned, because it must not fail the other parts."""
+    try:
+        _check_attached(group)
+        return admission.admit_group(group, project)
+    except Rejected as error:
+        return error
+
+
+def _check_attached(group: GroupSpec) -> None:
+    if not group.is_attached or group.count or getattr(group.work, "deployed", ""):
+        raise InvalidArgument("work: must describe submitted calls, and have no tasks")
+
+
+# ---- new calls
+
+
+def add_parts(
+    state: State,
+    submitter: Submitter,
+    parts: Sequence[api.CallsPart],
+    templates: Sequence[Admitted | Rejected | None],
+    task: Call | None = None,
+) -> tuple[str | api.Refusal, ...]:
+    """Add the parts of a message to their jobs, and return `CallsNews.answers`.
+
+    Args:
+        templates: For each part that has a group, the result of `admit_template`.
+        task: The running call in which the client runs.
+    """
+    answers: list[str | api.Refusal] = []
+    waiting: set[int] = set()  #: the jobs in which an earlier part must be sent again, and must not be overtaken
+    for part, template in zip(parts, templates, strict=True):
+        job = submitter.job(state, part.uid)
+        known = submissions.find_submitted(state, part.uid, part.position)
+        if job is not None and known is not None:
+            answers.append(known.request.function)
+            continue
+        if job is None or job.stop is not None or job.outcome is not None or part.uid in waiting:
+            answers.append(SEND_AGAIN)  # the client stops that once it has the news of the job's end
+            continue
+
+        since = len(state.journal)
+        try:
+            name = _add_part(state, submitter.principal, job, part, template, task)
+        except Rejected as error:
+            state.undo(since)
+            answers.append(api.Refusal(class_name(error), str(error)))
+            if isinstance(error, ResourceExhausted):
+                waiting.add(part.uid)
+            continue
+        answers.append(name)
+        if name == SEND_AGAIN:
+            waiting.add(part.uid)
+    return tuple(answers)
+
+
+def refuse_parts(
+    state: State, submitter: Submitter, parts: Sequence[api.CallsPart], error: TiflowError
+) -> tuple[str | api.Refusal, ...]:
+    """Return the answers to parts that cannot be proposed now. An earlier stream may have added some of them."""
+    answers: list[str | api.Refusal] = []
+    for part in parts:
+        known = submissions.find_submitted(state, part.uid, part.position)
+        if known is not None and submitter.job(state, part.uid) is not None:
+            answers.append(known.request.function)
+        else:
+            answers.append(api.Refusal(class_name(error), str(error)))
+    return tuple(answers)
+
+
+def _add_part(
+    state: State,
+    principal: Principal,
+    job: Call,
+    part: api.CallsPart,
+    template: Admitted | Rejected | None,
+    task: Call | None,
+) -> str:
+    if not principal.has_role(SUBMITTER):
+        raise PermissionDenied(f"{principal} is being stopped, so it cannot submit further calls")
+    if isinstance(template, Rejected):
+        raise template
+    name = part.template
+    if template is not None:
+        admission.store(state, template)
+        name = template.request.function
+    if not isinstance(name, str):
+        return SEND_AGAIN
+    stored = state.index.current.get(name)
+    if stored is None or stored.project != job.request.project:
+        return SEND_AGAIN
+    if stored.is_workflow or payloads.is_deployed(name):
+        raise InvalidArgument(f"template = {name[:200]}: cannot be submitted; use start")
+    if (part.arguments.map_count or 0) > api.PART_CALLS_MAX:
+        raise InvalidArgument(f"map_count = {part.arguments.map_count}: must be at most {api.PART_CALLS_MAX}")
+
+    admitted = named_calls.admit_call(state, name, part.arguments, {}, principal.name)
+    if admitted.secrets:
+        admission.store(state, admitted)
+    uid = submissions.submit(state, job.uid, part.position, admitted.request)
+    if task is not None and uid:
+        _check_not_held(state, task, state.calls[uid], part.arguments)
+    return name
+
+
+def _check_not_held(state: State, task: Call, call: Call, arguments: api.EncodedArguments) -> None:
+    """A task cannot end before its calls, so they must not need a limit that the task holds."""
+    keys = dict(zip(arguments.keywords, arguments.keys, strict=False))
+    for limit in options_of(state, call).limits:
+        buckets = tuple((limit.name, key) for key in keys.get(limit.key, ("",)))
+        limits.check_not_held(state, task, buckets)
+
+
+# ---- everything else
+
+
+def has_changes(message: api.SubmitCalls) -> bool:
+    """Whether `change_calls` has anything to do."""
+    return bool(message.cancel or message.lost or message.read or message.close or message.abort)
+
+
+@ends_work
+def change_calls(state: State, submitter: Submitter, message: api.SubmitCalls) -> None:
+    """Carry out all of a message except its parts. Raises Unavailable if a call is still being processed."""
+    for cancellation in message.cancel:
+        if submitter.job(state, cancellation.uid) is not None:
+            _cancel(state, cancellation)
+    if message.lost:
+        _recompute(state, [lost for lost in message.lost if submitter.job(state, lost.uid) is not None])
+    for read in message.read:
+        if submitter.job(state, read.uid) is not None:
+            submissions.release(state, read.uid, read.acknowledged, _settled(state, read))
+    for uid in message.close:
+        if submitter.job(state, uid) is not None:
+            submissions.close(state, uid)
+    for uid in message.abort:
+        job = submitter.job(state, uid)
+        if job is not None:
+            jobs.cancel(state, job.request.id, uid, by=submitter.principal.name)
+
+
+def _settled(state: State, read: api.ReadParts) -> list[int]:
+    """Leave out the parts whose end is still being processed. The client releases them again after their news."""
+    positions = []
+    for position in read.positions:
+        call = submissions.find_submitted(state, read.uid, position)
+        if call is not None and not calls.is_unsettled(state, call):
+            positions.append(position)
+    return positions
+
+
+def _cancel(state: State, wanted: api.Cancellation) -> None:
+    call = submissions.find_submitted(state, wanted.uid, wanted.position)
+    if call is None:
+        return
+    if call.kind is not Kind.MAP:
+        submissions.cancel(state, wanted.uid, wanted.position, stops_running=wanted.force)
+        return
+    start, stop = max(wanted.start - call.position, 0), min(wanted.stop - call.position, call.count)
+    while start < stop:
+        start = maps.cancel_items(state, call.uid, start, stop, stops_running=wanted.force)
+
+
+def _recompute(state: State, lost_results: Sequence[api.LostResult]) -> None:
+    ranges: dict[int, list[tuple[int, int]]] = {}  #: by uid; a map takes only one such request in a log entry
+    for lost in lost_results:
+        call = submissions.find_submitted(state, lost.uid, lost.position)
+        index = lost.index - lost.position
+        if call is not None and 0 <= index < call.count and _successful_attempt(state, call, index) == lost.attempt:
+            ranges.setdefault(call.uid, []).append((index, index + 1))
+    for uid, items in ranges.items():
+        retries.recompute(state, uid, items)
+
+
+def _successful_attempt(state: State, call: Call, index: int) -> int | None:
+    """Return the number of the attempt whose result counts; None unless the call or its item has succeeded."""
+    if call.kind is not Kind.MAP:
+        return call.attempt if call.phase is Phase.SUCCEEDED else None
+    (marks,) = results.marks(state, call.uid, index, index + 1)
+    if not marks.succeeded:
+        return None
+    return results.newest_result(state, call.uid, index).attempts[-1].number

@@ -1,0 +1,150 @@
+"""The clients of one term: their leases, and the streams that wait for changes of their calls.
+
+Leases are kept in memory, in monotonic time, and only their expiry is logged. A new leader grants each client a full
+lease.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tiflow.core.machine import Applied
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.parts import Work
+from tiflow.core.state.state import State
+from tiflow.errors import Unavailable
+from tiflow.master.leader.clients.actions import Submitter
+from tiflow.master.leader.clients.feed import Feed, FollowedJob
+
+
+@dataclass
+class _Client:
+    ttl_s: float = 0.0
+    until_s: float = 0.0
+    connection: int = 0  #: of its newest stream
+    feed: Feed | None = None  #: of that stream, while it is open
+
+
+class Clients:
+    """`clock` returns monotonic seconds.
+
+    Attributes:
+        awaited: By the uid of a started job, the function that receives the job when it has ended.
+        streams: The functions that end the open streams.
+    """
+
+    def __init__(self, state: State, clock: Callable[[], float]) -> None:
+        self.awaited: dict[int, Callable[[Call], None]] = {}
+        self.streams: set[Callable[[], None]] = set()
+        self._state, self._clock = state, clock
+        self._clients: dict[str, _Client] = {}
+        self._followed: dict[int, FollowedJob] = {}  #: by uid
+        for _, uid in state.index.clients:
+            self._begin_lease(state.calls[uid])
+
+    # ---- leases
+
+    def _begin_lease(self, job: Call) -> None:
+        client = self._clients.setdefault(job.request.client, _Client())
+        client.ttl_s = max(client.ttl_s, job.request.client_ttl_ms / 1_000)
+        client.until_s = self._clock() + client.ttl_s
+
+    def renew(self, name: str, feed: Feed) -> None:
+        """Renew a lease because a message has arrived. Raises Unavailable if the client has a newer stream."""
+        client = self._clients.get(name)
+        if client is None or client.feed is not feed:
+            raise Unavailable("a newer stream of the same client has replaced this stream")
+        client.until_s = self._clock() + client.ttl_s
+
+    def expired(self) -> list[str]:
+        """Return the clients that have open jobs but no lease, and forget the clients that have neither."""
+        now_s, found = self._clock(), []
+        for name in [name for name, client in self._clients.items() if now_s >= client.until_s]:
+            if self._has_jobs_to_stop(name):
+                found.append(name)
+            elif self._clients[name].feed is None:
+                del self._clients[name]
+        return found
+
+    def _has_jobs_to_stop(self, name: str) -> bool:
+        state = self._state
+        return any(state.calls[uid].stop is None for _, uid in state.index.clients.with_prefix((name,)))
+
+    # ---- streams
+
+    def connect(self, name: str, connection: int, feed: Feed) -> None:
+        """Replace the stream of a client. Raises Unavailable for a stream that was delayed on its way.
+
+        Otherwise a part that the client believes to be refused could still be accepted from the older stream.
+        """
+        client = self._clients.setdefault(name, _Client())
+        if connection < client.connection:
+            raise Unavailable("a newer stream of the same client has replaced this stream")
+        if client.feed is not None:
+            self.disconnect(name, client.feed)
+        client.connection, client.feed = connection, feed
+
+    def disconnect(self, name: str, feed: Feed) -> None:
+        client = self._clients.get(name)
+        if client is not None and client.feed is feed:
+            client.feed = None
+        for uid, job in feed.jobs.items():
+            if self._followed.get(uid) is job:
+                del self._followed[uid]
+
+    def follow(self, submitter: Submitter, feed: Feed, uid: int) -> None:
+        """Let a stream send the news of a job. A job of another client looks like a job that no longer exists."""
+        job = submitter.job(self._state, uid)
+        followed = FollowedJob(feed, uid, is_visible=job is not None)
+        if job is not None and job.outcome is None:
+            self._followed[uid] = followed
+
+    def end_term(self) -> None:
+        for end in self.streams:
+            end()
+
+    # ---- log entries
+
+    def on_applied(self, applied: Applied) -> None:
+        changes, followed, awaited = applied.changes, self._followed, self.awaited
+        for uid, old, new in changes.get("calls", ()):
+            if old is None and new.request.client:
+                self._begin_lease(new)
+            if uid in awaited and (new is None or new.outcome is not None):
+                awaited.pop(uid)(new or old)
+            if followed:
+                self._note_call(old, new)
+        if not followed:
+            return
+        for uid, _, _ in changes.get("maps", ()):
+            self._note_part(uid)
+        for (uid, work, _, _), _, new in changes.get("chores", ()):
+            if work is Work.SETTLE and new is None:  # only now can the part be released
+                self._note_part(uid)
+
+    def _note_call(self, old: Call | None, new: Call | None) -> None:
+        call = new or old
+        assert call is not None
+        if call.uid in self._followed:
+            if new is None or new.outcome is not None:
+                self._followed.pop(call.uid).note_change(call.uid)
+            return
+
+        owner, first = call.owner, 0
+        if call.kind is Kind.ITEMS and owner in self._state.calls:
+            part = self._state.calls[owner]
+            owner, first = part.owner, part.position
+        job = self._followed.get(owner)
+        if job is None:
+            return
+        if new is None:
+            job.next_rows.pop(call.uid, None)
+        elif new.lease is not None:
+            if old is None or old.lease is None or old.lease.fence != new.lease.fence:
+                job.note_grant(new, first)
+        elif new.outcome is not None and new.kind is not Kind.ITEMS:
+            job.note_change(new.uid)
+
+    def _note_part(self, uid: int) -> None:
+        part = self._state.calls.get(uid)
+        if part is not None and part.owner in self._followed:
+            self._followed[part.owner].note_change(uid)
