@@ -39,7 +39,9 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
     path: str = ""  #: see `StepSpec.path`
     inputs: int = 0  #: the number of steps whose futures are among its arguments
     is_child: bool = False
-    earlier: int = 0  #: attempts of this step that were lost with the workflow's own processes
+    #: What a step adds to the number of its task's attempt to get its own. It counts the attempts that were lost with
+    #: the workflow's processes, and takes away `StepReply.attempt_floor`.
+    earlier: int = 0
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()

@@ -84,7 +84,7 @@ class Ledger:
         self._renewals: tuple[Renewal, ...] = ()
         self._unconfirmed: tuple[FinishedStep, ...] = ()  #: the newest step, if it may not be durable yet
         self.crash: Crash | None = None  #: see `StepReply`
-        self.losses = 0  #: see `StepReply`
+        self.losses = self.attempt_floor = 0  #: see `StepReply`
         self.cancel_order = 0  #: see `StepReply`. It never changes, because canceling a job stops its process
         self.has_raised = False  #: whether the function has received `Canceled`
         self.round = 0  #: see `StepSpec`
@@ -215,7 +215,7 @@ class Ledger:
         return ""
 
     def _take(self, reply: StepReply) -> None:
-        self.crash, self.losses = reply.crash, reply.losses
+        self.crash, self.losses, self.attempt_floor = reply.crash, reply.losses, reply.attempt_floor
         self._renewals = reply.renewals or self._renewals
         self.cancel_order = reply.cancel_order
         for step in reply.steps:

@@ -260,7 +260,8 @@ class Replay:
 
     def _remote_step(self, spec: StepSpec, group: int, pickled: bytes, keys: Any, losses: int = 0) -> RemoteStep:
         kept = self._store.keep(pickled)
-        item = Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=losses)
+        earlier = losses - self.ledger.attempt_floor
+        item = Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=earlier)
         blob = kept if isinstance(kept, Blob) else None
         return RemoteStep(spec, group, items_encode([item])[0], blob, keys)
 

@@ -316,6 +316,7 @@ class StepReply(Record, frozen=True):
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
     crash: Crash | None = None  #: for the workflow function, until the step is recorded
     losses: int = 0  #: for the workflow function: how often it was lost with its executor since its last step began
+    attempt_floor: int = 0  #: for the workflow function: the attempts of new calls are numbered from above this
     cancel_order: int = 0  #: the first `Step.order` after the job was canceled; 0 if it was not canceled
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
 

@@ -3,16 +3,19 @@
 from random import Random
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tests.sim.durable.model import KnownJob
-from tests.sim.durable.world import EXECUTORS, World
-from tiflow.master.archive import backup, rows, takeover
-from tiflow.master.leader import dispatch
-from tiflow.meta.takeover import LostCluster
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state import commands as c
-from tiflow.sched.state.model import ArchivedJob, JobState
-from tiflow.sched.state.snapshot import decode_state
+from tests.sim.durable.world import BOUNDS, EXECUTORS, World
+from tiflow.core.actions import archive, attempts, jobs
+from tiflow.core.actions.admin.cluster import name_history
+from tiflow.core.actions.attempts import Report
+from tiflow.core.actions.recovery import takeover
+from tiflow.core.actions.recovery.code import Rows
+from tiflow.core.machine import Machine, rows_of_job
+from tiflow.core.state.calls import Call, Code, Outcome
+from tiflow.core.state.cluster import History
+from tiflow.core.state.state import State
 
 #: methods of `Disasters`, and the highest probability of each per event
 RATES = {
@@ -29,8 +32,13 @@ RATES = {
 class Backup(Struct):
     cluster: int
     state: bytes
-    archive: dict[int, bytes]
+    archive: dict[int, Rows]
     known: dict[int, KnownJob]
+
+
+def _begin_history(state: State) -> None:
+    state.cluster.put(replace(state.cluster_row, histories=(*state.lineage("cluster"), History(""))))
+    name_history(state)
 
 
 class Disasters:
@@ -50,16 +58,13 @@ class Disasters:
         world.cluster = chosen.cluster
         world.archive.update(chosen.archive)
         world.model.jobs.update({uid: job.copy() for uid, job in chosen.known.items()})
-        self._start_from(chosen.state)
+        leased = self._start_from(chosen.state)
         for name in EXECUTORS:
             if self._rng.random() < 0.5:
                 world.register(name)
-        for placement in list(world.state.placements.values()):  # as in `Dispatcher.assign`
-            if dispatch.predates_restore(world.state, placement):
-                event = c.TaskEvent(placement.id, placement.start, placement.stop, "released")
-                world.apply(c.TaskEvents(placement.executor, placement.incarnation, (event,)))
-            else:
-                world.start_processes(placement)
+        for call in leased:  # as in `Dispatcher`, a lease from before the restore is not sent again
+            report = Report(call.uid, call.lease.fence, Outcome(Code.STOPPED))
+            world.apply(attempts.record, call.lease.seat.executor, report)
         self._submit_again()
         world.model.counts["restores"] += 1
 
@@ -71,30 +76,25 @@ class Disasters:
     def rebuild(self) -> None:
         """Take over the unfinished jobs from the metadata database, as in `Takeover`."""
         world, old = self._world, self._world.state
-        active = [job for _, job_id in sorted(old.job_ids.items()) if not (job := old.jobs[job_id]).ended_at_ms]
-        jobs = [(rows.job_row(job, old.groups_of(job)), job.spec) for job in active]
-        lost = LostCluster(
-            f"lost-{world.now_ms}", old.revision, [row for row, _ in jobs], old.origin, old.next_placement
-        )
-        identities = {job.id: world.model.jobs[job.uid].identity for job in active}
+        active = [job for job in world.jobs if job.outcome is None]
+        known = {job.uid: world.model.jobs[job.uid].identity for job in active}
         self._start_new_cluster()
-        world.apply(c.RestoreJob(lost.cluster_id, lost.floor, origin=lost.origin))
-        for row, spec in jobs:
-            world.apply(takeover.restore_command(row, spec, lost))
-            known = world.model.jobs[world.state.jobs[row.id].uid]
-            known.identity, known.was_canceled = identities[row.id], row.state == JobState.CANCELING
-            if row.state == JobState.CANCELING:
-                world.apply(c.CancelJob(row.id))
-        world.apply(c.PruneJobs(world.state.revision))
-        world.apply(c.MarkState())
+        world.apply(takeover.begin, f"lost-{world.now_ms}", old.cluster_row.origin, old.next_uid)
+        for job in active:
+            is_stopping = bool(job.stop or job.cleanup_from)
+            world.model.jobs[job.uid] = KnownJob(identity=known[job.uid], was_canceled=is_stopping)
+            world.apply(takeover.restore_job, rows_of_job(old, job.uid) | {"inputs": []})
+        world.apply(takeover.finish)
+        world.apply(name_history)
+        world.found()
         for job_id in world.submissions:
-            if job_id in world.state.jobs:
-                world.apply(c.ResumeJob(job_id))
+            world.apply(jobs.set_paused, job_id, is_paused=False)
         world.model.counts["rebuilds"] += 1
 
     def start_empty(self) -> None:
         """The same requests start other jobs in another cluster."""
         self._start_new_cluster()
+        self._world.found()
         self._world.cluster = self._world.now_ms
         self._submit_again()
         self._world.model.counts["empty starts"] += 1
@@ -102,43 +102,40 @@ class Disasters:
     def reuse_id(self) -> None:
         """Delete a job that has ended, and submit its program again."""
         world = self._world
-        job = world.state.jobs.get(self._rng.choice(list(world.submissions)))
-        if job is not None and job.ended_at_ms:
-            world.apply(c.DeleteJob(job.id))
-            world.submissions[job.id] = world.submissions[job.id]._replace(token=f"token {self._rng.random()}")
-            world.send_submission(job.id)
+        job_id = self._rng.choice(list(world.submissions))
+        if world.apply(archive.delete_job, job_id).error is None:
+            world.submissions[job_id] = world.submissions[job_id]._replace(token=f"token {self._rng.random()}")
+            world.send_submission(job_id)
             world.model.counts["reused ids"] += 1
 
     def expire_child(self) -> None:
         world = self._world
-        for job_id, uid in list(world.state.archived_jobs.uids.items()):
-            if job_id not in world.submissions and self._rng.random() < 0.5:
-                state = decode_state(world.archive.pop(uid))
-                row = rows.job_row(state.jobs[job_id], state.groups_of(state.jobs[job_id]))
-                world.apply(c.ExpireArchived(world.state.expired_total, (ArchivedJob(job_id, uid, row.state),)))
+        for job in [rows["calls"][0] for uid, rows in world.archive.items() if uid not in world.state.calls]:
+            if job.request.id not in world.submissions and self._rng.random() < 0.5:
+                world.apply(archive.remove_archived, job.request.id, job.uid, "expire")
                 world.model.counts["expired"] += 1
 
     def _lose_all(self) -> None:
         world = self._world
-        for process in world.processes:
-            process.kill()
-        for lost in (world.processes, world.sent, world.signals, world.archive, world.model.jobs):
+        world.kill_processes()
+        for lost in (world.sent, world.signals, world.archive, world.model.jobs):
             lost.clear()
-        world.limits.grants_ms.clear()
-        world.clock.now += 0.002  # the least that the fencing tokens need
+        world.clock.now += 0.01  # the least that the fencing tokens need
 
-    def _start_from(self, snapshot: bytes) -> None:
+    def _start_from(self, snapshot: bytes) -> list[Call]:
+        """Begin a new history. Return the calls that have a lease in the snapshot."""
         world = self._world
         world.machine.restore(snapshot)
-        backup._begin_history(world.state, "cluster", lacks_jobs=False)
-        world.replica.restore(b"".join(world.machine.snapshot()))
+        world.replica.restore(snapshot)
+        leased = [world.state.calls[uid] for _, uid in world.state.index.leased]
         world.begin_term()
-        world.apply(c.MarkState())
+        world.apply(_begin_history)
+        return leased
 
     def _start_new_cluster(self) -> None:
         self._lose_all()
-        self._world.machine, self._world.replica = Machine(), Machine()
-        self._world.found()
+        self._world.machine, self._world.replica = Machine(BOUNDS), Machine(BOUNDS)
+        self._world.begin_term()
 
     def _submit_again(self) -> None:
         """Clients repeat their submissions in any order, so a uid passes to another job."""

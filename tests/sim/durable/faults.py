@@ -2,18 +2,22 @@
 
 from msgspec.structs import replace
 
+from tests.sim.durable.model import is_paused_by_restore
 from tests.sim.durable.process import Process
 from tests.sim.durable.programs import SIGNALS
-from tests.sim.durable.world import EXECUTORS, Session, World
-from tiflow.sched.apply.step_retry import repeated_steps
-from tiflow.sched.state import commands as c
-from tiflow.sched.state.bounds import Bounds
-from tiflow.sched.state.model import Job
-from tiflow.sched.state.snapshot import encode_state
-from tiflow.sched.state.step_table import JobSteps
-from tiflow.sched.state.tables import Tables
-from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP
-from tiflow.spec.steps import Step
+from tests.sim.durable.world import BOUNDS, EXECUTORS, Session, World
+from tiflow.core.actions import executors, jobs, retries
+from tiflow.core.actions.admin.projects import set_project
+from tiflow.core.actions.lookup import newest_step
+from tiflow.core.actions.repairs import retrying
+from tiflow.core.actions.repairs.retrying import WorkflowRetry
+from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
+from tiflow.core.state.cluster import Bounds, Project
+from tiflow.core.state.parts import Step
+from tiflow.core.state.state import State
+from tiflow.master.work.steps import rows_of
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.steps import END, JOB
 
 #: methods of `Faults`, and the highest probability of each per event
 RATES = {
@@ -37,13 +41,12 @@ RATES = {
 class Faults:
     def __init__(self, world: World) -> None:
         self._world, self._rng = world, world.rng
-        self._archived_groups = 0  #: the most that an archived job has
 
-    def _job(self, *, has_ended: bool = False, is_root: bool = False) -> list[Job]:
+    def _job(self, *, has_ended: bool = False, is_root: bool = False) -> list[Call]:
         """Return a random job, or none."""
-        jobs = [job for job in self._world.state.jobs.values() if bool(job.ended_at_ms) == has_ended]
-        jobs = [job for job in jobs if not (is_root and job.parent)]
-        return self._rng.sample(jobs, min(1, len(jobs)))
+        found = [job for job in self._world.jobs if (job.outcome is not None) == has_ended]
+        found = [job for job in found if not (is_root and job.owner)]
+        return self._rng.sample(found, min(1, len(found)))
 
     def kill(self, process: Process | None = None) -> None:
         if self._world.processes:
@@ -52,9 +55,9 @@ class Faults:
     def lose_executor(self) -> None:
         """Its processes die, or go on for a while."""
         world, name = self._world, self._rng.choice(EXECUTORS)
-        world.apply(c.ExpireExecutor(name, world.state.executors[name].incarnation, "its lease expired"))
+        world.apply(executors.expire, name, world.state.executors[name].incarnation)
         for one in world.processes if self._rng.random() < 0.5 else ():
-            if one.placement.executor == name:
+            if one.seat.executor == name:
                 one.kill()
         world.register(name)
 
@@ -62,9 +65,9 @@ class Faults:
         self._world.connect(self._rng.choice(EXECUTORS))
 
     def change_leader(self, process: Process | None = None) -> None:
-        """Some of the proposed commands are committed. The replica leads from now on."""
+        """Some of the proposed actions are committed. The replica leads from now on."""
         world = self._world
-        for _ in range(self._rng.randint(0, len(world.proposed))):
+        if self._rng.random() < 0.5:
             world.commit()
         world.machine, world.replica = world.replica, world.machine
         world.begin_term()
@@ -81,93 +84,103 @@ class Faults:
     def pause(self) -> None:
         if not self._resume():
             for job in self._job():
-                self._world.apply(c.PauseJob(job.id))
+                self._world.apply(jobs.set_paused, job.request.id, is_paused=True)
 
     def _resume(self) -> list[object]:
         """Children that a rebuild has paused are left to their parents."""
-        paused = [job for job in self._world.state.jobs.values() if job.paused and not job.restore_note]
-        return [self._world.apply(c.ResumeJob(job.id)) for job in paused]
+        paused = [job for job in self._world.jobs if job.is_paused and not is_paused_by_restore(job)]
+        return [self._world.apply(jobs.set_paused, job.request.id, is_paused=False) for job in paused]
 
     def drain(self) -> None:
         if not self._undrain():
-            self._world.apply(c.DrainExecutor(self._rng.choice(EXECUTORS), self._rng.choice((None, 0))))
+            self._world.apply(executors.drain, self._rng.choice(EXECUTORS), self._rng.choice((None, 0)))
 
     def _undrain(self) -> list[object]:
-        return [self._world.apply(c.UndrainExecutor(name)) for name in list(self._world.state.drains)]
+        return [self._world.apply(executors.undrain, name) for name in list(self._world.state.drains)]
 
     def cancel(self) -> None:
         for job in self._job(is_root=True) if self._rng.random() < 0.7 else self._job():
-            self._world.model.jobs[job.uid].was_canceled = True
-            self._world.apply(c.CancelJob(job.id, force=self._rng.random() < 0.3))
+            self._cancel(job, force=self._rng.random() < 0.3)
 
     def cancel_during_a_call(self) -> None:
-        for placement in list(self._world.state.placements.values()):
-            if placement.group != MASTER_GROUP:
-                self._world.model.jobs[placement.uid].was_canceled = True
-                self._world.apply(c.CancelJob(placement.job_id))
+        state = self._world.state
+        for call in [state.calls[uid] for _, uid in state.index.leased]:
+            if call.kind is Kind.CALL:
+                self._cancel(state.calls[call.owner], force=False)
+
+    def _cancel(self, job: Call, *, force: bool) -> None:
+        self._world.model.jobs[job.uid].was_canceled = True
+        self._world.apply(jobs.cancel, job.request.id, force=force)
 
     def retry(self, uid: int = 0) -> None:
-        """As in `RepairService.retry_job`."""
+        """The children stay in the archive, from which they must return when the replay reaches them."""
         world = self._world
         if not world.roots:
             return
-        uids = [uid or self._rng.choice(world.roots)]
-        for one in uids:
-            if one not in world.state.job_ids:
-                if one not in world.archive:  # it has expired
-                    continue
-                world.archive.return_job(one)
-                if one not in world.state.job_ids:  # there is no room
-                    return
-                world.model.counts["unarchived"] += 1
-            uids += [step.child_uid for step in repeated_steps(world.state, one) if step.child_uid]
-        if (job := world.state.job_of(uids[0])) and job.ended_at_ms and not job.done:
-            world.apply(c.RetryTasks(job.id, f"retry-{world.state.revision}", same_version=True))
+        uid = uid or self._rng.choice(world.roots)
+        if uid not in world.state.calls:
+            world.archive.return_job(uid)
+            world.model.counts["unarchived"] += uid in world.state.calls  # there may be no room
+        job = world.state.calls.get(uid)
+        if job is not None and job.outcome is not None and job.phase is not Phase.SUCCEEDED:
+            self.retry_at(job, ())
+
+    def retry_at(self, job: Call, path: tuple[int, ...]) -> bool:
+        """Retry a run from the step with this path, if there is one. Return whether the retry was accepted."""
+        world, known = self._world, self._world.model.jobs
+
+        def retry(state: State) -> None:
+            moves = retrying.plan(state, job, WorkflowRetry(path, keeps_version=True))
+            how = WorkflowRetry(path, keeps_version=True, checked=moves[0].digest)
+            retries.retry(state, job.request.id, job.uid, f"retry-{state.revision}", how=how)
+            for move in moves if path else ():
+                known[move.job.uid].rewind = move.rewind
+
+        return world.apply(retry).error is None
 
     def retry_from(self, uid: int) -> None:
         """Repeat the last steps of a run or a child that has raised an exception. The model cannot start children
         again."""
         world = self._world
-        job, steps = world.state.job_of(uid), world.state.steps.of(uid)
-        if job is None or steps.end is None or world.state.archived_jobs.uids:
+        if world.archive or not _has_raised(world.state, uid):
             return
-        path: list[int] = []
-        while (last := _last_child(world.state, steps)) and self._rng.random() < 0.8:
-            path.append(last.spec.number)
-            steps = world.state.steps.of(last.child_uid)
-        kept = [number for number, step in steps.steps.items() if step.child_id or step.spec.begins_round]
-        numbers = range(max(kept, default=0) + 1, steps.end.spec.number)
+        job, path = world.state.calls[uid], []
+        while (last := _last_child(world.state, uid)) and self._rng.random() < 0.8:
+            path.append(last.number)
+            uid = last.call
+        rows = rows_of(world.state, uid)
+        kept = [row.number for row in rows if row.job_id or row.spec.begins_round]
+        numbers = range(max(kept, default=0) + 1, rows[-1].number)
         if numbers:
-            token, first = f"retry-{world.state.revision}", self._rng.choice(numbers)
-            world.apply(c.RetryTasks(job.id, token, uid, same_version=True, from_step=first, child_steps=tuple(path)))
+            self.retry_at(job, (*path, self._rng.choice(numbers)))
 
     def archive(self) -> None:
-        state = self._world.state
         for job in self._job(has_ended=True):
-            self._archived_groups = max(self._archived_groups, len(state.group_names[job.uid]))
-            self._world.archive[job.uid] = b"".join(encode_state(state.copy_of(job)))
-            self._world.apply(c.PruneJobs(state.revision, ((job.uid, job.mod_revision),)))
+            self._world.apply(lambda state, uid=job.uid: state.calls.put(replace(state.calls[uid], archive_at_ms=1)))
+            self._world.commit(archives=True)
 
     def limit(self) -> None:
         state = self._world.state
-        low = {  # `checks.check` does not expect more than a limit allows
-            "pool_groups_max": max([3, *map(len, state.group_names.values()), self._archived_groups]),
-            "memory_bytes_max": state.memory_bytes * (5 + state.revision % 4) // 4,  # around each `quota.Level`
-            "step_groups_kept": 2,
-            "job_steps_max": 12,
-            "job_signals_max": 2,
+        low = {
+            "memory_bytes_max": state.index.memory_bytes * (8 + state.revision % 5) // 5,  # around each `Level`
+            "steps_max": 12,
+            "signals_max": 2,
+            "slice_rows": 2,
         }
-        low = {name: value for name, value in low.items() if self._rng.random() < 0.3}
-        self._world.apply(c.SetBounds(replace(Bounds(), **low)))
-        self._world.apply(c.SetProject(DEFAULT_PROJECT, *(self._rng.choice((0, 0, most)) for most in (1, 4, 4))))
+        self._set_bounds(replace(BOUNDS, **{name: value for name, value in low.items() if self._rng.random() < 0.3}))
+        quotas = (self._rng.choice((0, 0, most)) for most in (1, 4, 4))
+        self._world.apply(set_project, Project(DEFAULT_PROJECT, *quotas))
+
+    def _set_bounds(self, bounds: Bounds) -> None:
+        self._world.state.bounds = self._world.replica.state.bounds = bounds
 
     def signal(self) -> None:
         if self._world.signals and self._rng.random() < 0.3:
             self._world.apply(self._rng.choice(self._world.signals))
             return
         for job in self._job():
-            command = self._world.signal(job, self._rng.choice(SIGNALS))
-            self._world.signals += [command] * (command.token in self._world.state.steps.of(job.uid).signals)
+            if action := self._world.signal(job, self._rng.choice(SIGNALS)):
+                self._world.signals.append(action)
 
     def pass_time(self) -> None:
         self._world.clock.now += self._rng.choice((0.001, 0.02, 0.06, 2))
@@ -175,18 +188,22 @@ class Faults:
     def stop(self) -> None:
         self._resume()
         self._undrain()
-        self._world.apply(c.SetBounds(Bounds()))
-        self._world.apply(c.SetProject(DEFAULT_PROJECT))
+        self._set_bounds(BOUNDS)
+        self._world.apply(set_project, Project(DEFAULT_PROJECT))
         self._world.model.failure_rate = 0
 
 
-def _last_child(state: Tables, steps: JobSteps) -> Step | None:
+def _has_raised(state: State, uid: int) -> bool:
+    end = newest_step(state, uid)
+    return uid in state.calls and end is not None and end.spec.kind == END and end.outcome.code is not Code.SUCCEEDED
+
+
+def _last_child(state: State, uid: int) -> Step | None:
     """Return the last step that started a job, if that job is a child whose function has raised an exception."""
-    children = [step for step in steps.steps.values() if step.child_id]
-    last = max(children, key=lambda step: step.spec.number, default=None)
-    if last is None or last.outcome is None or last.outcome.is_canceled:
+    children = [row for row in rows_of(state, uid) if row.job_id]
+    if not children:
         return None
-    end = state.steps.of(last.child_uid).end
-    if end is None or not end.outcome.error:
+    last = children[-1]
+    if last.spec.kind != JOB or last.outcome is None or last.outcome.code in CANCELLATIONS:
         return None
-    return last
+    return last if _has_raised(state, last.call) else None

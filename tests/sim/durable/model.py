@@ -7,15 +7,18 @@ from random import Random
 from typing import Any
 
 from msgspec import Struct, msgpack
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
+from tiflow.core.actions.lookup import call_with_fence
+from tiflow.core.state.calls import Call, Code, Event, Phase
+from tiflow.core.state.parts import Rewind
+from tiflow.core.state.state import State
+from tiflow.master.work.steps import rows_of, step_of
 from tiflow.python import calls
 from tiflow.python.running import CurrentAttempt
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job
-from tiflow.spec.model import MASTER_GROUP, Blob
+from tiflow.spec.model import Blob
 from tiflow.spec.steps import (
     CALL,
     CANCELED,
@@ -26,7 +29,6 @@ from tiflow.spec.steps import (
     JOB_CANCELED,
     TIMEOUT,
     Step,
-    StepReply,
     StepRequest,
 )
 
@@ -34,12 +36,23 @@ from tiflow.spec.steps import (
 _EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError", "CancelledError")
 
 
+def steps_of(state: State, uid: int) -> dict[int, Step]:
+    return {row.number: step_of(state, row) for row in rows_of(state, uid)}
+
+
+def is_paused_by_restore(job: Call) -> bool:
+    return job.is_paused and any(note.event is Event.RESTORED for note in job.notes[-1:])
+
+
 class KnownJob(Struct):
     ended: dict[int, Step] = {}  #: the recorded steps
     history: list[str] = []  #: what its function has seen since the last retry
     signals: dict[str, list[int]] = {}  #: the accepted values, by name
-    effects: dict[tuple[int, int], tuple[int, ...]] = {}  #: by step and attempt: its value
-    attempts: dict[int, int] = {}  #: by step: the highest one that had an effect
+    effects: dict[tuple[int, int], tuple[int, ...]] = {}  #: by step and fence: its value
+    fences: dict[int, int] = {}  #: by step: the highest one that had an effect under a valid lease
+    tasks: set[tuple[int, int]] = set()  #: the step and the attempt of each task that had an effect, in any round
+    is_retried: bool = False  #: whether the steps that a retry deletes are yet to be checked
+    rewind: Rewind | None = None  #: what a user has asked the next retry to repeat
     names: dict[int, str] = {}  #: by step: the name of its effect
     strays: bool = False  #: whether its replays differ from now on
     was_canceled: bool = False  #: by a user
@@ -86,30 +99,35 @@ class Model:
 
     def effect(self, process: Process, step: CurrentAttempt, name: str) -> tuple[tuple[int, ...], bool]:
         """Return a new value, and whether the step fails."""
-        job, number, placement = (
-            self.jobs[process.uid],
-            step.step,
-            self._state().placements.get(process.placement.id),
-        )
+        job, number, state = self.jobs[process.uid], step.step, self._state()
         if process.round != job.round:  # its executor was lost
             job = KnownJob()
-        step = step._replace(attempt=process.placement.attempt)  # the state knows an attempt by this number
-        self.require((number, step.attempt) not in job.effects, "two effects in one attempt", process, step)
-        self.counts["effects after a loss"] += name in self._keys and number not in job.attempts
+        self.require((number, step.fence) not in job.effects, "two effects in one attempt", process, step)
+        self.counts["effects after a loss"] += name in self._keys and number not in job.names
+        self.counts["repeated effects" if number in job.names else "effects"] += 1
         self.require(self._effects.setdefault(step.key, name) == name, "two effects have one key", step, name)
         self.require(self._keys.setdefault(name, step.key) == step.key, "an effect has two keys", step, name)
-        if placement is not None and placement.has(process.index):  # otherwise only its attempt number fences it
-            version = self._state().job_of(process.uid).spec.groups[0].work.program.id
-            self.require(process.version == version, "a step runs old code", process, step)
-            self.require(number not in job.ended, "a recorded step runs again", process, step)
-            self.require(step.attempt > job.attempts.get(number, 0), "attempts do not rise", process, step)
-            self.require(step.fence > self._fences.get(name, 0), "the fence of an effect does not rise", step, name)
+        if call_with_fence(state, process.fence) is not None:  # otherwise only its fencing token protects others
+            self._check_effect(process, step, name)
+            job.fences[number] = step.fence
+        process.ran.append(number)
         job.names[number] = name
         self._fences[name] = max(step.fence, self._fences.get(name, 0))
-        self.counts["repeated effects" if number in job.attempts else "effects"] += 1
-        job.attempts[number] = max(step.attempt, job.attempts.get(number, 0))
-        value = job.effects[number, step.attempt] = process.uid, number, step.attempt, self._rng.getrandbits(32)
+        value = job.effects[number, step.fence] = process.uid, number, step.fence, self._rng.getrandbits(32)
         return value, self._rng.random() < self.failure_rate
+
+    def _check_effect(self, process: Process, step: CurrentAttempt, name: str) -> None:
+        job, state = self.jobs[process.uid], self._state()
+        self.require(process.version == state.calls[process.uid].version, "a step runs old code", process, step)
+        self.require(step.step not in job.ended, "a recorded step runs again", process, step)
+        self.require(step.fence > self._fences.get(name, 0), "the fence of an effect does not rise", step, name)
+        self.require(step.attempt >= 1, "attempts are not counted from 1", process, step)
+        lost = [number for number in process.ran if (process.uid, number) not in state.steps]
+        self.require(not lost, "a step begins before the previous one is durable", process, step, lost)
+        if not process.is_function:
+            task = step.step, process.assignment.attempt
+            self.require(task not in job.tasks, "two attempts share a log", process)
+            job.tasks.add(task)
 
     def check_start(self, fence: int) -> None:
         """Tasks are sent to an executor. Their fence must also lock out other jobs, such as one with the same id."""
@@ -118,12 +136,15 @@ class Model:
 
     def check_value(self, process: Process, value: tuple[Any, ...]) -> None:
         job, number = self.jobs[value[0]], value[1]
-        if value[:4] in job.values:
+        if value[:4] in job.values or (process.is_unconfirmed and value[1:3] == (process.ran[-1], process.fence)):
             return
-        recorded = job.effects.get((number, job.ended[number].attempt)) if number in job.ended else None
+        recorded = job.effects.get((number, job.fences.get(number))) if number in job.ended else None
         self.require(value[:4] == recorded, "a value is not the recorded one", process, value[:4], recorded)
 
     def check_seen(self, process: Process, what: str) -> None:
+        if process.is_unconfirmed:  # if the step is lost, the next replay may see something else
+            process.unconfirmed.append(what)
+            return
         if process.position == len(process.history):
             process.history.append(what)
         else:
@@ -137,8 +158,8 @@ class Model:
         self.require(process.canceled is None, "Canceled is raised twice", process)
         process.canceled = error
         self.check_seen(process, "Canceled")
-        if process.placement.id in self._state().placements:
-            steps = self._state().steps.of(process.uid).steps.values()
+        if process.fence in self._state().index.fences:
+            steps = steps_of(self._state(), process.uid).values()
             positions = [step for step in steps if step.spec.kind == CANCELED]
             self.require(len(positions) == 1, "Canceled has no single recorded position", process, positions)
 
@@ -155,27 +176,25 @@ class Model:
 
     def check_request(self, process: Process, data: bytes) -> None:
         request, job = msgpack.decode(data, type=StepRequest), self.jobs[process.uid]
-        self.require(not (process.has_strayed and request.begin), "a replay that differs begins a step", process)
-        self.counts["calls moved to a task"] += request.has_failed
-        if request.begin and request.begin[0].kind == CANCELED and process.placement.id in self._state().placements:
-            calls = [step for step in self._state().steps.of(process.uid).steps.values() if step.group]
+        takes_steps = request.finished or request.calls or request.begin
+        self.require(not (process.has_strayed and takes_steps), "a replay that differs begins a step", process)
+        self.counts["calls moved to a task"] += any(call.failure for call in request.calls)
+        kinds, has_lease = {one.spec.kind for one in request.finished}, process.fence in self._state().index.fences
+        if CANCELED in kinds and has_lease:
+            calls = [step for step in steps_of(self._state(), process.uid).values() if step.group]
             unknown = [step for step in calls if step.outcome is None or step.order > request.after]
             self.require(not unknown, "Canceled is raised before the calls have stopped", unknown)
-        if request.begin and request.begin[0].kind == CONTINUE and process.placement.id in self._state().placements:
+        if CONTINUE in kinds and has_lease:
             job.received_at_end = process.signals
-        if request.begin and request.begin[0].kind == END:
+        if END in kinds:
             job.known_at_end = max(job.known_at_end, request.after)
-
-    def note_reply(self, process: Process, data: bytes) -> None:
-        process.was_refused |= (is_full := msgpack.decode(data, type=StepReply).is_full)
-        self.counts["refused"] += is_full
 
     def check_leave(self, process: Process, error: str) -> None:
         if process.has_strayed:
             self.require("replay differs" in error and "programs.py:" in error, "the line is not named", error)
             self.counts["diverged"] += 1
         elif error:
-            self.require(process.was_refused and "differs" not in error, "a correct program fails", process, error)
+            self.require("already holds" in error, "a correct program fails", process, error)
 
     def check_end(self, process: Process, error: str) -> None:
         self.require(not process.has_strayed, "a replay that differs is not reported", process)
@@ -185,74 +204,89 @@ class Model:
 
     # ---- what the state records
 
-    def check_state(self, state: State) -> None:
-        for uid, job_id in state.job_ids.items():
-            known, steps = self.jobs[uid], state.steps.of(uid).steps
-            if 1 in steps and steps[1].spec.round > known.round:
-                self._begin_round(state, uid)
-            self._check_cancel(state, state.jobs[job_id])
-            for number, step in known.ended.items():
-                now = steps.get(number)
-                if now is not None and now != step:  # the end of an attempt may be reported after its outcome
-                    times = {name: getattr(now, name) for name in ("started_at_ms", "ran_ms", "running_since_ms")}
-                    known.ended[number] = replace(step, **times)
-                self.require(now == known.ended[number], "a recorded step has changed", step, now)
-            for number, step in steps.items():
-                if step.outcome is not None and number not in known.ended:
-                    known.ended[number] = step
-                    self._check_new(state, state.jobs[job_id], step)
-            if state.groups[uid, MASTER_GROUP].awaits:
-                self.require(MASTER_GROUP not in state.waiting.get(uid, ()), "a suspended job is queued", job_id)
+    def note_change(self, old: Call | None, new: Call | None) -> None:
+        if new is None or (old is not None and old.notes == new.notes and old.phase is new.phase):
+            return
+        self.counts["suspended"] += new.phase is Phase.SUSPENDED
+        self.counts["refused"] += new.phase is Phase.BACKING_OFF and bool(new.attempts[-1:] and new.request.id)
+        self.counts["deadlocks"] += new.outcome is not None and new.outcome.code is Code.DEADLOCK
+        if old is None:  # it may have returned from the archive for a retry
+            was_retried = new.outcome is None and bool(new.started_at_ms)
+        else:
+            was_retried = old.outcome is not None and (new.outcome is None or old.notes != new.notes)
+        if was_retried and any(note.event is Event.RETRIED for note in new.notes):
+            self.jobs[new.uid].is_retried = True
 
-    def _begin_round(self, state: State, uid: int) -> None:
-        known, steps = self.jobs[uid], state.steps.of(uid).steps
-        self.require(len(steps) == len(state.group_names[uid]) == 1, "a new round has old steps or groups", steps)
-        self.require(uid not in state.of_job, "a new round has old tasks", uid)
+    def check_state(self, state: State) -> None:
+        for uid in state.index.jobs.values():
+            job, known, progress = state.calls[uid], self.jobs[uid], state.workflows[uid]
+            if progress.continues or (progress.rewind is not None and known.is_retried):
+                continue  # a chore is deleting steps
+            steps = steps_of(state, uid)
+            if known.is_retried:
+                self._check_retry(known, steps)
+            if 1 in steps and steps[1].spec.round > known.round:
+                self._begin_round(state, uid, steps)
+            self._check_cancel(state, job, steps)
+            for number, step in known.ended.items():
+                self.require(steps.get(number) == step, "a recorded step has changed", step, steps.get(number))
+            new = {number: step for number, step in steps.items() if step.outcome and number not in known.ended}
+            known.ended |= new
+            for step in new.values():
+                self._check_new(state, job, step)
+
+    def _begin_round(self, state: State, uid: int, steps: dict[int, Step]) -> None:
+        known = self.jobs[uid]
+        self.require(len(steps) == 1, "a new round has old steps", steps)
+        self.require(uid not in state.index.owned_calls, "a new round has old tasks", uid)
         known.values |= set(known.effects.values())
-        known.ended, known.history, known.effects, known.attempts = {}, [], {}, {}
+        known.ended, known.history, known.effects, known.fences, known.names = {}, [], {}, {}, {}
         known.round, known.received, known.strays = known.round + 1, known.received_at_end, False
         self.counts["rounds"] += 1
 
-    def _check_cancel(self, state: State, job: Job) -> None:
-        if not job.cancel_order:
+    def _check_cancel(self, state: State, job: Call, steps: dict[int, Step]) -> None:
+        if not job.cleanup_from:
             return
-        steps = state.steps.of(job.uid).steps.values()
-        has_raised = any(step.spec.kind == CANCELED for step in steps)
-        self.require(not (job.failure or (has_raised and job.done)), "a canceled job ends otherwise", job.id)
-        self.require(job.closed or job.deadline_at_ms, "a canceled job has unlimited time", job.id)
-        if not (has_raised or job.closed):
-            begun = [step for step in steps if step.group and not step.outcome and step.order >= job.cancel_order]
+        job_id, cancel_order = job.request.id, state.workflows[job.uid].cancel_order
+        is_closed = job.stop is not None or job.outcome is not None
+        has_raised = any(step.spec.kind == CANCELED for step in steps.values())
+        ends_otherwise = job.phase is Phase.FAILED or (has_raised and job.phase is Phase.SUCCEEDED)
+        self.require(not ends_otherwise, "a canceled job ends otherwise", job_id)
+        self.require(is_closed or job.deadline_at_ms, "a canceled job has unlimited time", job_id)
+        if not (has_raised or is_closed):
+            begun = [step for step in steps.values() if step.group and not step.outcome and step.order >= cancel_order]
             self.require(not begun, "a call begins between the cancel and Canceled", begun)
-        for step in steps:
-            child = state.job_of(step.child_uid)
-            if child and step.order < job.cancel_order:
-                self.require(child.closed or child.cancel_order, "a child is not canceled", child.id)
+        for row in rows_of(state, job.uid) if job.uid not in state.index.chores_by_call else ():
+            child = state.calls.get(row.call)
+            if child and row.spec.kind == JOB and row.order < cancel_order:
+                is_canceled = child.outcome or child.stop or child.cleanup_from
+                self.require(is_canceled, "a child is not canceled", child.request.id)
 
-    def _check_new(self, state: State, job: Job, step: Step) -> None:
+    def _check_new(self, state: State, job: Call, step: Step) -> None:
         known, spec, outcome = self.jobs[job.uid], step.spec, step.outcome
         self.counts[f"{spec.kind} {'failed' if outcome.error else 'ended'}"] += 1
-        if step.child_uid and outcome.error == f"job {step.child_id} was canceled":
-            self.require(self.jobs[step.child_uid].was_canceled, "a step fails that no user has canceled", step)
-        unclaimed = [one.id for one in state.jobs.values() if one.restore_note and one.id in outcome.error]
-        self.require(not unclaimed, "a child is not adopted after a rebuild", step)
+        if spec.kind == JOB and outcome.error == f"job {step.child_id} was canceled":
+            child = self.jobs[state.steps[job.uid, spec.number].call]
+            self.require(child.was_canceled, "a step fails that no user has canceled", step)
+        unclaimed = [one for one in state.calls.values() if is_paused_by_restore(one)]
+        self.require(all(one.request.id not in outcome.error for one in unclaimed), "a child is not adopted", step)
         if outcome.cause:
-            cause = state.steps.of(job.uid).steps[outcome.cause].outcome
+            cause = known.ended[outcome.cause].outcome
             self.require(cause.error and not cause.cause, "a step is skipped without a failure", step)
             self.counts["skipped"] += 1
         if spec.wait_ms and not outcome.error:
             self.require(step.ended_at_ms >= step.began_at_ms + spec.wait_ms, "a timer ends early", step)
         if spec.kind == CALL and not outcome.error:
             value = calls.decode(self._blobs.get(outcome.data, outcome.data))
-            self.require(value[:4] == known.effects.get((spec.number, step.attempt)), "a wrong outcome", step)
-            self.require(step.attempt == known.attempts[spec.number], "an outcome of an old attempt", step)
+            self.require(value[:4] == known.effects.get((spec.number, value[2])), "a wrong outcome", step)
+            self.require(value[2] == known.fences.get(spec.number), "an outcome of an old attempt", step)
             inputs = [known.ended.get(number) for number in spec.needs]
             self.require(None not in inputs, "a step has run before one that it needs", step)
 
-    def repeat_from(self, state: State, uid: int, from_step: int, child_step: int) -> None:
+    def _repeat_from(self, known: KnownJob, steps: dict[int, Step], from_step: int, child_step: int) -> None:
         """A retry repeats these steps. Effects that had succeeded need new keys, and received signals are used up."""
-        known, steps = self.jobs[uid], state.steps.of(uid).steps
         if child_step:
-            self.require(steps[child_step].outcome is None, "a parent does not wait for its child again", child_step)
+            self.require(child_step not in steps, "a parent does not wait for its child again", child_step)
             known.ended.pop(child_step, None)
         if not from_step:
             return
@@ -269,9 +303,11 @@ class Model:
             if step.arrival and number not in unclaimed:
                 known.signals[step.spec.name].remove(calls.decode(step.outcome.data))
 
-    def check_retry(self, state: State, uid: int) -> None:
+    def _check_retry(self, known: KnownJob, steps: dict[int, Step]) -> None:
         """A job was continued. Only failures are repeated: none on which a step depends, and all that came late."""
-        known, steps = self.jobs[uid], state.steps.of(uid).steps
+        if known.rewind is not None:
+            self._repeat_from(known, steps, known.rewind.from_step, known.rewind.child_step)
+        known.is_retried, known.rewind = False, None
         gone = {number: step for number, step in known.ended.items() if steps.get(number) != step}
         has_raised = any(step.spec.kind == END for step in gone.values())
         for number, step in list(known.ended.items()):

@@ -8,16 +8,15 @@ from unittest.mock import Mock
 from greenlet import greenlet
 from msgspec import msgpack
 
+from tiflow.core.state.calls import Seat
 from tiflow.errors import TaskStopped
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python import running
 from tiflow.python.raised import CallFailed
 from tiflow.replay import entry
-from tiflow.sched.state.commands import TaskEvent
-from tiflow.sched.state.model import Placement
-from tiflow.spec.data.items import items_slice
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import MASTER_GROUP, RESULT_INLINE_BYTES_MAX, GroupSpec
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, GroupSpec
 
 if TYPE_CHECKING:
     from tests.sim.durable.model import Model
@@ -32,15 +31,18 @@ class Process:
 
     current: ClassVar["Process"]
 
-    def __init__(
-        self, model: "Model", calls: StepCalls, placement: Placement, job_key: str, index: int, spec: GroupSpec
-    ) -> None:
-        self.model, self.placement, self.index, self.uid = model, placement, index, placement.uid
+    def __init__(self, model: "Model", calls: StepCalls, seat: Seat, assignment: pb.Assignment) -> None:
+        spec = msgpack.decode(assignment.group, type=GroupSpec)
+        self.model, self.seat, self.assignment = model, seat, assignment
+        self.uid, self.fence, self.is_function = assignment.job_uid, assignment.placement, spec.name == MASTER_GROUP
         self.stopped, self.unwinds, self.is_leaving = False, True, False
         self.at = "start"  #: the boundary at which it is paused
-        self.end: TaskEvent | None = None
-        self.is_waiting = self.has_strayed = self.was_refused = False
-        self._job_key = job_key
+        self.end: pb.TaskEvent | None = None
+        self.is_waiting = self.has_strayed = False
+        self.told = b""  #: the request that the executor has not taken yet
+        self.is_unconfirmed = False  #: whether its newest step may be lost
+        self.unconfirmed: list[str] = []  #: what the function has seen since that step
+        self.ran: list[int] = []  #: the steps that have run in this process
         self.version = spec.work.program.id
         if spec.work.checks:  # it may read steps while a retry changes them, so only an effect is a violation
             self.uid = spec.work.checks.uid
@@ -57,14 +59,14 @@ class Process:
         self._greenlet = greenlet(self._run)
 
     def __repr__(self) -> str:
-        return f"{self.placement.job_id}/{self.placement.group}/{self.index}#{self.placement.attempt}"
+        return f"{self.assignment.job_id}/{self._spec.name}/{self.assignment.start}#{self.assignment.attempt}"
 
     # ---- for the simulation
 
     def resume(self, error: type[BaseException] | None = None) -> None:
         """Run until the next boundary."""
         Process.current = self
-        os.environ.update(TIFLOW_JOB_ID=self.placement.job_id, TIFLOW_JOB_UID=str(self.uid))
+        os.environ.update(TIFLOW_JOB_ID=self.assignment.job_id, TIFLOW_JOB_UID=str(self.uid))
         running.set_current(self._current)
         try:
             self._greenlet.throw(error) if error else self._greenlet.switch()
@@ -86,7 +88,18 @@ class Process:
         else:
             self.kill("canceled")
 
+    def pass_on_told(self) -> None:
+        if self.told:
+            self._calls.tell(self.fence, self.assignment.start, self.told)
+            self.told = b""
+
     # ---- in the process
+
+    def tell(self, request: bytes) -> None:
+        self.check_alive()
+        self.told, self.is_unconfirmed = request, bool(request)
+        while self.unconfirmed:
+            self.model.check_seen(self, self.unconfirmed.pop(0))
 
     def mark_step(self, number: int) -> None:
         self._step = number
@@ -112,11 +125,10 @@ class Process:
     def ask(self, request: bytes) -> bytes:
         self.pause("before a request")
         self.model.check_request(self, request)
-        self._call_id = self._calls.ask(self.placement.id, self.index, request, self._take_reply)
+        self._call_id = self._calls.ask(self.fence, self.assignment.start, request, self._take_reply)
         self.is_waiting = True
         self.pause("after a request")
         self.pause("after a reply")
-        self.model.note_reply(self, self._reply)
         return self._reply
 
     def _take_reply(self, reply: bytes) -> None:
@@ -130,7 +142,9 @@ class Process:
 
     def _exit(self, kind: str, **fields: Any) -> None:
         self._calls.forget(self._call_id)
-        self.end = self.end or TaskEvent(self.placement.id, self.index, self.index + 1, kind, **fields)
+        start = self.assignment.start
+        event = pb.TaskEvent(placement=self.fence, start=start, stop=start + 1, kind=kind, run_us=1, **fields)
+        self.end = self.end or event
 
     def _run(self) -> None:
         try:
@@ -143,17 +157,20 @@ class Process:
             pass
 
     def _run_task(self) -> tuple[str, dict[str, Any]]:
-        spec, placement = self._spec, self.placement
+        spec, assignment = self._spec, self.assignment
         module, name = spec.work.function.split(":")
-        (item,) = msgpack.decode(items_slice(spec.items, self.index, self.index + 1))
-        attempt = running.Attempt(spec, placement.attempt, placement.failures, self._job_key, placement.id)
+        (item,) = msgpack.decode(assignment.items)
+        attempt = running.Attempt(spec, assignment.attempt, assignment.failures, assignment.job_key, self.fence)
         try:
             result = entry.run_task(self, attempt, getattr(import_module(module), name), item)
         except (CannotRun, CallFailed) as error:
             self.check_alive()
             self.model.check_end(self, str(error))
-            return "failed", {"error": str(error), "final": getattr(error, "final", True)}
+            if isinstance(error, CannotRun):
+                return "failed", {"error": str(error), "final": True}
+            exception = msgpack.encode(error.raised.encode())
+            return "failed", {"error": str(error), "final": error.final, "exception": exception}
         self.check_alive()
         self.model.check_end(self, "")
-        assert len(result) <= RESULT_INLINE_BYTES_MAX or placement.group == MASTER_GROUP
+        assert len(result) <= DURABLE_INLINE_BYTES_MAX
         return "succeeded", {"results": msgpack.encode([result])}

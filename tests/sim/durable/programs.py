@@ -40,7 +40,7 @@ _WEIGHTS = {
 }
 _WITH_BLOCKS = ("child", "attempt", "as_completed", "start", "guard", "renew")
 _OPTIONS = ({}, {}, {"retries": 2, "backoff": 0.01}, {"concurrency": 2}, {"timeout": 600})
-_SIZES = (0,) * 12 + (300, 300, 70_000)  #: a result of a task, an outcome in the log, a blob
+_SIZES = (0,) * 12 + (300, 5_000, 70_000)  #: a result of a task, an outcome in the log, a blob
 
 
 class Failure(Exception):
@@ -272,8 +272,9 @@ class _Run:
         """Take a step, and do something else in each replay that has its outcome."""
         if not self._process.strays:
             act(next(self._effects), self.seen, 0)
+            timer = tiflow.timer(60)  # the call is durable once the next step has begun
             self._process.model.jobs[self._process.uid].strays = True
-            tiflow.sleep(60)
+            timer.result()
             return
         self._process.has_strayed = True
         if how in ("return", "raise"):

@@ -16,7 +16,9 @@ from tests.sim.durable.upgrades import Upgrades
 from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.world import Trace
-from tiflow.master.leader import steps as step_requests
+from tiflow.core.actions.workflows import history
+from tiflow.core.state.calls import Phase
+from tiflow.master.work import step_requests
 from tiflow.replay import data
 from tiflow.spec.model import Blob
 
@@ -33,8 +35,9 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
         mock.patch.object(data.Store, "_upload", upload),
         mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
         mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
+        mock.patch.object(history, "PAGE_STEPS", rng.choice((2, 2_000))),
         mock.patch("time.process_time", float),
-        mock.patch("tiflow.replay.replay.time", SimpleNamespace(monotonic=float)),
+        mock.patch("tiflow.replay.replay.time", SimpleNamespace(monotonic_ns=int)),
         mock.patch.dict(os.environ),
         redirect_stderr(io.StringIO()),
         closing(World(rng, trace, blobs)) as world,
@@ -83,7 +86,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
                 getattr(operator, name)()
             if upgrades:
                 upgrades.act()
-            if not (world.step() or world.idle()) and all(job.done for job in world.state.jobs.values()):
+            if not (world.step() or world.idle()) and all(job.phase is Phase.SUCCEEDED for job in world.jobs):
                 break
         faults.stop()
         world.settle()
@@ -93,5 +96,5 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
         for uid in world.roots * changes.get("repeats", int(not changes and seed % 10 == 6)):
             faults.retry_from(uid)
             world.settle()
-        world.model.counts["finished"] = sum(job.done for job in world.state.jobs.values())
+        world.model.counts["finished"] = sum(job.phase is Phase.SUCCEEDED for job in world.jobs)
         return world.model.counts

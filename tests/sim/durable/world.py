@@ -12,49 +12,45 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from tests.sim.durable import programs
-from tests.sim.durable.limits import LimitRecord
-from tests.sim.durable.model import Model
+from tests.sim.durable.model import Model, is_paused_by_restore
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.world import Trace
-from tests.support.entries import encode_entry
-from tests.support.invariants import check
-from tiflow.config.master import MasterConfig
-from tiflow.errors import Internal
+from tests.unit.core import invariants
+from tiflow.core.actions import executors, jobs, workflows
+from tiflow.core.actions.admin.cluster import set_origin
+from tiflow.core.actions.lookup import call_with_fence
+from tiflow.core.actions.recovery import unarchiving
+from tiflow.core.actions.recovery.code import Rows
+from tiflow.core.leader import Action, Leader
+from tiflow.core.machine import Applied, Machine
+from tiflow.core.plan.fit import Conditions
+from tiflow.core.state import state as core_state
+from tiflow.core.state.calls import Call, Code
+from tiflow.core.state.cluster import Bounds, Executor
+from tiflow.core.state.state import State
+from tiflow.core.transaction import Reply
+from tiflow.errors import FailedPrecondition
 from tiflow.exec.run.step_calls import StepCalls
-from tiflow.master.leader.blocked_tasks import Waits
-from tiflow.master.leader.dispatch import interruption
+from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.watchers import Watchers
+from tiflow.master.sessions.task_events import record_event
+from tiflow.master.work import admission, steps
 from tiflow.python import calls
 from tiflow.python.running import Attempt
 from tiflow.python.workflows import Arguments
 from tiflow.replay import specs
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.admission import admit
-from tiflow.sched.apply.archiving.unarchive import unarchive_commands
-from tiflow.sched.apply.calls import due_rebinds
-from tiflow.sched.apply.machine import Machine, Reply
-from tiflow.sched.apply.repairs import requested_moves
-from tiflow.sched.plan.budget import ScanBudget
-from tiflow.sched.plan.deadlocks import deadlock_victim
-from tiflow.sched.plan.duties import due, due_sweep, due_timers, due_wakes, next_due_ms, recalled
-from tiflow.sched.plan.planner import first_places, plan
-from tiflow.sched.state import commands as c
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Group, Job, Placement, group_spec
-from tiflow.sched.state.room import room_max
-from tiflow.sched.state.snapshot import decode_state
-from tiflow.spec import keys
+from tiflow.spec import model
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Blob, Call, GroupSpec, JobSpec, Python
-from tiflow.spec.steps import SIGNAL
+from tiflow.spec.model import DAY_MS, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
 
-CONFIG = MasterConfig()
 EXECUTORS = ("e1", "e2")
 SETTLE_EVENTS_MAX = 50_000
-EXCLUDED_S = 600  #: the longest time for which an executor gets no tasks after crashes
+NEVER_MS = 1_000 * DAY_MS
+BOUNDS = Bounds(ended_kept_ms=NEVER_MS, unused_kept_ms=NEVER_MS)  #: only faults archive jobs
 
 Event = Callable[[], object]
 
@@ -77,29 +73,52 @@ class Submission(NamedTuple):
     token: str
 
 
-class Archive(dict[int, bytes]):
+class Archive(dict[int, Rows]):
     """The archived jobs by uid, with what `StepRequests` needs of the real archive."""
+
+    has_jobs = True
 
     def __init__(self, world: "World") -> None:
         self._world = world
 
-    async def job(self, job_id: str, uid: int) -> State | None:
-        return decode_state(self[uid]) if uid in self else None
+    def find(self, job_id: str) -> Call | None:
+        archived = (rows["calls"][0] for uid, rows in self.items() if uid not in self._world.state.calls)
+        return next((job for job in archived if job.request.id == job_id), None)
 
-    async def unarchive(self, job_id: str, uid: int) -> None:
-        self.return_job(uid)
+    async def with_id(self, job_id: str) -> Call | None:
+        return self.find(job_id)
+
+    async def job(self, job_id: str, uid: int) -> State | None:
+        if uid not in self:
+            return None
+        state = State(BOUNDS)
+        for table, rows in self[uid].items():
+            for row in rows:
+                state.tables[table].put(row)
+        return state
+
+    async def unarchive(self, job_id: str, uid: int, then: Action) -> None:
+        await self._world.enqueue(partial(self._return_job, uid=uid, then=then))
 
     def return_job(self, uid: int) -> None:
-        for command in unarchive_commands(decode_state(self[uid])):
-            self._world.apply(command)
+        self._world.apply(self._return_job, uid, lambda state: None)
+
+    def _return_job(self, state: State, uid: int, then: Action) -> None:
+        ticket = unarchiving.begin(state, uid)
+        if ticket and uid not in self:
+            raise FailedPrecondition("the job has expired")
+        for batch in unarchiving.batches_of(self[uid]) if ticket else ():
+            unarchiving.add_batch(state, ticket, batch)
+        then(state)
 
 
 class World:
+    """It also serves as the leader's `Proposer`."""
+
     def __init__(self, rng: Random, trace: Trace, blobs: dict[Blob, bytes]) -> None:
         self.rng, self._trace, self.clock = rng, trace, Clock()
-        self.machine, self.replica = Machine(), Machine()
+        self.machine, self.replica = Machine(BOUNDS), Machine(BOUNDS)
         self.model = Model(rng, lambda: self.state, blobs)
-        self.limits = LimitRecord()
         self.calls = {name: StepCalls() for name in EXECUTORS}
         self.sessions: dict[str, Session] = {}
         self.processes: list[Process] = []
@@ -107,28 +126,22 @@ class World:
         self.deployed = ""  #: the name by which submissions call the function; "": they bring their code
         self.cluster = 0  #: changes only when a cluster begins without any data of an earlier one
         self.submissions: dict[str, Submission] = {}  #: the newest one for each id
-        self.signals: list[c.SendSignal] = []  #: those that were accepted, which clients may repeat
+        self.signals: list[Action] = []  #: those that were accepted, which clients may repeat
         self.sent: list[tuple[str, pb.StepCall]] = []  #: all requests so far
-        self.proposed: deque[tuple[c.AnyCommand, asyncio.Future[Any] | None]] = deque()
+        self.proposed: deque[tuple[Action, asyncio.Future[Any]]] = deque()
         self.on_boundary: Callable[[Process], None] = lambda process: None
         self.stops_slowly = False  #: whether a stopped step is reported only when nothing else can happen
+        self._unrecorded: list[tuple[Action, asyncio.Future[Any]]] = []  #: reports, which executors repeat
         self._tasks: list[asyncio.Task[None]] = []
-        self._slots, self._backlog = rng.choice((1, 2, 4)), rng.choice((0, 0, 2))
-        self._checked = (0, 0)  #: revision and time at which the leader has last looked for work
+        self._slots = rng.choice((1, 2, 4))
+        self.begin_term()
         self.found()
 
     def found(self) -> None:
         """Start a cluster on empty directories."""
-        self.begin_term()
-        self.apply(c.SetFormat(c.FORMAT, f"cluster-{self.now_ms}"))
+        self.apply(set_origin, f"cluster-{self.now_ms}")
         for name in EXECUTORS:
             self.register(name)
-
-    @property
-    def roots(self) -> list[int]:
-        """The uids of the submitted jobs that are in the state or in the archive."""
-        uids = self.state.archived_jobs.uids | {job.id: job.uid for job in self.state.jobs.values()}
-        return [uids[job_id] for job_id in self.submissions if job_id in uids]
 
     @property
     def state(self) -> State:
@@ -138,64 +151,89 @@ class World:
     def now_ms(self) -> int:
         return round(self.clock.now * 1_000)
 
+    @property
+    def jobs(self) -> list[Call]:
+        """The jobs in the state, oldest first."""
+        return [self.state.calls[uid] for uid in sorted(self.state.index.jobs.values())]
+
+    def job(self, job_id: str) -> Call | None:
+        return self.state.calls.get(self.state.index.jobs.get(job_id, 0))
+
+    @property
+    def roots(self) -> list[int]:
+        """The uids of the submitted jobs that are in the state or in the archive."""
+        found = (self.job(job_id) or self.archive.find(job_id) for job_id in self.submissions)
+        return [job.uid for job in found if job is not None]
+
     def trace(self, event: str, *details: object) -> None:
         if self._trace is not None:
             self._trace(event, "", " ".join(f"{one!s:.400}" for one in details))
 
     # ---- the log
 
-    def apply(self, command: c.AnyCommand) -> Reply:
-        entry = encode_entry(c.Entry(self.now_ms, self.now_ms, (admit(self.state, command),)))
-        ended = [uid for _, uid in self.state.finished]
-        moves = []
-        if isinstance(command, c.RetryTasks) and command.from_step:
-            run = self.state.jobs[command.job_id]
-            moves = requested_moves(self.state, run, command.child_steps, command.from_step)
-        (reply,) = self.machine.apply(entry)
-        self.replica.apply(entry)
-        self.trace("apply", command, reply.error or "")
-        if isinstance(reply.error, Internal):
-            raise Violation(str(reply.error))
-        check(self.state)
-        if not reply.error:
-            for move in moves:
-                self.model.repeat_from(self.state, move.job.uid, move.from_step, move.child_step)
-        for uid in ended if isinstance(command, c.RetryTasks | c.RecordSteps) else ():
-            if all(uid != ended for _, ended in self.state.finished):
-                self.model.check_retry(self.state, uid)
-        self.model.check_state(self.state)
-        self.model.raise_violation()
-        if isinstance(command, c.PlaceTasks):
-            self.limits.check(self.state, reply.value, self.now_ms)
-            for placement in reply.value:
-                self.start_processes(placement)
-        self._watchers.notify()
+    def apply(self, action: Callable[..., Any], *arguments: Any, **keywords: Any) -> Reply:
+        """Commit the action of a client, ahead of those that the leader has queued."""
+        (reply,) = self._commit(deque([lambda state: action(state, *arguments, **keywords)]))
+        self.trace("apply", getattr(action, "__name__", ""), reply.error or "")
         return reply
 
-    def start_processes(self, placement: Placement) -> None:
-        self.model.check_start(placement.id)
-        job = self.state.jobs[placement.job_id]
-        spec = group_spec(job, self.state.groups[job.uid, placement.group])
-        start = partial(Process, self.model, self.calls[placement.executor], placement, job.key)
-        self.processes += [start(index, spec) for index in range(placement.start, placement.stop)]
-
-    async def propose_internal(self, command: c.AnyCommand) -> Any:
-        """As in `Proposer`."""
-        self.proposed.append((admit(self.state, command), future := self.loop.create_future()))
-        return await future
-
-    async def admit(self, command: c.AnyCommand) -> c.AnyCommand:
-        return admit(self.state, command)
-
-    def commit(self) -> None:
-        command, future = self.proposed.popleft()
-        reply = self.apply(command)
-        self.model.counts["suspended"] += isinstance(command, c.SuspendJob) and reply.value
-        if future is not None:
+    def commit(self, *, archives: bool = False) -> None:
+        """Commit an entry with some of the queued actions."""
+        count = min(len(self.proposed), self.rng.choice((1, 100)))
+        for reply in self._commit(deque(self.proposed[number][0] for number in range(count)), archives=archives):
+            _, future = self.proposed.popleft()
+            self.trace("commit", reply.error or "")
             future.set_exception(reply.error) if reply.error else future.set_result(reply.value)
 
+    def _commit(self, actions: deque[Action], *, archives: bool = False) -> list[Reply]:
+        self._leader._next_archive_ms = 0 if archives else self.now_ms + NEVER_MS
+        proposal = self._leader.next_entry(self._core_clock(), actions)
+        self._leader._next_archive_ms = self.now_ms + NEVER_MS
+        if proposal.bugs:
+            raise Violation(f"an action has a bug: {proposal.bugs[0]!r}") from proposal.bugs[0]
+        if proposal.entry is not None:
+            self.replica.apply(proposal.entry)
+            self._follow(self.machine.apply(proposal.entry))
+        return proposal.replies
+
+    def _core_clock(self) -> core_state.Clock:
+        return core_state.Clock(self.now_ms, self.now_ms, self.now_ms)
+
+    def _follow(self, applied: Applied) -> None:
+        invariants.check(self.state)
+        for update in applied.archive:
+            if update.change.action == "store":
+                self.archive[update.change.uid] = update.rows
+            else:
+                self.archive.pop(update.change.uid, None)
+        granted = []
+        for uid, old, new in applied.changes.get("calls", ()):
+            self.trace("call", uid, new and (new.request.id or new.position, new.phase.name, new.outcome))
+            self.model.note_change(old, new)
+            if new and new.lease and not (old and old.lease and old.lease.fence == new.lease.fence):
+                granted.append(new)
+        for key, _, new in applied.changes.get("steps", ()):
+            self.trace("step", key, new and (new.spec.kind, new.outcome))
+        self.model.check_state(self.state)
+        self.model.raise_violation()
+        for call in sorted(granted, key=lambda call: call.lease.fence):
+            self.start_process(call)
+        self._watchers.follow(self.state, applied)
+
+    def start_process(self, call: Call) -> None:
+        self.model.check_start(call.lease.fence)
+        assignment, _ = assignment_of(self.state, call)
+        self.processes.append(Process(self.model, self.calls[call.lease.seat.executor], call.lease.seat, assignment))
+
+    def enqueue(self, action: Action, *, is_urgent: bool = True) -> asyncio.Future[Any]:
+        self.proposed.append((action, future := self.loop.create_future()))
+        return future
+
+    async def propose_internal(self, action: Callable[..., Any], *arguments: Any) -> Any:
+        return await self.enqueue(lambda state: action(state, *arguments))
+
     def compare_replica(self) -> None:
-        if self.machine.digest() != self.replica.digest():
+        if invariants.rows_of(self.state) != invariants.rows_of(self.replica.state):
             raise Violation("a replica from a snapshot differs")
 
     # ---- the leader
@@ -204,16 +242,16 @@ class World:
         self.end_term()
         self.loop, self._watchers = Loop(self.clock), Watchers()
         self.loop.enter()
-        self.machine.on_changed, self.replica.on_changed = self._watchers.note_change, lambda uid: None
-        term = SimpleNamespace(
-            machine=self.machine, proposer=self, config=CONFIG, spawn_for=self._spawn, wake=lambda: None
-        )
-        self.requests = StepRequests(term, self._watchers, self.archive, Waits("", self.loop.time), self)  # type: ignore[arg-type]
-        self._checked = (0, 0)
-        self._scans = ScanBudget()
-        self._first_id = keys.first_fence(self.now_ms)  # as in `Placer`
+        self._leader = Leader(self.state, Conditions(EXECUTORS))
+        term = SimpleNamespace(state=self.state, proposer=self, spawn_for=self._spawn)
+        waits = SimpleNamespace(record_stall=lambda *_, **__: 1.0, end_stall=lambda *_: None)
+        self.requests = StepRequests(term, self._watchers, self.archive, waits)  # type: ignore[arg-type]
         for name in EXECUTORS:
             self.connect(name)
+        reports, self._unrecorded = self._unrecorded, []
+        for action, future in reports:
+            if not future.done():
+                self._send_report(action)
 
     def end_term(self) -> None:
         self.proposed.clear()
@@ -232,37 +270,11 @@ class World:
             self._tasks.remove(task)
             task.result()
 
-    def _targets(self) -> dict[str, int]:
-        return {uid: room_max(self.state, one) for uid, one in self.state.executors.items() if one.alive}
-
-    def place_new(self, job: Job, groups: list[Group]) -> None:
-        """As in `Placer`, the places follow the command that is proposed next."""
-        if places := first_places(self.state, job, groups, self._targets()):
-            self.loop.call_soon(self.proposed.append, (c.PlaceTasks(places, first_id=self._first_id), None))
-
-    async def revoke_tasks(self, uid: int, group: str) -> None:
-        """As in `Placer`; `_must_stop` finds these tasks."""
-
-    def _look_for_work(self) -> None:
-        state, self._checked = self.state, (self.state.revision, self.now_ms)
-        targets = self._targets()
-        places = plan(state, self.now_ms, targets, depth=lambda uid, group: self._backlog, scans=self._scans)
-        placing = places and c.PlaceTasks(tuple(places), first_id=self._first_id)
-        work = [*due(state, (), self.now_ms), due_timers(state, self.now_ms), placing, due_wakes(state)]
-        work.append(due_rebinds(state))
-        if victim := deadlock_victim(state):
-            self.model.counts["deadlocks"] += 1
-            work.append(victim)
-        if state.starts:
-            work.append(due_sweep(state, self.now_ms))
-        self.proposed.extend((command, None) for command in work if command)
-
     # ---- executors
 
     def register(self, name: str) -> None:
-        self.apply(
-            c.RegisterExecutor(name, f"boot-{self.state.revision}-{self.now_ms}", name, f"{name}:1", self._slots)
-        )
+        boot_id = f"boot-{self.state.revision}-{self.now_ms}"
+        self.apply(executors.register, Executor(name, name, f"{name}:1", self._slots, boot_id))
 
     def connect(self, name: str) -> None:
         """Messages on their way are lost. Requests that the leader has begun go on."""
@@ -273,52 +285,66 @@ class World:
 
     def _run(self, process: Process) -> None:
         process.resume()
-        self.trace("run", process, process.end or process.at)
+        self.trace("run", process, process.end.kind if process.end else process.at)
         if process.end is None:
             self.on_boundary(process)
 
-    def _report(self, process: Process) -> None:
+    def report(self, process: Process) -> None:
         self.processes.remove(process)
-        self.apply(c.TaskEvents(process.placement.executor, process.placement.incarnation, (process.end,)))
+        process.pass_on_told()
+        seat = process.seat
+        self._send_report(partial(record_event, executor=seat.executor, incarnation=seat.incarnation, event=process.end))
+
+    def _send_report(self, action: Action) -> None:
+        """As in the session of an executor, the steps that processes have left behind go first."""
+        for name, session in self.sessions.items():
+            self._collect_requests(name)
+            while session.requests:
+                self._deliver(session)
+        self._unrecorded = [pair for pair in self._unrecorded if not pair[1].done()]
+        self._unrecorded.append((action, self.enqueue(action)))
+
+    def _collect_requests(self, name: str) -> None:
+        messages = self.calls[name].take_messages()
+        self.sessions[name].requests.extend(call for message in messages for call in message.calls)
 
     def _deliver(self, session: Session) -> None:
         self.sent.append((session.name, call := session.requests.popleft()))
         self.requests.take(session, [call])
 
     def _must_stop(self, process: Process) -> bool:
-        placement, state = process.placement, self.state
-        if placement.id not in state.placements or state.jobs[placement.job_id].closed:
-            return True
-        is_revoked = state.placements[placement.id].revoked >> (process.index - placement.start) & 1
-        if is_revoked or interruption(state, state.jobs[placement.job_id], placement):
-            return True
-        return bool(state.drains) and placement.id in recalled(state, self.now_ms).get(placement.executor, ())
+        call = call_with_fence(self.state, process.fence)
+        return call is None or call.lease.stop not in (None, Code.GIVEN_BACK)
 
     # ---- clients
 
     def submit(self, id: str, program: list[Any], limits: tuple[LimitUse, ...] = ()) -> None:
         parent = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
-        spec = _with_retry_policy(specs.child(parent, programs.interpret, Arguments([program]), id))
+        spec = specs.child(parent, programs.interpret, Arguments([program]), id)
         spec = replace(spec, groups=(replace(spec.groups[0], limits=limits),))
         if self.deployed:
             work = replace(spec.groups[0].work, deployed=self.deployed)
-            spec = replace(spec, groups=(replace(spec.groups[0], work=work),), call=Call(1))
+            spec = replace(spec, groups=(replace(spec.groups[0], work=work),), call=model.Call(1))
         self.submissions[id] = Submission(spec, f"token of {id}")
         self.send_submission(id)
 
     def send_submission(self, id: str) -> None:
-        """Send the newest submission with this id, perhaps again."""
-        spec, token = self.submissions[id]
-        job = self.apply(c.SubmitJob(spec, token, self.now_ms)).value
-        if job is not None:
-            self.model.jobs[job.uid].identity = f"{self.cluster}/{token}"
+        """Send the newest submission with this id, perhaps again. Its token is an idempotency key."""
+        spec, text = self.submissions[id]
+        token = jobs.Token(text, 1, self.now_ms, is_idempotency_key=True)
+        receipt = self.apply(admission.start, admission.admit(spec, ""), token, archived=self.archive.find(id)).value
+        if receipt is not None:
+            self.model.jobs[receipt.uid].identity = f"{self.cluster}/{text}"
 
-    def signal(self, job: Job, name: str) -> c.SendSignal:
+    def signal(self, job: Call, name: str) -> Action | None:
+        """Send a signal. Return its action if it was accepted."""
         value = self.state.revision
-        command = c.SendSignal(job.id, job.uid, f"signal-{value}", name, calls.encode(value))
-        if self.apply(command).error is None:
-            self.model.jobs[job.uid].signals.setdefault(name, []).append(value)
-        return command
+        fields = {"token": f"signal-{value}", "name": name, "value": steps.signal_value(calls.encode(value))}
+        action = partial(workflows.send_signal, job_id=job.request.id, uid=job.uid, **fields)
+        if self.apply(action).error is not None:
+            return None
+        self.model.jobs[job.uid].signals.setdefault(name, []).append(value)
+        return action
 
     # ---- events
 
@@ -328,23 +354,23 @@ class World:
         late: list[Event] = []
         for process in self.processes:
             if process.end is not None:
-                is_late = self.stops_slowly and process.stopped and process.placement.group != MASTER_GROUP
-                (late if is_late else events).append(partial(self._report, process))
+                is_late = self.stops_slowly and process.stopped and not process.is_function
+                (late if is_late else events).append(partial(self.report, process))
                 continue
             if not process.is_waiting:
                 events += [partial(self._run, process)] * 3
+            if process.told and not process.is_waiting:
+                events.append(process.pass_on_told)
             if not process.stopped and self._must_stop(process):
                 events.append(process.stop)
         for name, session in self.sessions.items():
-            session.requests.extend(call for message in self.calls[name].take_messages() for call in message.calls)
+            self._collect_requests(name)
             if session.requests:
                 events.append(partial(self._deliver, session))
             if session.replies:
                 events.append(lambda one=session: self.calls[one.name].answer(one.replies.popleft()))
-        if self.proposed:
+        if self.proposed or self._leader.idle_ms(self._core_clock()) == 0:
             events.append(self.commit)
-        if self._checked != (self.state.revision, self.now_ms) and all(future for _, future in self.proposed):
-            events.append(self._look_for_work)
         if self.loop.next_due() <= self.clock.now:
             events.append(self._turn)
         events = events or late
@@ -359,56 +385,49 @@ class World:
         if (linger_s := self.loop.next_due()) < float("inf"):
             self.clock.now = linger_s
             return True
-        self.model.require(not (state.placements or self.processes), "a job waits with a process", self.processes)
-        active = [job for job in state.jobs.values() if not job.ended_at_ms]
-        steps = [(job, step) for job in active for step in state.steps.of(job.uid).open_steps()]
-        for job in active:
-            master, *others = state.groups_of(job)
-            if master.awaits and all(group.ended for group in others):
-                self.model.require(job.uid not in state.waiting, "a waiting job is queued", job.id)
+        self.model.require(not (state.index.fences or self.processes), "a job waits with a process", self.processes)
         self.model.raise_violation()
-        times = [step.due_at_ms for _, step in steps if step.due_at_ms] + [next_due_ms(state, self.now_ms)]
-        times.append(self._scans.limits.next_ms())
-        waits = [(job, step.spec.name) for job, step in steps if step.spec.kind == SIGNAL]
-        if waits and (not any(times) or self.rng.random() < 0.5):
-            self.signal(*self.rng.choice(waits))
-        elif active and any(times):
-            self.clock.now = max(self.now_ms + 1, min(filter(None, times))) / 1_000
-        else:
-            return False
-        return True
+        active = {job.uid: job for job in self.jobs if job.outcome is None}
+        idle_ms = self._leader.idle_ms(self._core_clock())
+        has_timer = idle_ms is not None and idle_ms < NEVER_MS // 10
+        waits = [(active[uid], name) for uid, name, _ in state.index.listeners if uid in active]
+        if waits and (not has_timer or self.rng.random() < 0.5) and self.signal(*self.rng.choice(waits)):
+            return True
+        if active and has_timer:
+            self.clock.now = (self.now_ms + idle_ms) / 1_000
+        return bool(active and has_timer)
 
     def settle(self) -> None:
         """Run without faults until all jobs have ended."""
-        waited_at = 0  # a revision
         for _ in range(SETTLE_EVENTS_MAX):
             if self.step() or self.idle():
                 continue
-            if not (active := [job.id for job in self.state.jobs.values() if not job.ended_at_ms]):
+            if not (active := [job.request.id for job in self.jobs if job.outcome is None]):
                 return self.compare_replica()
-            if self._cancel_unclaimed():
-                continue
-            if waited_at == self.state.revision:
+            if not self._cancel_unclaimed():
                 raise Violation(f"jobs are stuck: {active}")
-            self.clock.now, waited_at = self.clock.now + EXCLUDED_S, self.state.revision
         raise Violation("jobs are busy without an end")
 
     def _cancel_unclaimed(self) -> bool:
-        """After a rebuild, a parent may end without coming to its child again. Return whether there was one."""
-        unclaimed = [job for job in self.state.jobs.values() if job.restore_note and job.paused]
+        """After a rebuild, a workflow may not come to the job that it had started. Return whether there was one."""
+        unclaimed = [job for job in self.jobs if is_paused_by_restore(job)]
         for job in unclaimed:
-            self.model.require(job.parent is None, "an adopted child stays paused", job.id)
-            self.apply(c.CancelJob(job.id))
+            step = self.state.steps.get((job.owner, job.position))
+            self.model.require(step is None or step.call != job.uid, "an adopted child stays paused", job.request.id)
+            self.model.jobs[job.uid].was_canceled = True
+            self.apply(jobs.cancel, job.request.id)
         return bool(unclaimed)
 
-    def close(self) -> None:
+    def kill_processes(self) -> None:
+        """Kill all processes, and lose their reports."""
         for process in self.processes:
             with suppress(Exception):
                 process.kill()
+        self.processes.clear()
+        self._unrecorded.clear()
+        self.calls = {name: StepCalls() for name in EXECUTORS}
+
+    def close(self) -> None:
+        self.kill_processes()
         self.end_term()
         asyncio._set_running_loop(None)
-
-
-def _with_retry_policy(spec: JobSpec) -> JobSpec:
-    (master,) = spec.groups
-    return replace(spec, groups=(replace(master, retry=master.retry.with_defaults(DURABLE_RETRY)),))

@@ -125,6 +125,10 @@ class Workflow(Record, frozen=True):
     continues: int = 0  #: the step that begins the next round, until the steps of the old round are deleted
     crashed_step: int = 0  #: the step that the workflow's process was running when it died
     crash: Outcome | None = None  #: how that process has died
+    highest_attempt: int = 0  #: of all calls of its steps that have ended
+    #: The attempts of a step's call are numbered from above this number. Executors store logs and files under the
+    #: numbers of the step and the attempt, and the numbers of steps repeat after a retry and in each round.
+    attempt_floor: int = 0
     renewals: tuple[Renewal, ...] = ()  #: the steps to which retries have given new keys
     #: Set while a chore deletes steps, and the function must not run. In a child that has ended, this is how the
     #: child will continue when its parent adopts it.

@@ -25,7 +25,7 @@ from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_steps
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info
-from tiflow.master.views.retry_advice import kept_failure_advice, retry_advice
+from tiflow.master.views.retry_advice import judge_retry, retry_advice
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, payloads, repairs, steps
 from tiflow.master.work.repairs import Change, Plan
@@ -114,7 +114,7 @@ class RepairService:
             if isinstance(verdicts, JobInfo):
                 return verdicts
             await self._unarchive_with_children(job)  # the checks may have taken a long time
-            _judge_retry(self._context.state, plan, verdicts)
+            judge_retry(self._context.state, plan, verdicts)
         if not request.dry_run:
             await self._jobs.change(job.request.id, job.uid, retry, is_trial=False)
         return await self._info(job, repair)
@@ -188,7 +188,7 @@ class RepairService:
             verdicts = await self._check(job, plan, request, caller)
             if isinstance(verdicts, JobInfo):
                 return verdicts
-            _judge_upgrade(plan, verdicts)
+            repairs.judge_upgrade(plan, verdicts)
         if not request.dry_run:
             for change in plan:
                 moved, digest = change.move.job, change.move.digest
@@ -241,30 +241,3 @@ class RepairService:
             with suppress(AlreadyExists):
                 await self._jobs.start(admitted, token)
         return (await context.find(context.state, spec.id))[1]
-
-
-def _judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
-    """Raise FailedPrecondition unless the upgrade may happen."""
-    repairs.require_fit(plan, verdicts, "the run keeps its version")
-    for change, verdict in zip(plan, verdicts, strict=True):
-        if verdict.error:
-            job_id = change.move.job.request.id
-            raise FailedPrecondition(f"job {job_id} would fail in the current version: {verdict.error}")
-
-
-def _judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
-    """Raise FailedPrecondition unless the retry may happen."""
-    differing = (change for change, verdict in zip(plan, verdicts, strict=True) if verdict.difference)
-    command = repairs.retry_command(state, next(differing, plan[0]).move.job, "STEP")
-    remedy = f"nothing has changed; repeat the step that differs and all later steps with `{command}`"
-    if any(change.is_new_code for change in plan):
-        remedy += ", or keep the old code with --same-version"
-    repairs.require_fit(plan, verdicts, remedy)
-
-    continued = (row for change in plan if change.preview for row in change.preview.continued)
-    restarts_child = any(row.call not in state.calls for row in continued)
-    if restarts_child or not all(verdict.error for verdict in verdicts):
-        return
-    job, error = plan[0].move.job, verdicts[0].error
-    remedy = kept_failure_advice(state, job) or "fix the workflow, or repeat earlier steps with --from STEP"
-    raise FailedPrecondition(f"a retry of job {job.request.id} would run no step, and fail with {error}; {remedy}")

@@ -14,7 +14,7 @@ from tiflow.core.actions.quotas import QuotaExceeded
 from tiflow.core.state.calls import Call, Kind
 from tiflow.core.state.state import State
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
-from tiflow.errors import FailedPrecondition, Internal, NoSpace, OutcomeUnknown, Rejected, Unavailable
+from tiflow.errors import FailedPrecondition, NoSpace, NotLeader, OutcomeUnknown, Rejected, Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.leader.waits import Waits
@@ -68,7 +68,7 @@ class StepRequests:
         future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted), is_urgent=False)
 
         def answer(_: object) -> None:
-            if isinstance(future.exception(), Unavailable | OutcomeUnknown | NoSpace):
+            if isinstance(future.exception(), NotLeader | OutcomeUnknown):
                 return  # the executor repeats the request in its next session
             _send(session, message, StepReply())
 
@@ -100,7 +100,7 @@ class StepRequests:
         except QuotaExceeded as error:
             if await self._stall(call, message, str(error)):
                 return EXIT
-        except (Rejected, Internal) as error:
+        except Rejected as error:
             return step_requests.rejection(error)
         except (Unavailable, OutcomeUnknown):
             await asyncio.sleep(RETRY_PAUSE_S)

@@ -1,4 +1,7 @@
-"""Finds the command that continues a failed workflow at its failed step, which may be in a child."""
+"""Finds the command that continues a failed workflow at its failed step, which may be in a child.
+
+A retry that is refused after its check names that command too.
+"""
 
 from collections import Counter
 from itertools import islice
@@ -9,11 +12,11 @@ from tiflow.core.actions.repairs.retrying import Move
 from tiflow.core.state.calls import Call, Code, Kind, Phase
 from tiflow.core.state.parts import Rewind, Step
 from tiflow.core.state.state import State
-from tiflow.errors import Rejected
+from tiflow.errors import FailedPrecondition, Rejected
 from tiflow.master.work import steps
-from tiflow.master.work.repairs import path_to, preview_of, retry_command
+from tiflow.master.work.repairs import Plan, path_to, preview_of, require_fit, retry_command
 from tiflow.spec.names import shown
-from tiflow.spec.steps import CALL, END, JOB
+from tiflow.spec.steps import CALL, END, JOB, Verdict
 
 NAMES_MAX = 10  #: names of steps in a warning
 
@@ -36,6 +39,24 @@ def retry_advice(state: State, job: Call) -> str:
     if failed is not None and _error_of(failed) != _error(state, last):
         return f"if the mistake was in the workflow function, use {plain}; otherwise, {advice}"
     return advice
+
+
+def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
+    """Raise FailedPrecondition unless the retry may happen."""
+    differing = (change for change, verdict in zip(plan, verdicts, strict=True) if verdict.difference)
+    command = retry_command(state, next(differing, plan[0]).move.job, "STEP")
+    remedy = f"nothing has changed; repeat the step that differs and all later steps with `{command}`"
+    if any(change.is_new_code for change in plan):
+        remedy += ", or keep the old code with --same-version"
+    require_fit(plan, verdicts, remedy)
+
+    continued = (row for change in plan if change.preview for row in change.preview.continued)
+    restarts_child = any(row.call not in state.calls for row in continued)
+    if restarts_child or not all(verdict.error for verdict in verdicts):
+        return
+    job, error = plan[0].move.job, verdicts[0].error
+    remedy = kept_failure_advice(state, job) or "fix the workflow, or repeat earlier steps with --from STEP"
+    raise FailedPrecondition(f"a retry of job {job.request.id} would run no step, and fail with {error}; {remedy}")
 
 
 def kept_failure_advice(state: State, job: Call) -> str:

@@ -270,3 +270,12 @@ def require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
             raise FailedPrecondition(f"job {job_id} could not be checked against {code}: {verdict.failure}")
         if verdict.difference:
             raise FailedPrecondition(f"job {job_id} is not compatible with {code}: {verdict.difference}; {remedy}")
+
+
+def judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
+    """Raise FailedPrecondition unless the upgrade may happen."""
+    require_fit(plan, verdicts, "the run keeps its version")
+    for change, verdict in zip(plan, verdicts, strict=True):
+        if verdict.error:
+            job_id = change.move.job.request.id
+            raise FailedPrecondition(f"job {job_id} would fail in the current version: {verdict.error}")

@@ -342,6 +342,7 @@ def reply(state: State, admitted: Steps) -> StepReply:
         update.has_more,
         crash=crash,
         losses=update.losses,
+        attempt_floor=update.attempt_floor,
         cancel_order=update.cancel_order,
         renewals=update.renewals,
     )

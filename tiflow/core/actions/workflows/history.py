@@ -21,6 +21,7 @@ class Update(Struct, frozen=True):
     losses: int  #: how often the function was lost with its executor since its newest step began
     crashed_step: int  #: a step that has killed an earlier process, and is not recorded yet; otherwise 0
     crash: Outcome | None  #: how that process has died
+    attempt_floor: int  #: see `Workflow`
 
 
 def read(state: State, uid: int, fence: int, after: int) -> Update | None:
@@ -47,7 +48,8 @@ def read(state: State, uid: int, fence: int, after: int) -> Update | None:
     if (uid, crashed_step) in state.steps:
         crashed_step, crash = 0, None
     has_more = len(steps) < len(keys)
-    return Update(steps, has_more, progress.cancel_order, renewals, len(workflow.lost_on), crashed_step, crash)
+    losses, floor = len(workflow.lost_on), progress.attempt_floor
+    return Update(steps, has_more, progress.cancel_order, renewals, losses, crashed_step, crash, floor)
 
 
 def is_outdated(state: State, workflow: Call) -> bool:

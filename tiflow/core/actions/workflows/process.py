@@ -93,11 +93,14 @@ def begin_call(
         call = children.adopt(state, workflow, spec.number, child, request, sources)
     add_step(state, replace(new_step(state, workflow, spec), call=call.uid, job_id=request.id), level)
 
+    floor = state.workflows[workflow.uid].attempt_floor
+    if floor and not request.id:
+        call = state.calls.put(replace(call, attempt=floor))
     if call.outcome is not None:
         end_owned(state, workflow, call)
     elif failure is not None and child is None:
-        attempt = _local_attempt(state, workflow, 1, failure, run_us)
-        attempts.retry_or_close(state, replace(call, attempt=1, attempts=(attempt,)), failure)
+        attempt = _local_attempt(state, workflow, floor + 1, failure, run_us)
+        attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
 
 
 def start_job(state: State, holder: Holder, spec: StepSpec, request: Request, sources: Sequence[Source] = ()) -> None:

@@ -107,6 +107,8 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
     """Copy the outcome of a step's call, or of a child, to its step."""
     step, outcome = state.steps.get((workflow.uid, call.position)), call.outcome
     assert outcome is not None
+    if not call.request.id:
+        note_attempts(state, call)
     if step is None or step.call != call.uid or step.outcome is not None:
         return
     is_unexpected = outcome.code is not Code.SUCCEEDED and not step.canceled_by
@@ -121,6 +123,13 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
     elif call.kind is Kind.WORKFLOW:
         outcome = _recorded_outcome(state, call.uid, outcome)
     end_step(state, replace(step, attempts=call.attempts), outcome)
+
+
+def note_attempts(state: State, call: Call) -> None:
+    """Update `Workflow.highest_attempt` for the call of a step that will have no further attempt."""
+    progress = state.workflows[call.owner]
+    if call.attempt > progress.highest_attempt:
+        state.workflows.put(replace(progress, highest_attempt=call.attempt))
 
 
 def _cause_of_skip(state: State, step: Step) -> int:
