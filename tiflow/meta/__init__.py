@@ -3,13 +3,15 @@
 The same tables (`tables`) exist in two places:
 
 - Each master has the *archive*, a SQLite file with the ended jobs that have left the replicated state
-  (`archive_file`). Masters copy the archive from each other, and into backups, in pages of `job_records`.
-- The optional *metadata database*, usually MySQL, is a mirror. It contains every job, running or ended, with its
-  events, but without results and steps. It keeps jobs after they expire on the masters.
+  (`archive_file`). Masters copy the archive from each other, and into backups, in pages.
+- The optional *metadata database*, usually MySQL, is a mirror. It contains every job, running or ended, but
+  without results and steps. It keeps jobs after they expire on the masters.
 
-`queries` reads jobs from either place. Only the leader writes to the mirror: the `projector` asks its source what has
-changed since the position that the database has recorded, and `writer` stores these changes (`records`) together with
-the new position in one transaction. Scheduling never waits for the mirror.
+A job is stored as one of the `records`: a row for lists and filters, its encoded rows from the state, and code that
+it shares with other jobs. `job_records` reads and writes records, and `queries` searches either place.
+
+Only the leader writes to the mirror: the `projector` asks its source what has changed, and `writer` stores these
+changes together with the new position in one transaction. Scheduling never waits for the mirror.
 
 After a cluster has lost all its disks, `takeover` finds the unfinished jobs in the mirror and assigns the database to
 the new cluster. `schema` creates and migrates the tables of both places with the scripts in `migrations`.

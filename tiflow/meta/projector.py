@@ -1,27 +1,28 @@
 """Keeps the metadata database up to date with the masters, while this master is the leader.
 
-The projector is level-triggered: the database stores its position, and the source returns what has changed since
-then. There is no outbox that could be lost. An outage, a change of the leader, a new and empty database, and a
-database that was reverted to a backup are all the same case: the projector reads the position and continues from
-there.
+There is no outbox that could be lost. The database stores up to which change it has followed the archive, and the
+source remembers which jobs of the state have changed during this term. That leaves the changes which an earlier
+leader has not written, or which a revert of the database to a backup has removed. In both cases, the projector
+compares the checksums of all jobs in the state with those in the database, one slice between any two batches.
 """
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 import sqlalchemy as sa
 import structlog
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
+from tiflow.core.state.cluster import History
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.errors import Unavailable
-from tiflow.meta.records import Batch, JobVersion, Position
+from tiflow.meta.job_records import chunks
+from tiflow.meta.records import Batch, JobRecord, Position
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import is_outage, reason, shown
 from tiflow.meta.writer import ForeignWriter, Store
-from tiflow.sched.state.model import History
 
 PAUSE_S: Final = 0.2  #: pause between two transactions, so that changes share a transaction
 CHECK_INTERVAL_S: Final = 3.0  #: interval at which the position is read, so that an idle leader notices a revert
@@ -29,6 +30,7 @@ BACKOFF_S_MIN: Final = 0.5
 BACKOFF_S_MAX: Final = 10.0
 REFUSED_RETRY_S: Final = 30.0  #: pause between attempts to write refused jobs again
 REFUSED_AT_ONCE: Final = 100
+COMPARED_AT_ONCE: Final = 500
 
 log = structlog.get_logger()
 
@@ -37,21 +39,31 @@ class Source(Protocol):
     """The jobs of the masters, as the projector reads them. Methods raise Unavailable."""
 
     def position(self) -> Position:
-        """Return the position of a database that is fully up to date."""
+        """Return the revision of the state, and the number of the last change to the archive."""
 
     def histories(self) -> Sequence[History]:
-        """Return `State.histories`."""
+        """Return `Cluster.histories`."""
 
     def origin(self) -> str:
-        """Return `State.origin`."""
+        """Return `Cluster.origin`."""
 
     async def batch(self, after: Position) -> Batch:
-        """Return the next changes after a position."""
+        """Return the next changes. They are returned again until `note_written` is called."""
 
-    async def version(self, uid: int) -> JobVersion | None:
-        """Return the complete job, or None if the masters do not have it."""
+    def note_written(self) -> None:
+        """Note that the database has stored the last batch."""
 
-    async def unknown(self, uids: Collection[int]) -> list[int]:
+    def write_again(self, uids: Iterable[int]) -> None:
+        """Add these jobs to the next batches, unless the masters no longer have them."""
+
+    def begin_comparison(self) -> list[int]:
+        """Return the uids of all jobs in the state, and add everything else that the database needs to the next
+        batches."""
+
+    async def checksums(self, uids: Sequence[int]) -> dict[int, int]:
+        """Return `JobRow.checksum` by uid, for those of the jobs that are still in the state."""
+
+    async def unknown(self, uids: Sequence[int]) -> list[int]:
         """Return the uids of the jobs that the masters do not have."""
 
 
@@ -77,7 +89,8 @@ class Projector:
         self._source = source
         self._wakeup = Wakeup()
         self._logged_event = ""  #: the log event that has reported `error`
-        self._is_compared = False  #: whether `_compare` has run since the first contact or the last revert
+        self._is_compared = False  #: whether a comparison has ended since the first contact or the last revert
+        self._unchecked: list[int] | None = None  #: the jobs that are not compared yet; None before it begins
         self._ahead: Position | None = None  #: a database position that was ahead of the masters when it was read
         self._check_at_s = 0.0
         self._retry_at_s = 0.0
@@ -88,6 +101,13 @@ class Projector:
         """The time since the database was last up to date, or since the start of the term."""
         return asyncio.get_running_loop().time() - self._current_at_s
 
+    @property
+    def uncompared(self) -> int:
+        """The number of jobs that the database may lack from earlier terms; at least 1 until that is known."""
+        if self._is_compared:
+            return 0
+        return max(1, len(self._unchecked or ()))
+
     def wake(self) -> None:
         """Signal that the source has changed. This is cheap: call it after every entry."""
         self._wakeup.set()
@@ -95,12 +115,12 @@ class Projector:
     async def run(self) -> None:
         """Update the database until canceled."""
         backoff_s = BACKOFF_S_MIN
-        # after a restore, the history has no id until the first command
+        # after a restore, the history has no id until the leader has named it
         while not all(history.id for history in self._source.histories()):
             await self._wakeup.wait(PAUSE_S)
         while True:
             try:
-                batch = await self._step()
+                is_current = await self._step()
             except Exception as error:  # noqa: BLE001  drivers raise any type; `_failed` logs it and raises the alert
                 self._failed(error)
                 await asyncio.sleep(backoff_s)
@@ -108,28 +128,31 @@ class Projector:
                 continue
             self._succeeded()
             backoff_s = BACKOFF_S_MIN
-            if not batch.is_cut:
+            if is_current:
                 await asyncio.sleep(PAUSE_S)
                 await self._wakeup.wait(CHECK_INTERVAL_S)
 
-    async def _step(self) -> Batch:
-        """Write the next batch, and return it."""
+    async def _step(self) -> bool:
+        """Write the next batch. Return whether the database has caught up."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._check_at_s:
             histories, origin = self._source.histories(), self._source.origin()
             self._set_position(await asyncio.to_thread(self._store.claim, histories, origin))
             self._check_at_s = now_s + CHECK_INTERVAL_S
-        batch = await self._source.batch(self.position)
-        if batch != Batch(self.position, next_fence=batch.next_fence):
-            await self._write_batch(batch)
-        if batch.is_cut:
-            return batch
-        if not self._is_compared:
-            await self._compare()
+        await self._compare_slice()
         if self.refused and now_s >= self._retry_at_s:
             await self._retry_refused()
+        batch = await self._source.batch(self.position)
+        position = self.position
+        if batch.records or batch.receipts or (batch.revision, batch.archived) != astuple(position)[:2]:
+            await self._write_batch(batch)
+        self._source.note_written()
+        if batch.is_cut or self._unchecked:
+            return False
+        if not self._is_compared:
+            await self._end_comparison()
         self._current_at_s = now_s
-        return batch
+        return True
 
     def _set_position(self, found: Position) -> None:
         masters = self._source.position()
@@ -142,19 +165,25 @@ class Projector:
                 "not reached: they were restored from an older state; use a new database, or restore the masters "
                 "from this one (--restore-from-metadata)"
             )
-        if found.revision < self.position.revision or found.archived < self.position.archived:
+        if found.writes < self.position.writes:
             self.revert_note = (
                 f"the database was reverted from revision {self.position.revision} to {found.revision}, probably to "
                 "a backup; it lacks the jobs that have expired on the masters in between"
             )
             log.warning("metadata_reverted", url=self._url, reason=self.revert_note)
-            self._is_compared = False
+        if found != self.position:
+            self._is_compared, self._unchecked = False, None
         self.position = found
 
     async def _write(self, batch: Batch) -> None:
-        if not await asyncio.to_thread(self._store.write, self.position, batch):
+        position = await asyncio.to_thread(self._store.write, self.position, batch)
+        if position is None:
             raise Unavailable("the database has been changed by another writer, or was reverted")
-        self.position = batch.to
+        self.position = position
+
+    def _batch_of(self, *records: JobRecord) -> Batch:
+        """Return a batch that leaves the database at its place in the changes of the archive."""
+        return Batch(self._source.position().revision, self.position.archived, records)
 
     async def _try_to_write(self, batch: Batch) -> str:
         """Write a batch. Return "" on success, or the reason if the database rejected the batch's contents."""
@@ -168,48 +197,60 @@ class Projector:
 
     async def _write_batch(self, batch: Batch) -> None:
         """Write a batch, without letting a job that the database rejects (usually for its size) block other jobs."""
-        if not await self._try_to_write(batch):
-            return
-        for version in batch.written:
-            await self._write_alone(version)
-        await self._write(replace(batch, written=()))
+        if await self._try_to_write(batch):
+            for record in batch.records:
+                await self._write_alone(record)
+            await self._write(replace(batch, records=(), revision=max(batch.revision, self.position.revision)))
+        elif self.refused:
+            for record in batch.records:
+                self.refused.pop(record.uid, None)
 
-    async def _write_alone(self, version: JobVersion) -> bool:
-        """Write a version without moving the position.
-
-        If the database rejects the version, write a placeholder so that later leaders find the job, and return False.
-        """
-        rejection = await self._try_to_write(Batch(self.position, (version,)))
+    async def _write_alone(self, record: JobRecord) -> None:
+        """Write a record. If the database rejects it, write a placeholder, so that later leaders find the job."""
+        rejection = await self._try_to_write(self._batch_of(record))
         if not rejection:
-            return True
-        if version.job is not None:
-            placeholder = replace(version.job, spec=b"", mod_revision=0, archived_bytes=0, info=None)
-            await self._write(Batch(self.position, (JobVersion(version.uid, placeholder, version.events),)))
-        if version.uid not in self.refused:
-            log.error("metadata_record_refused", throttle="refused", uid=version.uid, reason=rejection)
-        self.refused[version.uid] = rejection
-        return False
-
-    async def _retry_refused(self) -> None:
-        for uid in list(self.refused)[:REFUSED_AT_ONCE]:
-            version = await self._source.version(uid)
-            if version is None or await self._write_alone(version):
-                del self.refused[uid]
-            else:
-                self.refused[uid] = self.refused.pop(uid)  # moves it to the end
+            self.refused.pop(record.uid, None)
+            return
+        if record.job is None:
+            raise Unavailable(f"the database does not delete the job with uid {record.uid}: {rejection}")
+        placeholder = replace(record.job, code="", checksum=0, change=0, archived_bytes=0, info=None)
+        await self._write(self._batch_of(JobRecord(record.uid, placeholder)))
+        if record.uid not in self.refused:
+            log.error("metadata_record_refused", throttle="refused", uid=record.uid, reason=rejection)
+        self.refused.pop(record.uid, None)  # moves it to the end
+        self.refused[record.uid] = rejection
         self._retry_at_s = asyncio.get_running_loop().time() + REFUSED_RETRY_S
 
-    async def _compare(self) -> None:
-        """Find the jobs that earlier leaders could not write, and delete unfinished jobs that the masters do not
-        have.
+    async def _retry_refused(self) -> None:
+        uids = list(self.refused)[:REFUSED_AT_ONCE]
+        for uid in await self._source.unknown(uids):
+            del self.refused[uid]
+        self._source.write_again(uid for uid in uids if uid in self.refused)
+        self._retry_at_s = asyncio.get_running_loop().time() + REFUSED_RETRY_S
+
+    async def _compare_slice(self) -> None:
+        """Find some of the jobs in the state whose present version the database lacks."""
+        if self._unchecked is None:
+            self._unchecked = self._source.begin_comparison()
+        uids = self._unchecked[-COMPARED_AT_ONCE:]
+        if not uids:
+            return
+        stored = await asyncio.to_thread(self._store.checksums, uids)
+        current = await self._source.checksums(uids)
+        self._source.write_again(uid for uid, checksum in current.items() if stored.get(uid) != checksum)
+        del self._unchecked[-COMPARED_AT_ONCE:]
+
+    async def _end_comparison(self) -> None:
+        """Find the jobs that earlier leaders could not write, and delete unfinished jobs that the masters lack.
 
         The database contains such unfinished jobs if it missed their end. A restore would run them again.
         """
         for uid in await asyncio.to_thread(self._store.placeholders):
             self.refused.setdefault(uid, "an earlier leader could not write it")
         unknown = await self._source.unknown(await asyncio.to_thread(self._store.unfinished))
+        for part in chunks(unknown):
+            await self._write(self._batch_of(*map(JobRecord, part)))
         if unknown:
-            await self._write(Batch(self.position, deleted=tuple(unknown)))
             log.warning("metadata_unknown_jobs_deleted", url=self._url, count=len(unknown), uids=unknown[:100])
         self._is_compared = True
 

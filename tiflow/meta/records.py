@@ -1,21 +1,21 @@
-"""The plain values that are written to the archive and to the metadata database."""
+"""The plain values that are written to the archive, to the metadata database and to backups."""
+
+from typing import NamedTuple
 
 from msgspec import Struct
 
-from tiflow.spec.model import Millis
+from tiflow.spec.data.blobs import Use
+from tiflow.spec.model import NOTIFICATION, Blob, Millis
 
 
-class JobRow(Struct, frozen=True, kw_only=True):
-    """A row of the table `jobs`. Field names are column names."""
+class JobRow(Struct, frozen=True, kw_only=True, gc=False, array_like=True):
+    """A row of the table `jobs`. The fields are its columns, in the same order."""
 
     uid: int  #: the key; an id can be reused once its job was deleted or has expired
     id: str
+    project: str
     state: str
-    type: str  #: type of work of the first group, for example command or python
-    spec: bytes  #: msgpack of model.JobSpec
-    token: str = ""
-    job_key: str = ""  #: `Job.key`
-    failures_reported: int = 0
+    type: str  #: for example command or python
     priority: int
     total: int  #: number of tasks
     succeeded: int
@@ -25,46 +25,73 @@ class JobRow(Struct, frozen=True, kw_only=True):
     started_at_ms: Millis = 0  #: 0: not started
     ended_at_ms: Millis = 0  #: 0: not ended
     kept_until_ms: Millis = 0  #: when the job expires according to its `keep`; 0: it has no `keep`, or has not ended
-    mod_revision: int  #: 0: the database has rejected the job, so the row is only a placeholder
-    #: Approximate size of the job in the archive of the masters; 0: it is not archived. An archived job is always
-    #: written with all its events, so this also shows that the database has the whole job.
-    archived_bytes: int = 0
+    code: str = ""  #: the digest of its `SharedCode`
+    #: Tells a new leader whether the job has changed since the row was written. It is 0 if the database has rejected
+    #: the job, so that the row is only a placeholder.
+    checksum: int
+    change: int = 0  #: the number of the change that has last put the job into the archive; 0: it is not archived
+    archived_bytes: int = 0  #: approximate size of the job in the archive, without its code
     info: bytes | None = None  #: msgpack of `JobInfo` if the job has ended
 
 
-class EventRow(Struct, frozen=True):
-    """A row of the table `job_events`: an event in the history of a job."""
+class SharedCode(Struct, frozen=True, gc=False):
+    """The templates that a job needs. They are stored once, for as long as any job refers to them."""
+
+    digest: str
+    project: str
+    body: bytes
+    blobs: tuple[Blob, ...] = ()
+
+
+class JobRecord(Struct, frozen=True, gc=False, omit_defaults=True):
+    """Everything that is stored about a job, or the job's removal. Writing a record twice changes nothing."""
 
     uid: int
-    revision: int
-    seq: int  #: position within the revision, from 1
-    at_ms: Millis
-    kind: str
-    message: str
-    by_whom: str = ""  #: who caused the event; not named `by`, which is an SQL keyword
+    job: JobRow | None = None  #: None: the job is removed
+    body: bytes = b""  #: its rows in the replicated state
+    code: SharedCode | None = None  #: may be None if an earlier record of the same page has the code
+    blobs: tuple[tuple[Blob, Use], ...] = ()  #: without those of its code. Only the masters' archive stores them
+    is_deleted: bool = False  #: whether a user has removed the job, so that the metadata database must not keep it
 
 
-class JobVersion(Struct, frozen=True):
-    """The changes to a job, for the metadata database. Writing a version twice changes nothing."""
+class ArchivedJob(NamedTuple):
+    """What is needed to remove a job."""
 
     uid: int
-    job: JobRow | None = None  #: None: only events have changed
-    events: tuple[EventRow, ...] = ()
-    archive: bytes | None = None  #: see JOB_ARCHIVES; None: the job has not ended
+    id: str
+    state: str
+    type: str
+    change: int
+
+    @property
+    def counted_as(self) -> str:
+        """The key under which the replicated state counts the job."""
+        return NOTIFICATION if self.type == NOTIFICATION else self.state
+
+
+class ReceiptRow(NamedTuple):
+    """A row of the table `receipts`."""
+
+    client: str  #: a digest of the name of the client
+    check_at_ms: Millis
+    body: bytes  #: msgpack of `Receipt`
 
 
 class Position(Struct, frozen=True):
     """How far the metadata database has followed the masters."""
 
-    revision: int = 0  #: revision of the replicated state
-    archived: int = 0  #: the number of the last change to the archive
+    revision: int = 0  #: the database contains nothing that is newer than this revision of the replicated state
+    archived: int = 0  #: the database contains all changes to the archive up to this number
+    writes: int = 0  #: the number of its transactions, which shows a revert even if the masters are idle
 
 
 class Batch(Struct, frozen=True):
-    """The changes that advance the metadata database from one position to another."""
+    """The changes that one transaction writes to the metadata database."""
 
-    to: Position
-    written: tuple[JobVersion, ...] = ()  #: a job may have several versions, the newest last
-    deleted: tuple[int, ...] = ()  #: uids of deleted jobs
+    revision: int
+    archived: int  #: these two fields are those of the new `Position`
+    records: tuple[JobRecord, ...] = ()  #: a job may have several records, the newest last
+    receipts: tuple[ReceiptRow, ...] = ()
+    receipts_from_ms: Millis = 0  #: receipts with an earlier `check_at_ms` are deleted
     is_cut: bool = False  #: whether there are more changes that did not fit into this batch
-    next_fence: int = 0  #: `State.next_placement`; 0: the database keeps its value
+    next_fence: int = 0  #: `State.next_uid`; 0: the database keeps its value

@@ -1,7 +1,7 @@
 """The tables of the archive and of the metadata database, and the connection to the database.
 
 All values come from the replicated state: the database supplies no defaults, auto-increments or timestamps. So
-projecting a revision twice writes the same rows.
+writing a job twice writes the same rows.
 """
 
 import inspect
@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
 from tiflow.errors import InvalidArgument, redact
-from tiflow.sched.state.model import JOB_TERMINAL, JobState
+from tiflow.views.job_filter import STATES
 
 #: Longer waits count as an outage. When the process stops, it waits for a thread that is connecting or reading.
 CONNECT_TIMEOUT_S = 3
@@ -23,12 +23,6 @@ MYSQL_OUTAGES = frozenset(
 SQLITE_OUTAGES = ("locked", "unable to open", "I/O error", "is full", "readonly", "no such")
 
 
-def _text(length: int) -> sa.types.TypeEngine[str]:
-    """Return a text type for any characters, compared byte by byte."""
-    exact = mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin")
-    return sa.String(length).with_variant(exact, "mysql", "mariadb")
-
-
 def _name(length: int) -> sa.types.TypeEngine[str]:
     """Return an ASCII type, compared byte by byte: MySQL's default collation treats "Job" and "job" as equal."""
     exact = mysql.VARCHAR(length, charset="ascii", collation="ascii_bin")
@@ -37,7 +31,8 @@ def _name(length: int) -> sa.types.TypeEngine[str]:
 
 #: MySQL's plain BLOB holds only 64 KiB; a spec may have 4 MiB (model.SPEC_BYTES_MAX).
 _BYTES = sa.LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
-_TEXT = sa.Text().with_variant(mysql.TEXT(charset="utf8mb4"), "mysql", "mariadb")
+#: In SQLite, only a key of the type INTEGER needs no index of its own.
+_UID = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
 
 METADATA = sa.MetaData()
 
@@ -47,28 +42,26 @@ PROJECTION = sa.Table(
     METADATA,
     sa.Column("id", sa.SmallInteger, primary_key=True, autoincrement=False),  # always 1
     sa.Column("cluster_id", _name(128), nullable=False),
-    sa.Column("origin", _name(128), nullable=False),  # see `State.origin`
+    sa.Column("origin", _name(128), nullable=False),  # see `Cluster.origin`
     sa.Column("history", _name(128), nullable=False),  # see `History`; "": the next writer sets it
     sa.Column("term", sa.BigInteger, nullable=False),  # term of the only leader that may write
     sa.Column("revision", sa.BigInteger, nullable=False),
     sa.Column("archived", sa.BigInteger, nullable=False),
-    sa.Column("next_fence", sa.BigInteger, nullable=False),  # `State.next_placement`
+    sa.Column("writes", sa.BigInteger, nullable=False),
+    sa.Column("next_fence", sa.BigInteger, nullable=False),  # `State.next_uid`
 )
 
+#: See `JobRow`.
 JOBS = sa.Table(
     "jobs",
     METADATA,
-    sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("uid", _UID, primary_key=True, autoincrement=False),
     # The key of the job, which begins with its project (`tiflow.spec.names`).
-    # Not unique: expired jobs stay here, and their ids may be reused. Besides, MySQL's upsert acts on any unique key,
-    # so a unique `id` would let a new job overwrite an older one.
+    # Not unique: expired jobs stay here, and their ids may be reused.
     sa.Column("id", _name(257), nullable=False, index=True),
+    sa.Column("project", _name(128), nullable=False),
     sa.Column("state", _name(32), nullable=False, index=True),
     sa.Column("type", _name(32), nullable=False),
-    sa.Column("spec", _BYTES, nullable=False),
-    sa.Column("token", _text(128), nullable=False),
-    sa.Column("job_key", _name(32), nullable=False),
-    sa.Column("failures_reported", sa.Integer, nullable=False),
     sa.Column("priority", sa.Integer, nullable=False),
     sa.Column("total", sa.BigInteger, nullable=False),
     sa.Column("succeeded", sa.BigInteger, nullable=False),
@@ -78,26 +71,14 @@ JOBS = sa.Table(
     sa.Column("started_at_ms", sa.BigInteger, nullable=False),
     sa.Column("ended_at_ms", sa.BigInteger, nullable=False),
     sa.Column("kept_until_ms", sa.BigInteger, nullable=False),
-    sa.Column("mod_revision", sa.BigInteger, nullable=False, index=True),
+    sa.Column("code", _name(32), nullable=False, index=True),
+    sa.Column("checksum", sa.BigInteger, nullable=False, index=True),
+    sa.Column("change", sa.BigInteger, nullable=False),
     sa.Column("archived_bytes", sa.BigInteger, nullable=False),
     sa.Column("info", _BYTES, nullable=True),
 )
 
-#: The events of jobs, ordered by (revision, seq).
-JOB_EVENTS = sa.Table(
-    "job_events",
-    METADATA,
-    sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
-    sa.Column("revision", sa.BigInteger, primary_key=True, autoincrement=False),
-    sa.Column("seq", sa.Integer, primary_key=True, autoincrement=False),  # position within the revision
-    sa.Column("at_ms", sa.BigInteger, nullable=False),
-    sa.Column("kind", _name(32), nullable=False),
-    sa.Column("message", _TEXT, nullable=False),
-    sa.Column("by_whom", _text(255), nullable=False),  # who caused the event; "": tiflow itself, or unknown
-)
-
-#: The archived state of each job that has ended: a snapshot that contains only this job, compressed with zlib. It is
-#: split into parts, numbered from 0, that each fit into one statement.
+#: The `JobRecord.body` of each job. It is split into parts, numbered from 0, that each fit into one statement.
 JOB_ARCHIVES = sa.Table(
     "job_archives",
     METADATA,
@@ -106,10 +87,27 @@ JOB_ARCHIVES = sa.Table(
     sa.Column("body", _BYTES, nullable=False),
 )
 
-#: All tables whose rows belong to a job and are keyed by its uid.
-TABLES_OF_A_JOB = (JOBS, JOB_EVENTS, JOB_ARCHIVES)
-TERMINAL = tuple(sorted(str(state) for state in JOB_TERMINAL))
-UNFINISHED = tuple(sorted(str(state) for state in JobState if state not in JOB_TERMINAL))
+#: See `SharedCode`.
+JOB_CODE = sa.Table(
+    "job_code",
+    METADATA,
+    sa.Column("digest", _name(32), primary_key=True),
+    sa.Column("project", _name(128), nullable=False),
+    sa.Column("blobs", _BYTES, nullable=False),  # msgpack
+    sa.Column("body", _BYTES, nullable=False),
+)
+
+#: The newest start of each client, so that a repeated start runs no job again after a takeover. Empty in an archive.
+RECEIPTS = sa.Table(
+    "receipts",
+    METADATA,
+    sa.Column("client", _name(32), primary_key=True),
+    sa.Column("check_at_ms", sa.BigInteger, nullable=False, index=True),
+    sa.Column("body", _BYTES, nullable=False),
+)
+
+TERMINAL = ("canceled", "failed", "succeeded")
+UNFINISHED = tuple(state for state in STATES if state not in TERMINAL)
 
 
 def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S) -> sa.Engine:

@@ -17,9 +17,9 @@ from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 
 if TYPE_CHECKING:
+    from tiflow.core.state.state import State
     from tiflow.master.archive.backup import Findings
     from tiflow.raft.backup import Backup
-    from tiflow.sched.state.commit import State
     from tiflow.security.tls import Credentials
 
 _keys_option = click.option(
@@ -277,7 +277,7 @@ def facts(made: "Backup", state: "State") -> dict[str, Any]:
         "last_term": made.last_term,
         "last_index": made.last_index,
         "revision": state.revision,
-        "jobs": len(state.jobs) + len(state.deferred),
+        "jobs": len(state.index.jobs),
         "executors": len(state.executors),
     }
 

@@ -9,6 +9,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from tiflow.core.actions.calls import stop_by_owner
+from tiflow.core.state.calls import Call, Code, Kind, Outcome
+from tiflow.core.state.state import State
 from tiflow.daemon.tasks import first
 from tiflow.errors import (
     FailedPrecondition,
@@ -22,12 +25,11 @@ from tiflow.errors import (
 from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
-from tiflow.master.leader.gpu_refusals import Refusal
+from tiflow.master.views.results import result_at
 from tiflow.rpc import api
-from tiflow.sched.query.blobs import result_blobs
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
 from tiflow.spec.data.blobs import Kept, Key, Orders, Part, Route, Sources
-from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.store.holder import READ_S_MAX, Holder
 
 T = TypeVar("T")
@@ -112,9 +114,9 @@ class BlobService:
 
     def _adopt(self, replicator: BlobReplicator, key: Key, request: api.KeepBlobs) -> None:
         assert request.result is not None
-        job = self._context.state.job_of(request.result.job_uid)
+        job = self._context.state.calls.get(request.result.job_uid)
         is_there = request.result.executor in self._context.leader.sessions
-        if job and job.spec.project == key.project and is_there and not replicator.is_copying(key):
+        if job and job.request.project == key.project and is_there and not replicator.is_copying(key):
             replicator.adopt(key, request.result)
 
     async def _expect(self, replicator: BlobReplicator, keys: list[Key], avoid: Sequence[str]) -> str:
@@ -131,14 +133,13 @@ class BlobService:
         return holder
 
     async def keep_result(self, request: api.KeepResult, caller: Caller) -> Kept:
-        replicator, row = self._replicator, self._context.own_placement(request.placement, caller)
-        job = self._context.state.job_of(row.uid) if row else None
-        if row is None or job is None or job.closed:
+        replicator, call = self._replicator, self._context.own_call(request.placement, caller)
+        if call is None or _is_stopping(self._context.state, call):
             raise FailedPrecondition("the attempt has ended, or its job is being stopped")
-        key = Key(job.spec.project, request.blob)
-        lease = f"placement {row.id}"  # the space keeps clients from using this lease id
+        key = Key(call.request.project, request.blob)
+        lease = f"fence {request.placement}"  # the space keeps clients from using this lease id
         await self._lease(replicator, api.KeepBlobs(lease, key.project, (key.blob,)), [key])
-        replicator.catalog.leases[lease].placement = row.id
+        replicator.catalog.leases[lease].fence = request.placement
         kept, until_s = Kept(key.project, 0), monotonic() + WAIT_S_MAX
         while lease in replicator.catalog.leases and monotonic() < until_s:
             places, entry = replicator.places(), replicator.catalog.entries[key]
@@ -156,13 +157,13 @@ class BlobService:
 
     async def read_result(self, request: api.ReadResult, caller: Caller) -> bytes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        blob = result_blobs(state, job).get(request.row)
-        if blob is None:
-            raise NotFound(f"result row {request.row} of job {job.id} has no result that other machines keep")
-        if state.results[job.uid, request.row].exception and not caller.principal.has_role(SUBMITTER):
+        outcome = _outcome_in_row(state, job, request.row)
+        if outcome is None or not outcome.blobs:
+            raise NotFound(f"result row {request.row} of job {request.id} has no result that other machines keep")
+        if outcome.code is not Code.SUCCEEDED and not caller.principal.has_role(SUBMITTER):
             raise PermissionDenied(f"{caller.principal} may not read exceptions; the role {SUBMITTER} is required")
         with suppress(NotFound):
-            return await self.read_part(Key(job.spec.project, blob), request.offset)
+            return await self.read_part(Key(job.request.project, outcome.blobs[0]), request.offset)
         if not self._replicator.knows_holders:
             raise Unavailable("the new leader does not know yet where the result is")
         return b""
@@ -211,21 +212,6 @@ class BlobService:
         if is_admitted:
             readers[reader] = monotonic()
         return is_admitted
-
-    async def refuse_placement(self, request: api.RefusePlacement, caller: Caller) -> bool:
-        state, placer = self._context.state, self._context.leader.placer
-        row = self._context.own_placement(request.placement, caller)
-        if row is None:
-            return False
-        if request.gpu_holders is not None:
-            refusal = Refusal(request.gpu_holders, request.must_leave, request.gang_room)
-            return placer.gpus.add(state, row, refusal, placer.targets())
-        if placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic()):
-            return True
-        if state.jobs[row.job_id].spec.durable:  # its executor tries again until there is room
-            for index in filter(row.has, range(row.start, row.stop)):
-                self._context.leader.waits.record_stall(row, index, request.reason[:ERROR_CHARS_MAX])
-        return False
 
     async def report_blobs(self, request: api.ReportBlobs, caller: Caller) -> Orders:
         replicator, principal = self._replicator, caller.principal
@@ -279,8 +265,22 @@ class BlobService:
         executor = self._context.state.executors.get(request.holder)
         if request.holder in self._masters:
             route = Route(request.holder, request.holder)
-        elif executor is not None and executor.alive:
+        elif executor is not None and executor.is_alive:
             route = Route(executor.uid, executor.address)
         else:
             raise Unavailable(f"the executor with uid {request.holder[:80]} is gone; see `tiflow executor list`")
         return await self._channels.ask_holder(route, request, READ_S_MAX)
+
+
+def _is_stopping(state: State, call: Call) -> bool:
+    if call.stop is not None:
+        return True
+    return bool(call.owner) and not call.request.id and stop_by_owner(state, call) is not None
+
+
+def _outcome_in_row(state: State, job: Call, row: int) -> Outcome | None:
+    """Return the outcome that has this `Ended.row`."""
+    if job.kind in (Kind.CALL, Kind.WORKFLOW):
+        return job.outcome if row == job.attempt else None
+    result = result_at(state, job.uid, row)
+    return None if result is None else result.outcome

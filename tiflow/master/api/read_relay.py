@@ -30,9 +30,9 @@ class ReadRelay:
     async def read_executor(self, request: api.ReadExecutor, caller: Caller) -> AsyncIterator[bytes]:
         method = request.method
         executor = self._context.state.executors.get(request.uid)
-        if executor is None or not executor.alive:  # a follower may not know it yet
+        if executor is None or not executor.is_alive:  # a follower may not know it yet
             executor = (await self._context.read()).executors.get(request.uid)
-        if executor is None or not executor.alive:  # not NotFound, which would mean that the data is lost
+        if executor is None or not executor.is_alive:  # not NotFound, which would mean that the data is lost
             raise Unavailable(f"the executor with uid {request.uid[:80]} is gone; see `tiflow executor list`")
         own = method, caller.name
         free = (OUTPUT_STREAMS_MAX if method == "Output" else STREAMS_MAX) - self._streams[method]

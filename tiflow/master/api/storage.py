@@ -17,7 +17,6 @@ from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.backup_download import as_file
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
-from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.scheduled_backups import ScheduledBackups
 from tiflow.master.archive.takeover import Takeover
 from tiflow.master.blobs import for_backup
@@ -26,7 +25,6 @@ from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
 from tiflow.raft import backup
 from tiflow.rpc import api
-from tiflow.sched.query.blobs import deployed
 from tiflow.security.principal import Caller
 from tiflow.spec.data.blobs import Key
 
@@ -54,21 +52,16 @@ class StorageService:
         self._restore = restore
         self._engine = open_engine(config.metadata.url) if config.metadata.url else None  # it does not connect yet
         self._retention = Retention(
-            config.metadata.retention.ms,
             Keep(config.archive.keep.ms, config.archive.keep_failed.ms),
             config.archive.size_max.bytes,
             replica.clocks.is_trusted,
         )
         self._stale: Archive | None = None
-        raft.on_applied(self._on_applied)
+        self._proposer.may_archive = copy.has_room
 
     async def run(self) -> None:
         """Keep this master's archive complete, until canceled."""
         await self._copy.run()
-
-    def _on_applied(self) -> None:
-        if self.archive is not None and self.archive.mirror is not None:
-            self.archive.mirror.projector.wake()
 
     def missing(self) -> int:
         """Return how many changes of the archive this master still lacks."""
@@ -92,11 +85,11 @@ class StorageService:
     def _open(self, term: int) -> Archive:
         mirror = None
         if self._engine is not None:
-            mirror = Mirror(self._engine, self._raft.cluster_id, term, MirrorSource(self._machine, self._copy))
-        return Archive(self._machine, self._proposer, self._copy, mirror, self._retention, term)
+            mirror = Mirror(self._engine, self._raft.cluster_id, term, self._machine, self._copy)
+        return Archive(self._machine, self._proposer, self._copy, mirror, self._retention)
 
     def stale_archive(self) -> Archive:
-        """Return an archive from which a follower can read jobs and their events."""
+        """Return an archive from which a follower can read jobs."""
         if not self._raft.cluster_id:  # the cluster has not formed yet
             return self._open(0)
         if self._stale is None:
@@ -127,15 +120,14 @@ class StorageService:
                 self.archive = None
 
     def backup_cluster(self, request: api.BackupCluster, caller: Caller) -> AsyncIterator[bytes]:
-        parts = self._backup_parts(state_only=request.state_only)
+        parts = self._backup_parts()
         return as_file(parts) if request.as_file else parts
 
     async def _backup_parts(
-        self, on_missing: Callable[[str], None] = lambda reason: None, *, state_only: bool = False
+        self, on_missing: Callable[[str], None] = lambda reason: None
     ) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a backup of the current state; see `backup_file`. Missing data does not abort the
-        backup,
-        because everything else must still be saved. `on_missing` is called with the reason."""
+        backup, because everything else must still be saved. `on_missing` is called with the reason."""
 
         def note_missing(reason: str) -> None:
             log.error("backup_incomplete", throttle="backup", reason=reason)
@@ -145,19 +137,13 @@ class StorageService:
         if self.archive is None:
             raise NotLeader(None)
         async with self.archive.without_expiry():
+            blobs = self._context.leader.blobs
+            wanted = await for_backup.wanted_blobs(blobs.rows)
             # there is no await between these reads, so they all describe the same state
-            state, node, slices = self._machine.state, self._raft.status(), self._machine.snapshot()
+            node, slices = self._raft.status(), self._machine.snapshot()
             head = backup.head(backup.online(node, self._members))
-            if state_only:
-                async for part in _state_parts(head, slices):
-                    yield part
-                return
-            until = state.archived
-            jobs = [job for job in state.jobs.values() if not job.ended_at_ms]
-            deferred = state.deferred.examples()
-            owners = deployed(state)
-            wanted = await for_backup.wanted_blobs(state, jobs, owners, deferred)
-            with for_backup.leased(self._context.leader.blobs.catalog, filter(wanted.get, wanted)):
+            until = self._machine.state.cluster_row.archive_changes
+            with for_backup.leased(blobs.catalog, wanted):
                 async for part in _state_parts(head, slices):
                     yield part
                 for part in backup_file.authority_parts(Path(self._config.data_dir)):

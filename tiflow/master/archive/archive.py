@@ -1,59 +1,51 @@
 """Archived and expired jobs, as the leader of one term uses them."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from itertools import starmap
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import structlog
-from msgspec import Struct, msgpack
+from msgspec import Struct
 
-from tiflow.daemon.tasks import Scope, first
-from tiflow.errors import FailedPrecondition, Internal, NotFound, Rejected, TiflowError, Unavailable
+from tiflow.core.actions.archive import remove_archived
+from tiflow.core.actions.recovery import unarchiving
+from tiflow.core.actions.recovery.code import Rows
+from tiflow.core.leader import Action
+from tiflow.core.machine import Applied
+from tiflow.core.state.calls import Call
+from tiflow.core.state.state import State
+from tiflow.daemon.tasks import first
+from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
+from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
-from tiflow.master.archive.rows import event_rows
+from tiflow.master.replica.ending import ends_work
+from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.queries import History
-from tiflow.sched.apply.archiving.prune import PRUNE_MAX, prunable
-from tiflow.sched.apply.archiving.unarchive import unarchive_commands
-from tiflow.sched.apply.machine import HANDLERS, Machine
-from tiflow.sched.query.blobs import Use
-from tiflow.sched.state.commands import AnyCommand, DeleteArchived, ExpireArchived, PruneJobs, UnarchiveJob
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import ArchivedJob, Job, job_state
-from tiflow.spec.data.blobs import Key
+from tiflow.meta.records import ArchivedJob
+from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Millis
 from tiflow.spec.names import shown
-from tiflow.views.records import EventPage, JobEvent
 
-PRUNE_INTERVAL_S = 1.0
-PRUNE_PAUSE_S = 0.005  #: between two commands, while more jobs are due
 EXPIRE_INTERVAL_S = 5.0
 EXPIRE_PAUSE_S = 0.05
-EXPIRE_MAX = 200  #: jobs per command
-#: How many changes may wait for the leader's disk. Every read of the archive also waits for these changes.
-BEHIND_MAX = 200
-BEHIND_PAUSE_S = 0.02  #: between two checks whether the disk has caught up
-PINNED_S = 2.0  #: an unarchived job stays in the state at least this long, for the request that needs it
-SHARED_PARTS_MAX, SHARED_BYTES_MAX = 8, 128 << 10  #: a smaller job shares its commits when it is unarchived
-#: Recently read jobs are cached, because a reader sends several requests. Only a few large jobs are cached. A job is
-#: large if it reaches LARGE_ROWS result rows or LARGE_BYTES in memory.
+REMOVED_AT_ONCE = 200  #: jobs that one action expires or deletes
+DELETIONS_MAX = 1_000_000  #: deletions that are searched for the jobs of executors
+#: Recently read jobs are cached, because a reader sends several requests. Only a few large jobs are cached.
 CACHED_SMALL_MAX, CACHED_LARGE_MAX, CACHED_S = 32, 4, 30.0
-LARGE_ROWS, LARGE_BYTES = 1_000, 100_000
+LARGE_BYTES = 100_000
 
 T = TypeVar("T")
 log = structlog.get_logger()
 
 
 class Retention(Struct, frozen=True):
-    """How long the masters keep ended jobs."""
+    """How long the masters keep archived jobs."""
 
-    in_state_ms: Millis
     in_archive: Keep
     archive_bytes_max: int
     trusts_clock: Callable[[], bool]  #: no job expires while the other masters disagree with this master's clock
@@ -62,55 +54,64 @@ class Retention(Struct, frozen=True):
 class _Cached(Struct, frozen=True):
     """A job that was read from the archive."""
 
+    job: ArchivedJob
     state: State
     position: int  #: the archive's position before the read
     until_s: float
-    is_large: bool
 
 
-class _Unarchiving(Struct, eq=False):
-    """A call of `Archive.unarchive`, and its outcome."""
+class _Removal:
+    """Removes jobs that were read from the archive, unless the archive has changed for them since the read began.
 
-    job_id: str
-    uid: int
-    then: AnyCommand | None
-    found_uid: int = 0  #: 0: there is no such job
-    error: TiflowError | None = None
+    An action cannot read the archive. Without this check, it could expire a job that has run again in the meantime,
+    or count the removal of a job twice.
+    """
+
+    def __init__(self, state: State) -> None:
+        self._state: State | None = state
+        self._changed: set[int] = set()
+
+    def follow(self, applied: Applied) -> None:
+        self._changed.update(update.change.uid for update in applied.archive)
+
+    def end(self) -> None:
+        """Make `run` do nothing. An action stays in the queue when its caller is canceled."""
+        self._state = None
+
+    @ends_work
+    def run(
+        self, state: State, jobs: Sequence[ArchivedJob], action: Literal["expire", "delete"], *, are_counted: bool
+    ) -> int:
+        """Return how many jobs were removed. Expired jobs are not counted in the state."""
+        if state is not self._state:
+            return 0
+        changed = self._changed.union(change.uid for change in state.archive_changes.values())  # of this entry
+        unchanged = [job for job in jobs if job.uid not in changed and job.uid not in state.calls]
+        for job in unchanged:
+            remove_archived(state, job.id, job.uid, action, job.counted_as if are_counted else "")
+        return len(unchanged)
 
 
 class Archive:
-    """Methods belong to the event loop's thread; SQL runs in other threads. On a follower `term` is 0, and only
-    reads are possible."""
+    """Methods belong to the event loop's thread; SQL runs in other threads. A follower can only read."""
 
     def __init__(
-        self,
-        machine: Machine,
-        proposer: Proposer,
-        copy: ArchiveCopy,
-        mirror: Mirror | None,
-        retention: Retention,
-        term: int,
+        self, machine: Machine, proposer: Proposer, copy: ArchiveCopy, mirror: Mirror | None, retention: Retention
     ) -> None:
         self.mirror = mirror
         self._machine = machine
         self._proposer = proposer
         self._copy = copy
         self._retention = retention
-        self._term = term
-        #: `apply` cannot read the archive, so it trusts the leader's commands about archived jobs. This lock is held
-        #: from the read of the archive until the resulting command is applied, so that the read is still true then.
-        self._lock = asyncio.Lock()
-        self._changes = Scope("archive changes")
-        self._unarchiving: list[_Unarchiving] = []  #: the requests that are waiting for the lock
-        self._pinned: dict[int, float] = {}  #: by job uid: until when it is not pruned
-        self._cached: dict[str, _Cached] = {}  #: by job id, the oldest first
+        self._cached: dict[int, _Cached] = {}  #: by uid, the oldest first
+        self._expiring = asyncio.Lock()  #: held while an expiry is on its way to the log
         self._backups = 0  #: the number of backups that are being read
         self._blobs: list[tuple[Key, Use, Millis]] = []  #: the last answer of `blobs`
         self._blobs_of = 0, 0  #: the position of the archive and the time for which that answer was read
 
     async def run(self) -> None:
-        """Archive, expire and mirror jobs until canceled."""
-        loops = [self._prune(), self._expire()]
+        """Expire and mirror jobs until canceled."""
+        loops = [self._expire()]
         if self.mirror is not None:
             loops.append(self.mirror.run())
         await first(*loops)
@@ -118,9 +119,13 @@ class Archive:
     # ---- reading
 
     @property
+    def _position(self) -> int:
+        return self._machine.state.cluster_row.archive_changes
+
+    @property
     def has_jobs(self) -> bool:
         """Whether the archive of the masters was ever used."""
-        return bool(self._machine.state.archived)
+        return bool(self._position)
 
     @property
     def has_lost_jobs(self) -> bool:
@@ -132,285 +137,209 @@ class Archive:
     @property
     def mirror_of_expired(self) -> Mirror | None:
         """The mirror, if it may have jobs that the masters lack."""
-        state = self._machine.state
-        return self.mirror if state.expired_total or state.restored_from else None
+        cluster = self._machine.state.cluster_row
+        return self.mirror if cluster.expired_total or cluster.restored_from else None
 
     async def read(self, work: Callable[[History], T]) -> T:
         """Run a query on the archive of the masters. Raises Unavailable."""
         return await self._copy.read(lambda file: work(file.history))
 
-    async def with_id(self, job_id: str) -> dict[ArchivedJob, str]:
-        """Return the archived jobs with this id, and their tokens. The id of an expired job is free again, so expired
-        jobs are left out. Raises Unavailable."""
-        if not self.has_jobs:
-            return {}
-        found = await self.read(lambda history: history.ended(job_id))
-        return {job: token for job, token in found.items() if self._is_archived(job.uid)}
+    async def with_id(self, job_id: str) -> Call | None:
+        """Return the archived job that has this id. The id of an expired job is free again. Raises Unavailable."""
+        found = await self._from_archive(job_id, 0)
+        if found is None or found.job.uid in self._machine.state.calls:
+            return None
+        return found.state.calls[found.job.uid]
 
     async def job(self, job_id: str, uid: int = 0) -> State | None:
         """Return a state that contains only this job, which is archived or has expired; None if there is no such
         job. With `uid` 0 it is the newest job with this id; otherwise the id may be "". Raises Unavailable."""
         state = self._machine.state
-        revision = state.revision
-        was_in_state = uid in state.job_ids if uid else job_id in state.jobs
-        found = await self._from_archive(job_id, uid)
-        mirror = self.mirror_of_expired
-        is_missing = found is None or max(found.job_ids) in self._machine.state.deleted
-        if is_missing and mirror is not None and not was_in_state:
-            # The database learns of deletions later. Until then, a deleted job must not hide older ones with its id.
-            deleted = [gone.uid for gone in self._machine.state.deleted.values() if gone.job_id == job_id]
-            found = await mirror.read(lambda history: history.archived(job_id, uid, skip=deleted))
-            if found is not None and max(found.job_ids) > revision:  # it is new, so it has not expired
+        next_uid = state.next_uid
+        was_in_state = uid in state.calls if uid else job_id in state.index.jobs
+        mirror, found = None, None
+        if archived := await self._from_archive(job_id, uid):
+            found = archived.state
+        elif not was_in_state:  # otherwise the archive may have received it only after the read
+            mirror = self.mirror_of_expired
+        if mirror is not None:
+            found = await mirror.read(partial(_read_expired, job_id=job_id, uid=uid))
+        if found is None:
+            return None
+        (uid,) = found.calls
+        if uid in self._machine.state.calls or (found.is_expired and uid >= next_uid):  # a new job has not expired
+            return None
+        return found
+
+    async def _from_archive(self, job_id: str, uid: int) -> _Cached | None:
+        position = self._position
+        if not position:
+            return None
+        known = self._cached.get(uid)
+        if known is not None and known.position == position and job_id in ("", known.job.id):
+            return self._cache(known.job, known.state, position)
+        cached = self._cached.copy()  # for the thread
+
+        def read(history: History) -> tuple[ArchivedJob, State] | None:
+            job = history.find(job_id, uid)
+            if job is None:
                 return None
-        if found is None or not self._is_archived(*found.job_ids):
-            return None
-        return found
+            if job.uid in cached and cached[job.uid].job == job:
+                return job, cached[job.uid].state
+            job_rows = _read_rows(history, job.uid)
+            return None if job_rows is None else (job, rows.state_of(job_rows))
 
-    async def _from_archive(self, job_id: str, uid: int) -> State | None:
-        if not self.has_jobs:
-            return None
-        known, position = None, self._machine.state.archived
-        if cached := self._cached.get(job_id):
-            known = cached.state
-            if cached.position == position and uid in known.job_ids:
-                self._cache(job_id, known, position)
-                return known
-        found = await self.read(lambda history: history.archived(job_id, uid, known))
-        if found is not None:
-            self._cache(job_id, found, position)
-        return found
+        found = await self.read(read)
+        return None if found is None else self._cache(*found, position)
 
-    def _cache(self, job_id: str, state: State, position: int) -> None:
-        is_large = len(state.results) >= LARGE_ROWS or state.memory_bytes >= LARGE_BYTES
-        self._cached.pop(job_id, None)  # moves it to the end
-        self._cached[job_id] = _Cached(state, position, asyncio.get_running_loop().time() + CACHED_S, is_large)
-        alike = [id for id, cached in self._cached.items() if cached.is_large == is_large]
-        most = CACHED_LARGE_MAX if is_large else CACHED_SMALL_MAX
-        if len(alike) > most:
+    def _cache(self, job: ArchivedJob, state: State, position: int) -> _Cached:
+        self._cached.pop(job.uid, None)  # moves it to the end
+        cached = self._cached[job.uid] = _Cached(job, state, position, asyncio.get_running_loop().time() + CACHED_S)
+        is_large = _is_large(cached)
+        alike = [uid for uid, other in self._cached.items() if _is_large(other) == is_large]
+        if len(alike) > (CACHED_LARGE_MAX if is_large else CACHED_SMALL_MAX):
             del self._cached[alike[0]]
+        return cached
 
-    def _is_archived(self, uid: int) -> bool:
-        """Whether rows read for this job are still valid: the job was not deleted, and is not in the state."""
-        return uid not in self._machine.state.deleted and uid not in self._machine.state.job_ids
+    def forget_old(self) -> None:
+        now_s = asyncio.get_running_loop().time()
+        self._cached = {uid: cached for uid, cached in self._cached.items() if cached.until_s > now_s}
 
     async def deleted(self, uids: list[int]) -> list[int]:
         """Return the subset of `uids` that belonged to this cluster and were deleted or have expired. Executors then
         remove the data of these jobs. Raises Unavailable."""
         state = self._machine.state
-        left_out = max((history.after for history in state.histories if history.lacks_jobs), default=0)
-        had = [uid for uid in uids if left_out < uid <= state.revision or uid in state.deleted]
-        gone = [uid for uid in had if uid not in state.job_ids]
-        left = [uid for uid in gone if uid not in state.deleted]
-        if left and self.has_jobs:
-            archived = await self.read(partial(History.ended_revisions, uids=left))
-            left = [uid for uid in left if uid not in archived]
-            if self.has_lost_jobs:  # the read may have waited for the archive
-                left = []
+        cluster = state.cluster_row
+        gone = [uid for uid in uids if uid < state.next_uid and uid not in state.calls]
+        if gone and self.has_jobs:
+            archived = await self.read(partial(History.changes, uids=gone))
+            gone = [uid for uid in gone if uid not in archived]
+
+        # A backup may still have the jobs that the archive has lost, or that a restore has left out.
+        doubtful_until = max((history.after for history in cluster.histories if history.lacks_jobs), default=0)
+        if self.has_lost_jobs:
+            doubtful_until = state.next_uid
+        if any(uid <= doubtful_until for uid in gone):
+            deletions = await self._copy.read(lambda file: set(gone).intersection(file.deletions(0, DELETIONS_MAX)))
+            gone = [uid for uid in gone if uid > doubtful_until or uid in deletions]
+
         # After a rebuild, the executors have the only copy of the output files of the lost cluster's jobs.
-        rebuilt_at = state.histories[1].after if state.restored_from else 0
-        of_lost_cluster = [uid for uid in left if uid <= rebuilt_at]
+        rebuilt_at = cluster.histories[1].after if cluster.restored_from else 0
+        of_lost_cluster = [uid for uid in gone if uid <= rebuilt_at]
         if of_lost_cluster and self.mirror is not None:
-            known = await self.mirror.read(partial(History.ended_revisions, uids=of_lost_cluster))
-            left = [uid for uid in left if uid not in known]
-        unreadable = set(left)
-        return [uid for uid in gone if uid in unreadable or uid in state.deleted]
+            known = await self.mirror.read(partial(History.changes, uids=of_lost_cluster))
+            gone = [uid for uid in gone if uid not in known]
+        return gone
 
     async def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
         """See `ArchiveFile.blobs`; the answer may also list jobs that ended earlier. Raises Unavailable."""
-        position = self._machine.state.archived
+        position = self._position
         known_position, known_after_ms = self._blobs_of
         if position and (position != known_position or ended_after_ms < known_after_ms):
             self._blobs = await self._copy.read(lambda file: file.blobs(ended_after_ms))
             self._blobs_of = position, ended_after_ms
         return self._blobs
 
-    async def events(self, job: Job, after: tuple[int, int], limit: int) -> EventPage:
-        """Return the job's events after (revision, seq) in order, wherever they are stored."""
-        state = self._machine.state
-        # read the state first, because events may move to the archive during the query
-        rows = list(event_rows(state.events.get(job.uid)))
-        query = partial(History.events, uid=job.uid, after=after, limit=limit)
-        warning = ""
-        try:
-            if self.has_jobs:
-                rows += await self.read(query)
-            mirror = self.mirror_of_expired
-            # only the mirror has the events from before a restore
-            if mirror is not None and (job.expired or state.restored_from):
-                rows += await mirror.read(query)
-        except Unavailable as error:
-            warning = str(error)
-        events = {
-            (row.revision, row.seq): JobEvent(row.revision, row.at_ms, row.kind, row.message, row.by_whom, row.seq)
-            for row in rows
-            if (row.revision, row.seq) > after
-        }
-        return EventPage(tuple(events[key] for key in sorted(events)[:limit]), warning)
-
-    # ---- changes for requests
+    # ---- deleting
 
     async def delete(self, job_id: str, uid: int = 0) -> int:
-        """Delete an archived or expired job (see `job`). Return its uid, or 0 if there is no such job. Raises
-        TiflowError."""
-        deleted = await self._change(lambda: self._delete_archived(job_id, uid))
-        if deleted:
-            return deleted
-        if self.mirror_of_expired is None:
-            return 0
-        # An expired job never returns, so this needs no lock. A slow database must not hold up the archive.
-        found = await self.job(job_id, uid)
-        if found is None:
-            return 0
-        (job,) = found.jobs.values()
-        if not job.expired:  # it was archived in the meantime
-            return await self.delete(job_id, job.uid)
-        expired = ArchivedJob(job.id, job.uid, str(job_state(job, found.groups_of(job))), expired=True)
-        await self._proposer.propose(DeleteArchived(expired), self._term)
-        return job.uid
+        """Delete an archived or expired job (see `job`). Return its uid, or 0 if there is no such job, or if the job
+        is in the state. Raises TiflowError."""
+        while self.has_jobs or self.mirror_of_expired is not None:
+            state = self._machine.state
+            if uid in state.calls or (not uid and job_id in state.index.jobs):
+                break
+            with self._removing() as removal:
+                query, next_uid = partial(History.find, id=job_id, uid=uid), state.next_uid
+                job = archived = await self.read(query)
+                if job is None and self.mirror_of_expired is not None:
+                    job = await self.mirror_of_expired.read(query)
+                if job is None or job.uid >= next_uid:
+                    break
+                if await self._proposer.propose(removal.run, [job], "delete", are_counted=archived is not None):
+                    return job.uid
+            uid = job.uid  # it has just moved; look again, but never delete an older job with the same id instead
+        return 0
 
-    async def _delete_archived(self, job_id: str, uid: int) -> int:
-        reserved = self._machine.state.archived_jobs.uids.get(job_id)
-        found = list(await self.with_id(job_id))
-        if not found and reserved is not None and self._is_archived(reserved):
-            found = [ArchivedJob(job_id, reserved, "")]  # the archive has lost the job; this frees its id
-        found = [job for job in found if uid in (0, job.uid)]
-        if not found:
-            return 0
-        newest = max(found, key=lambda job: job.uid)
-        await self._proposer.propose(DeleteArchived(newest), self._term)
-        return newest.uid
+    async def delete_project(self, project: str) -> None:
+        """Delete all archived and expired jobs of a project. Raises TiflowError."""
+        await self._delete_project(project, self, are_counted=True)
+        if self.mirror_of_expired is not None:  # jobs move from the archive to the mirror, so this order misses none
+            await self._delete_project(project, self.mirror_of_expired, are_counted=False)
 
-    async def unarchive(self, job_id: str, uid: int = 0, then: AnyCommand | None = None) -> None:
-        """Return a job to the state if it is archived (see `job`), and keep it there for PINNED_S. Raises
-        TiflowError, for example if the job has expired, or if the command `then` would be rejected."""
-        request = _Unarchiving(job_id, uid, then)
-        self._unarchiving.append(request)
+    async def _delete_project(self, project: str, place: "Archive | Mirror", *, are_counted: bool) -> None:
+        last = None
+        while True:
+            with self._removing() as removal:
+                jobs = await place.read(
+                    partial(History.of_project, project=project, after=last, limit=REMOVED_AT_ONCE)
+                )
+                if not jobs:
+                    return
+                deleted = await self._proposer.propose(removal.run, jobs, "delete", are_counted=are_counted)
+            if deleted < len(jobs):
+                for job in jobs:
+                    await self.delete(job.id, job.uid)
+            last = jobs[-1]
+
+    @contextmanager
+    def _removing(self) -> Iterator[_Removal]:
+        """Begin a removal. Read the jobs and propose `_Removal.run` within the block."""
+        removal = _Removal(self._machine.state)
+        self._machine.listeners.append(removal.follow)
         try:
-            await self._change(partial(self._unarchive_waiting, request))
+            yield removal
         finally:
-            if request in self._unarchiving:  # it was canceled before its turn
-                self._unarchiving.remove(request)
-        if request.error is not None:
-            raise request.error
-        if request.found_uid or self.mirror_of_expired is None:
-            return
+            self._machine.listeners.remove(removal.follow)
+            removal.end()
+
+    # ---- unarchiving
+
+    async def unarchive(self, job_id: str, uid: int = 0, then: Action | None = None) -> Any:
+        """Return a job to the state if it is archived (see `job`). Raises TiflowError, also if the job has expired.
+
+        Args:
+            then: An action that needs the job, and whose value is returned. It runs together with the last part of
+                the job, so a job whose action is rejected stays in the archive.
+        """
         found = await self.job(job_id, uid)
-        if found is not None and found.jobs[job_id].expired:
+        if found is not None and found.is_expired:
+            (job,) = found.calls.values()
+            job_id = job.request.id
             raise has_expired(job_id, f"it cannot be changed; `tiflow job run --from {shown(job_id)}` runs it again")
+        ticket = 0
+        if found is not None:
+            (uid,) = found.calls
+            ticket = await self._proposer.propose(unarchiving.begin, uid)
+        if not ticket:
+            return None if then is None else await self._proposer.propose(then)
+        try:
+            *batches, last = await self.read(partial(_read_batches, uid=uid))
+            for batch in batches:
+                await self._proposer.propose(unarchiving.add_batch, ticket, batch)
+            return await self._proposer.propose(_add_last_batch, ticket, last, then)
+        except Rejected:
+            self._proposer.enqueue(partial(unarchiving.abandon, uid=uid, ticket=ticket))
+            raise
 
-    async def _unarchive_waiting(self, own: _Unarchiving) -> None:
-        """Serve all waiting requests with shared commits, unless another call has served `own` already. Otherwise a
-        retry of thousands of jobs would take several commits for each job, one after the other."""
-        if own not in self._unarchiving:
-            return
-        requests, self._unarchiving = self._unarchiving, []
-        small: list[tuple[_Unarchiving, AnyCommand]] = []
-        found = await asyncio.gather(*map(self._unarchive_commands, requests), return_exceptions=True)
-        for request, commands in zip(requests, found, strict=True):
-            try:
-                if isinstance(commands, BaseException):
-                    raise commands
-                if len(commands) <= SHARED_PARTS_MAX and len(msgpack.encode(commands)) <= SHARED_BYTES_MAX:
-                    small += [(request, command) for command in commands]
-                    continue
-                for command in commands:
-                    await self._proposer.propose(command, self._term)
-            except TiflowError as error:
-                request.error = error
-
-        async def propose(request: _Unarchiving, command: AnyCommand) -> None:
-            try:
-                await self._proposer.propose(command, self._term)
-            except TiflowError as error:
-                request.error = request.error or error
-
-        await asyncio.gather(*starmap(propose, small))  # they are queued in this order, which `apply` checks
-        until_s = asyncio.get_running_loop().time() + PINNED_S
-        self._pinned.update((one.found_uid, until_s) for one in requests if one.found_uid and not one.error)
-
-    async def _unarchive_commands(self, request: _Unarchiving) -> list[UnarchiveJob]:
-        """Set `found_uid`, and return the commands that bring the job back if it is archived."""
-        job = self._machine.state.jobs.get(request.job_id)
-        if job is not None and request.uid in (0, job.uid):
-            request.found_uid = job.uid
-            return []
-        archived = await self._from_archive(request.job_id, request.uid)
-        if archived is None or not self._is_archived(*archived.job_ids):
-            return []
-        request.found_uid = archived.jobs[request.job_id].uid
-
-        def commands() -> list[UnarchiveJob]:
-            if request.then is not None:
-                _check_accepted(archived, request.then)
-            return unarchive_commands(archived)
-
-        return await asyncio.to_thread(commands)
-
-    async def _change(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run changes one at a time, and always to completion. Otherwise the command of a canceled change could be
-        applied after the next change has read the archive."""
-        await self._lock.acquire()
-        change = self._changes.spawn(work(), expected=(TiflowError,))
-        change.add_done_callback(lambda _: self._lock.release())
-        return await asyncio.shield(change)
+    # ---- expiry
 
     @asynccontextmanager
     async def without_expiry(self) -> AsyncIterator[None]:
         """Keep jobs from expiring within the block, so that a backup contains all the jobs that its state counts."""
-        async with self._lock:
+        async with self._expiring:
             self._backups += 1
         try:
             yield
         finally:
             self._backups -= 1
 
-    # ---- retention
-
-    async def _prune(self) -> None:
-        """Move ended jobs from the state to the archive."""
-        pause_s = PRUNE_INTERVAL_S
-        while True:
-            await asyncio.sleep(pause_s)
-            pause_s = PRUNE_INTERVAL_S
-            self.forget_old()
-            try:
-                pruned = await self.prune_once()
-            except TiflowError as error:
-                log.info("pruning_delayed", throttle="pruning", reason=str(error))
-                continue
-            if pruned:
-                pause_s = PRUNE_PAUSE_S if pruned == PRUNE_MAX else PRUNE_INTERVAL_S / 10
-            elif self._copy.behind > BEHIND_MAX and not self._copy.error:
-                pause_s = BEHIND_PAUSE_S
-
-    async def prune_once(self) -> int:
-        """Archive the next jobs that are due, and return their number. Raises TiflowError."""
-        async with self._lock:
-            command = self._due()
-            if command is None:
-                return 0
-            pruned: int = await self._proposer.propose(command, self._term)
-            return pruned
-
-    def forget_old(self) -> None:
-        now_s = asyncio.get_running_loop().time()
-        self._pinned = {uid: until_s for uid, until_s in self._pinned.items() if until_s > now_s}
-        self._cached = {id: entry for id, entry in self._cached.items() if entry.until_s > now_s}
-
-    def _due(self) -> PruneJobs | None:
-        state = self._machine.state
-        if self._copy.error or self._copy.behind > BEHIND_MAX:
-            return None
-        persisted = state.revision
-        if self.mirror is not None:
-            persisted = self.mirror.projector.position.revision
-        return prunable(state, persisted, self._proposer.wall_ms(), self._retention.in_state_ms, self._pinned)
-
     async def _expire(self) -> None:
         """Remove jobs from the archive when they are old, or when the archive is too large."""
         expired = 0
         while True:
             await asyncio.sleep(EXPIRE_PAUSE_S if expired else EXPIRE_INTERVAL_S)
+            self.forget_old()
             try:
                 expired = await self.expire_once()
             except TiflowError as error:
@@ -427,44 +356,64 @@ class Archive:
             now_ms=self._proposer.wall_ms(),
             keep=retention.in_archive,
             size_bytes_max=retention.archive_bytes_max,
-            kept=self._needed(),
-            limit=EXPIRE_MAX,
+            kept=_Needed(self._machine.state, self.mirror),
+            limit=REMOVED_AT_ONCE,
         )
-        due = await self._copy.read(query)
-        if due and self.mirror is not None:
-            due = await self.mirror.confirm(due)
-        if not due:
-            return 0
-        async with self._lock:
-            # a job may have run again since the first read, and then the mirror may lack its newest version
-            current = await self.read(partial(History.archived_revisions, uids=[job.uid for job in due]))
-            needed = self._needed()
-            jobs = tuple(job for job in due if current.get(job.uid) == due[job] and job.uid not in needed)
-            if not jobs or self._backups:
-                return 0
-            command = ExpireArchived(self._machine.state.expired_total, jobs)
-            expired: int = await self._proposer.propose(command, self._term)
-            return expired
-
-    def _needed(self) -> set[int]:
-        """Return the uids of the jobs that must not expire now: jobs in the state, and jobs that the mirror
-        rejects."""
-        needed = set(self._machine.state.job_ids)
-        if self.mirror is not None:
-            needed.update(self.mirror.projector.refused)
-        return needed
+        with self._removing() as removal:
+            due = await self._copy.read(query)
+            if due and self.mirror is not None:
+                due = await self.mirror.confirm(due)
+            async with self._expiring:
+                if not due or self._backups:
+                    return 0
+                return await self._proposer.propose(removal.run, due, "expire", are_counted=True)
 
 
-def _check_accepted(archived: State, command: AnyCommand) -> None:
-    """Raise the error that `apply` would reject the command with, to avoid unarchiving the job needlessly."""
-    try:
-        HANDLERS[type(command)](Draft(archived), command)
-    except NotFound:
-        pass  # the archive does not have the project of the job
-    except Rejected:
-        raise
-    except Exception as bug:  # as in `apply`: a request that could crash one master would crash each leader in turn
-        raise Internal(f"{type(command).__name__}: {type(bug).__name__}: {bug}") from bug
+class _Needed:
+    """The uids of the jobs that must not expire now: jobs in the state, and jobs that the mirror rejects.
+
+    A thread reads it while the state changes, so it is only a hint. A copy would take too long.
+    """
+
+    def __init__(self, state: State, mirror: Mirror | None) -> None:
+        self._tables = state.calls, state.unarchivings, {} if mirror is None else mirror.projector.refused
+
+    def __contains__(self, uid: object) -> bool:
+        calls, unarchivings, refused = self._tables
+        return uid in calls or uid in unarchivings or uid in refused
+
+
+def _is_large(cached: _Cached) -> bool:
+    return cached.state.index.memory_bytes >= LARGE_BYTES
+
+
+def _read_rows(history: History, uid: int) -> Rows | None:
+    (record,) = history.records([uid])
+    return None if record.job is None else rows.unpack(record)
+
+
+def _read_expired(history: History, job_id: str, uid: int) -> State | None:
+    job = history.find(job_id, uid)
+    if job is None:
+        return None
+    (record,) = history.records([job.uid])
+    if record.job is None or record.job.info is None:  # it is a placeholder, or a takeover could not restore it
+        return None
+    state = rows.state_of(rows.unpack(record))
+    state.is_expired = True
+    return state
+
+
+def _read_batches(history: History, uid: int) -> list[unarchiving.Batch]:
+    job_rows = _read_rows(history, uid)
+    if job_rows is None:
+        raise Unavailable("the job has just left the archive; try again")
+    return list(unarchiving.batches_of(job_rows))
+
+
+def _add_last_batch(state: State, ticket: int, batch: unarchiving.Batch, then: Action | None) -> Any:
+    unarchiving.add_batch(state, ticket, batch)
+    return None if then is None else then(state)
 
 
 def has_expired(job_id: str, consequence: str) -> FailedPrecondition:

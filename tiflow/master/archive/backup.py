@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property, partial
-from itertools import count, groupby, takewhile
+from itertools import groupby
 from pathlib import Path
 from typing import IO, Final
 
@@ -29,22 +29,24 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from tiflow.base.files import atomic_writer, sync_directory
 from tiflow.config.security import OWN_TLS, has_own_authority
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
-from tiflow.master.archive import backup_blobs, backup_check
+from tiflow.core.entries import UnreadableEntry
+from tiflow.core.machine import ArchiveUpdate
+from tiflow.core.state.cluster import History
+from tiflow.core.state.state import State
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
+from tiflow.master.archive import backup_blobs, backup_check, rows
 from tiflow.master.archive.backup_check import Available, Problem
-from tiflow.master.archive.rows import record_of
+from tiflow.master.archive.copy import page_of
 from tiflow.master.auth.secret_keys import SecretKeys
+from tiflow.master.replica.machine import Machine
 from tiflow.meta.archive_file import ArchiveFile, Page
-from tiflow.meta.queries import unpack_archive
+from tiflow.meta.job_records import PAGE_JOBS
+from tiflow.meta.records import JobRecord
 from tiflow.meta.tables import reason
 from tiflow.raft import backup
 from tiflow.raft.backup import Backup
 from tiflow.raft.storage.identity import DirectoryLock, Identity
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.apply.machine import Machine, UnreadableEntry
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.draft import ArchiveChange
-from tiflow.sched.state.model import History
 from tiflow.security.files import write_file
 from tiflow.spec.data.blobs import Key
 from tiflow.store.files import BlobFiles, Incoming
@@ -59,7 +61,8 @@ def chunks(data: bytes) -> Iterator[bytes]:
 
 
 def page_parts(page: Page) -> Iterator[bytes]:
-    return (b"%barchive/%020d\n%b" % (PART, page.to, chunk) for chunk in chunks(msgpack.encode(page)))
+    data = msgpack.encode(page.for_sending())
+    return (b"%barchive/%020d\n%b" % (PART, page.to, chunk) for chunk in chunks(data))
 
 
 def blob_part(key: Key, data: bytes) -> bytes:
@@ -112,31 +115,34 @@ def _write(parts: Iterable[bytes], file: IO[bytes]) -> Backup:
 def parts_of_member(data_dir: Path, executors: backup_blobs.Executors) -> Iterator[bytes]:
     """Yield the backup of a stopped master, without damaged data; see `inspect`. Raises FailedPrecondition."""
     directory = data_dir / "raft"
-    machine, changes = Machine(), dict[int, ArchiveChange]()
+    machine, updates = Machine(), list[ArchiveUpdate]()
     # do not write to the master's archive: the last entries may never be committed
-    machine.on_archived = changes.__setitem__
+    machine.listeners.append(lambda applied: updates.extend(applied.archive))
     made = backup.read_member(directory, machine)
     state = machine.state
     yield backup.head(replace(made, state=b""))
     yield made.state
     yield from authority_parts(data_dir)
     with DirectoryLock(directory), closing(ArchiveFile(directory)) as file:
-        ended = backup_check.ended_results(state, _pages_of_member(file, state, changes))
+        ended = backup_check.ended_results(state, _pages_of_member(file, state, updates))
         results = {key for _, keys in ended for key in keys}
         for key, data in backup_blobs.from_stopped_master(data_dir, state, results, made.cluster_id, executors):
             yield blob_part(key, data)
-        for page in _pages_of_member(file, state, changes):
+        for page in _pages_of_member(file, state, updates):
             yield from page_parts(page)
 
 
-def _pages_of_member(file: ArchiveFile, state: State, changes: dict[int, ArchiveChange]) -> Iterator[Page]:
-    """Yield the readable pages of a stopped master's archive, and then the `changes` that are only in its log."""
+def _pages_of_member(file: ArchiveFile, state: State, updates: list[ArchiveUpdate]) -> Iterator[Page]:
+    """Yield the readable pages of a stopped master's archive, and then the `updates` that are only in its log."""
     page = Page(0, 0)
     with suppress(SQLAlchemyError):
-        for page in _pages(file, min(file.extent().position, state.archived)):
+        for page in _pages(file, min(file.extent().position, state.cluster_row.archive_changes)):
             yield page
-    for number in takewhile(changes.__contains__, count(page.to + 1)):
-        yield Page(number - 1, number, ((number, record_of(changes[number])),))
+    updates = [update for update in updates if update.change.number > page.to]
+    while updates and updates[0].change.number == page.to + 1:
+        page = page_of(page.to, updates[:PAGE_JOBS])
+        del updates[: len(page.changes)]
+        yield page
 
 
 def _pages(file: ArchiveFile, until: int) -> Iterator[Page]:
@@ -167,6 +173,11 @@ class Reader:
             machine = Machine()
             machine.restore(self.backup.state)
         return machine
+
+    @property
+    def missing_changes(self) -> int:
+        """How many changes of the archive the backup lacks."""
+        return max(0, self.machine.state.cluster_row.archive_changes - self.position)
 
     def pages(self) -> Iterator[Page]:
         position = 0
@@ -246,8 +257,8 @@ def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] 
     out like a master's data directory. Without `keys`, anything that needs a key is reported, but not as a loss."""
     state, readers = newest.machine.state, (newest, *others)
     lacks = ""
-    if newest.position < state.archived:
-        lacks = f"up to {state.archived - newest.position} archived jobs"
+    if newest.missing_changes:
+        lacks = f"up to {newest.missing_changes} archived jobs"
     key_ids, authority = None, None
     if keys:
         key_ids = {id for one in keys for id in SecretKeys(one / SECRET_KEYS, (), Channels(None)).known}
@@ -296,7 +307,7 @@ def restore(
             _check_no_loss(newest.path, backups, findings)
         key_files = _key_files(keys, data_dir) if keys else {}
         state = newest.machine.state
-        _begin_history(state, chosen.cluster_id, lacks_jobs=newest.position < state.archived)
+        _begin_history(state, chosen.cluster_id, lacks_jobs=newest.missing_changes > 0)
         chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
         def add_files() -> None:
@@ -367,9 +378,10 @@ def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool) -> None:
     """Start a new history. Every restore does, because the cluster may have kept running after the backup."""
     *earlier, last = state.lineage(cluster_id)
     if last.id:
-        state.histories = (*earlier, last, History("", state.revision, lacks_jobs))
+        histories = (*earlier, last, History("", state.next_uid - 1, state.revision, lacks_jobs))
     else:  # the cluster of the backup was restored, and never had a leader
-        state.histories = (*earlier, replace(last, lacks_jobs=last.lacks_jobs or lacks_jobs))
+        histories = (*earlier, replace(last, lacks_jobs=last.lacks_jobs or lacks_jobs))
+    state.cluster.store(0, state.cluster.get(0), replace(state.cluster_row, histories=histories))
 
 
 def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restored, int]:
@@ -399,21 +411,21 @@ def _compare(reader: Reader, scratch: Path) -> int:
     with closing(ArchiveFile(scratch)) as file:
         expected: dict[int, int] = {}  # checksums of the bodies, by uid
         for record in (record for page in reader.pages() for _, record in page.changes):
-            if record.deleted:
+            if record.job is None:
                 expected.pop(record.uid, None)
-            elif record.body:
+            else:
                 expected[record.uid] = zlib.crc32(record.body)
         for record in (record for page in _pages(file, reader.position) for _, record in page.changes):
-            if record.body and record.job is not None:
-                same = expected.get(record.uid) == zlib.crc32(record.body) and _is_readable(record.body)
+            if record.job is not None:
+                same = expected.get(record.uid) == zlib.crc32(record.body) and _is_readable(record)
                 check(same, f"the archived job {record.job.id}")
                 jobs.add(record.uid)
     check(jobs == expected.keys(), "an archived job")
     return len(jobs)
 
 
-def _is_readable(body: bytes) -> bool:
+def _is_readable(record: JobRecord) -> bool:
     try:
-        return len(unpack_archive(body).jobs) == 1
-    except (ValueError, zlib.error):
+        return len(rows.unpack(record)["calls"]) == 1
+    except Unavailable:
         return False

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from tiflow.core.state.state import State
 from tiflow.errors import NotFound, TiflowError
+from tiflow.master.archive.backup_check import needs_of
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.query.blobs import Use, needed_blobs
-from tiflow.sched.state.commit import State
 from tiflow.security.tls import Credentials
 from tiflow.spec.data.blobs import PART_BYTES, Key, Route
 from tiflow.store.files import BlobFiles
@@ -62,7 +62,7 @@ def from_stopped_master(
 ) -> Iterator[tuple[Key, bytes]]:
     """Yield the parts of all intact blobs of a master, and of the needed blobs that only executors have. `results`
     are the durable results of ended jobs, which are needed too. Raises OSError."""
-    needed = {key for _, uses in needed_blobs(state) for key, use in uses.items() if use == Use.ACTIVE}
+    needed = {key for needs in needs_of(state) for key in needs.blobs}
     needed |= results
     lineage, own, found = [history.id for history in state.lineage(cluster_id)], data_dir / "blobs", set[Key]()
     for store in (own, *executors.stores):
@@ -78,7 +78,7 @@ def from_stopped_master(
 
 
 def _from_running_executors(keys: Iterable[Key], state: State, executors: Executors) -> Iterator[tuple[Key, bytes]]:
-    known = sorted(state.executors.values(), key=lambda one: not one.alive)
+    known = sorted(state.executors.values(), key=lambda one: not one.is_alive)
     routes = {Route(one.uid, one.address): one for one in known}
     channels = Channels(executors.credentials)
     with asyncio.Runner() as runner:
@@ -94,7 +94,7 @@ def _from_running_executors(keys: Iterable[Key], state: State, executors: Execut
                         continue
                     except TiflowError as error:
                         executor = routes.pop(route)  # it would delay every further blob
-                        if executor.alive:
+                        if executor.is_alive:
                             executors.warn(f"cannot read the data on executor {executor.name}: {error}")
         finally:
             runner.run(channels.close())

@@ -1,19 +1,21 @@
 """Finds the jobs and schedules of a backup that could not continue after a restore, and lost results. No I/O."""
 
-from collections.abc import Collection, Container, Iterable, Iterator
-from itertools import chain
+from collections.abc import Container, Iterable, Iterator
 
 from msgspec import Struct
 
 from tiflow.base import terminal
+from tiflow.core.actions.lookup import options_of
+from tiflow.core.machine import rows_of_job
+from tiflow.core.state.calls import Call, Code, Kind
+from tiflow.core.state.state import State
+from tiflow.master.views.results import present_ranges, results_from
+from tiflow.master.work import blobs, payloads
+from tiflow.master.work.outcomes import decode_result
 from tiflow.meta.archive_file import Page
 from tiflow.raft.backup import Backup
-from tiflow.sched.query.blobs import Use, deployed, deployed_blobs, job_blobs
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import App, Job, Schedule, group_spec
-from tiflow.spec.data.blobs import Key
-from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import KeptResult, Result, decode_results
+from tiflow.spec.data.blobs import Key, Use
+from tiflow.spec.model import Blob, KeptResult
 
 _KEYS_REMEDY = "restore with --keys DIR, where DIR/secret-keys and DIR/tls are copies from an old master"
 
@@ -21,7 +23,7 @@ _KEYS_REMEDY = "restore with --keys DIR, where DIR/secret-keys and DIR/tls are c
 class Problem(Struct, frozen=True):
     """Something that a restored cluster would lack."""
 
-    kind: str  #: job, schedule, secret or cluster
+    kind: str  #: job, schedule, app, secret or cluster
     project: str
     name: str
     reason: str
@@ -43,18 +45,72 @@ class Available(Struct, frozen=True):
     key_ids: Container[str] | None  #: ids of the keys that encrypt secrets, or None if no key directory was specified
 
 
+class Needs(Struct, frozen=True):
+    """What an unfinished job, a schedule or an app needs besides its rows."""
+
+    kind: str
+    project: str
+    name: str
+    blobs: set[Key] = set()
+    secrets: set[str] = set()
+
+
+def needs_of(state: State) -> Iterator[Needs]:
+    """Yield the needs of all apps, schedules and unfinished jobs. This reads every row."""
+    for app in state.apps.values():
+        needs = Needs("app", app.project, app.name)
+        for version in app.versions:
+            release = state.releases[app.name, version]
+            templates = [state.templates[function, version] for function in release.functions]
+            code = blobs.of_code({"releases": [release], "templates": templates})
+            needs.blobs.update(Key(app.project, blob) for blob in code)
+            needs.secrets.update(name for row in templates if row.is_current for name in row.options.secrets)
+        yield needs
+    for schedule in state.schedules.values():
+        if not schedule.app:
+            needs = Needs("schedule", schedule.project, schedule.name)
+            run = payloads.call_of_request(state, schedule.request)
+            needs.blobs.update(Key(schedule.project, blob) for blob in blobs.of_request(run.request))
+            _add_code(state, run, needs)
+            yield needs
+    for uid in state.index.jobs.values():
+        job = state.calls[uid]
+        if job.outcome is None:
+            needs = Needs("job", job.request.project, job.request.id)
+            _add_call(state, job, needs)
+            yield needs
+
+
+def _add_call(state: State, call: Call, needs: Needs) -> None:
+    rows = rows_of_job(state, call.uid)
+    uses = blobs.uses_of_rows(rows, Use.ACTIVE) | dict.fromkeys(blobs.of_code(rows), Use.ACTIVE)
+    needs.blobs.update(Key(needs.project, blob) for blob, use in uses.items() if use is Use.ACTIVE)
+    _add_code(state, call, needs)
+    for _, _, uid in state.index.owned.with_prefix((call.uid,)):
+        owned = state.calls[uid]
+        if not owned.request.id and owned.kind is not Kind.ITEMS and owned.outcome is None:
+            _add_call(state, owned, needs)
+
+
+def _add_code(state: State, call: Call, needs: Needs) -> None:
+    needs.blobs.update(blobs.needed_by_code(state, call))
+    options = options_of(state, call)
+    needs.secrets.update(options.secrets)
+    for follow_up in (options.on_failure, options.on_success):
+        if follow_up is not None and follow_up.function in state.index.current:
+            needs.secrets.update(state.index.current[follow_up.function].options.secrets)
+
+
 def problems(state: State, available: Available) -> Iterator[Problem]:
     """Yield the problems of the unfinished jobs, the schedules, the apps and the secrets."""
     key_ids = available.key_ids
-    locked = {name: one.key_id for name, one in state.access.secrets.items() if one.key_id not in (key_ids or ())}
-    for owner in deployed(state):
-        yield from _of_owner(state, owner, deployed_blobs(owner), locked, available)
-    for job in chain(state.jobs.values(), state.deferred.written_after(0)):
-        if job.ended_at_ms:
-            continue
-        needed = [key for key, use in job_blobs(state, job).items() if use == Use.ACTIVE]
-        yield from _of_owner(state, job, needed, locked, available)
-        yield from _of_job(state, job, available)
+    locked = {name: one.key_id for name, one in state.secrets.items() if one.key_id not in (key_ids or ())}
+    for needs in needs_of(state):
+        yield from _of_needs(needs, locked, available)
+    for uid in state.maps:
+        job = state.calls[uid]
+        if job.request.id and job.outcome is None:
+            yield from _of_map(state, job)
     for name, key_id in sorted(locked.items()):
         reason = f"is encrypted with the key secret-keys/{key_id}, which is in no backup"
         if key_ids is not None:
@@ -67,30 +123,33 @@ def ended_results(state: State, archive: Iterable[Page]) -> list[tuple[str, list
     """Return the id of each ended job that has durable results in blobs, with these blobs."""
     by_uid: dict[int, tuple[str, list[Key]]] = {}
 
-    def replace_job(uid: int, job_id: str, blobs: Iterable[tuple[Key, Use]]) -> None:
+    def replace_job(uid: int, job_id: str, project: str, uses: Iterable[tuple[Blob, Use]]) -> None:
         by_uid.pop(uid, None)
-        keys = [key for key, use in blobs if use == Use.RESULT]
+        keys = [Key(project, blob) for blob, use in uses if use == Use.RESULT]
         if keys:
             by_uid[uid] = job_id, keys
 
     for page in archive:
         for _, record in page.changes:
-            if record.deleted:
+            if record.job is None:
                 by_uid.pop(record.uid, None)
-            elif record.job is not None:
-                replace_job(record.uid, record.job.id, record.blobs)
-    for job in state.jobs.values():
-        replace_job(job.uid, job.id, job_blobs(state, job).items())
+            else:
+                replace_job(record.uid, record.job.id, record.job.project, record.blobs)
+    for job_id, uid in state.index.jobs.items():
+        job, uses = state.calls[uid], {}
+        if job.outcome is not None:
+            uses = blobs.uses_of_rows(rows_of_job(state, uid), blobs.use_of(job))
+        replace_job(uid, job_id, job.request.project, uses.items())
     return list(by_uid.values())
 
 
-def of_results(made: Backup, results: Iterable[tuple[str, list[Key]]], blobs: Container[Key]) -> Iterator[Problem]:
-    """Yield the problems with the `ended_results` that are not among `blobs`.
+def of_results(made: Backup, results: Iterable[tuple[str, list[Key]]], kept: Container[Key]) -> Iterator[Problem]:
+    """Yield the problems with the `ended_results` that are not among `kept`.
 
     An offline backup promises to lose nothing. An online backup omits these results by design, so its restore must
     not need --allow-loss, which would also accept every other loss.
     """
-    missing = [(job_id, keys[0].project) for job_id, keys in results if not all(key in blobs for key in keys)]
+    missing = [(job_id, keys[0].project) for job_id, keys in results if not all(key in kept for key in keys)]
     if not made.online:
         remedy = (
             "restore it together with the backups of all other masters, or back up again while the executors are "
@@ -116,70 +175,49 @@ def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Itera
     yield Problem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
 
 
-def _of_owner(
-    state: State, owner: Job | Schedule | App, blobs: Iterable[Key], locked: Container[str], available: Available
-) -> Iterator[Problem]:
+def _of_needs(needs: Needs, locked: Container[str], available: Available) -> Iterator[Problem]:
     """Yield the problems with blobs and secrets. `locked` has the names of the secrets whose keys are missing."""
-    missing = [key for key in blobs if key not in available.blobs]
+    subject = needs.kind, needs.project, needs.name
+    missing = [key for key in needs.blobs if key not in available.blobs]
     if missing:
-        yield _without_blobs(owner, missing)
-    names = sorted(name for name in _secrets(state, owner) if name in locked)
+        size = terminal.size(sum(key.blob.size_bytes for key in missing))
+        again = "submit the job again" if needs.kind == "job" else "deploy it again"
+        remedy = (
+            "back up again while the executors are running (--executor-dir reads stopped ones), or add "
+            f"other backups; after a restore without the data, start an executor that has it, or {again}"
+        )
+        yield Problem(*subject, f"{size} of its code and data are not in the backup", remedy)
+    names = sorted(name for name in needs.secrets if name in locked)
     if names:
         reason = f"needs the secret {', '.join(names)}, whose key is in no backup"
         remedy = f"{_KEYS_REMEDY}, or store the secret again"
-        yield _about(owner, reason, remedy, is_loss=available.key_ids is not None)
+        yield Problem(*subject, reason, remedy, is_loss=available.key_ids is not None)
 
 
-def _about(owner: Job | Schedule | App, reason: str, remedy: str, *, is_loss: bool = True) -> Problem:
-    if isinstance(owner, Job):
-        return Problem("job", owner.spec.project, owner.id, reason, remedy, is_loss)
-    if isinstance(owner, App):
-        return Problem("app", owner.project, owner.name, reason, remedy, is_loss)
-    return Problem("schedule", owner.spec.project, owner.name, reason, remedy, is_loss)
-
-
-def _without_blobs(owner: Job | Schedule | App, missing: Collection[Key]) -> Problem:
-    size = terminal.size(sum(key.blob.size_bytes for key in missing))
-    again = "submit the job again" if isinstance(owner, Job) else "deploy it again"
-    remedy = (
-        "back up again while the executors are running (--executor-dir reads stopped ones), or add "
-        f"other backups; after a restore without the data, start an executor that has it, or {again}"
-    )
-    return _about(owner, f"{size} of its code and data are not in the backup", remedy)
-
-
-def _secrets(state: State, owner: Job | Schedule | App) -> set[str]:
-    if isinstance(owner, App):
-        return {name for group in owner.current.version.groups() for name in group.secrets.values()}
-    groups = list(all_groups(owner.spec))
-    if isinstance(owner, Job):
-        groups += [group.spec for group in state.groups_of(owner) if group.spec is not None]
-    return {name for group in groups for name in group.secrets.values()}
-
-
-def _of_job(state: State, job: Job, available: Available) -> Iterator[Problem]:
-    if job.spec.is_pool:
+def _of_map(state: State, job: Call) -> Iterator[Problem]:
+    subject = "job", job.request.project, job.request.id
+    if job.kind is Kind.SUBMISSIONS:
         reason = "consists of a program's calls, and continues only if that program reaches the restored masters"
-        yield _about(job, reason, "otherwise cancel the job, and run the program again", is_loss=False)
-    elif not job.spec.durable and (count := _tasks_with_data_on_executors(state, job)):  # steps are in the state
+        yield Problem(*subject, reason, "otherwise cancel the job, and run the program again", is_loss=False)
+    elif count := _tasks_with_data_on_executors(state, job):
         reason = f"the large results or output files of {count} finished tasks are only on their executors"
         remedy = "keep these executors, or the tasks must run again when their results are needed"
-        yield _about(job, reason, remedy, is_loss=False)
+        yield Problem(*subject, reason, remedy, is_loss=False)
 
 
-def _tasks_with_data_on_executors(state: State, job: Job) -> int:
+def _tasks_with_data_on_executors(state: State, job: Call) -> int:
+    if payloads.group_of(state, job).outputs:
+        return state.maps[job.uid].succeeded
     count = 0
-    for group in state.groups_of(job):
-        if group_spec(job, group).outputs:
-            count += group.succeeded
+    for row, result in results_from(state, job.uid, 0):
+        if result.outcome.code is not Code.SUCCEEDED or not any(map(_is_only_on_executor, result.outcome.values)):
             continue
-        for _, row in state.results.of_group(job.uid, group.name):
-            if row.outcome == "succeeded" and row.results:
-                results = decode_results(row.results)
-                kept = sum(1 << at for at, one in enumerate(results) if _is_only_on_executor(one))
-                count += (kept & ~row.rerun_bits).bit_count()
+        for start, stop in present_ranges(state, job, result, row):
+            values = result.outcome.values[start - result.position : stop - result.position]
+            count += sum(map(_is_only_on_executor, values))
     return count
 
 
-def _is_only_on_executor(result: Result) -> bool:
+def _is_only_on_executor(value: bytes) -> bool:
+    result = decode_result(value)
     return isinstance(result, KeptResult) and not (result.url or result.is_blob)

@@ -2,25 +2,25 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from itertools import islice, takewhile
+from itertools import islice
 from typing import TypeVar
 
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
+from tiflow.core.entries import UnreadableEntry, cluster_of
+from tiflow.core.machine import Applied, ArchiveUpdate
 from tiflow.daemon.threads import Threads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.peers import ArchiveReply, Peers
-from tiflow.master.archive.rows import record_of
+from tiflow.master.archive.rows import Packer
+from tiflow.master.replica.machine import Machine
 from tiflow.meta.archive_file import ArchiveFile, Extent, Page, is_damage
-from tiflow.meta.job_records import PAGE_JOBS
+from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS
 from tiflow.meta.tables import reason
 from tiflow.raft.api import ExternalState
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.draft import ArchiveChange
-from tiflow.sched.state.snapshot import decode_head
 
 RETRY_S = 0.5
 WAIT_S = 4.0  #: time for which a read waits for the changes that were applied before it
@@ -29,7 +29,9 @@ WAIT_S = 4.0  #: time for which a read waits for the changes that were applied b
 QUEUE_MAX = 100_000
 #: A transaction costs as much as writing dozens of jobs, so changes are batched for this long. The batch is written
 #: sooner if it reaches this size, contains a deletion, or a reader needs it. Until then, the changes are in the log.
-COLLECT_S, COLLECT_MAX = 1.0, 100
+COLLECT_S, COLLECT_MAX = 1.0, 500
+#: How many changes may wait for the leader's disk. Every read of the archive also waits for these changes.
+BEHIND_MAX = 1_000
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -45,19 +47,24 @@ class ArchiveCopy(ExternalState):
         self._extent = Extent()
         self._machine = machine
         self.peers = peers
-        self._queue: deque[tuple[int, ArchiveChange]] = deque()
+        self._queue: deque[ArchiveUpdate] = deque()
         self._required = 0
         self._is_open = self._is_damaged = False
         self._generation = 0  #: number of files that were set aside
         self._work, self._advanced = asyncio.Event(), asyncio.Event()
         self._hurry = asyncio.Event()  #: ends the wait of COLLECT_S
         self._reading = Threads(2)
-        machine.on_archived = self._add
+        machine.listeners.append(self._follow)
 
     @property
     def position(self) -> int:
         """The number of the last change on disk."""
         return self._extent.position
+
+    @property
+    def _applied(self) -> int:
+        """The number of the last change in the log."""
+        return self._machine.state.cluster_row.archive_changes
 
     @property
     def size_bytes(self) -> int:
@@ -72,7 +79,7 @@ class ArchiveCopy(ExternalState):
     @property
     def behind(self) -> int:
         """The number of changes that are known, but not on disk."""
-        return max(0, self._machine.state.archived - self.position, self._required - self.position)
+        return max(0, self._applied - self.position, self._required - self.position)
 
     @property
     def missing(self) -> int:
@@ -81,12 +88,16 @@ class ArchiveCopy(ExternalState):
             return 0
         return self.behind
 
+    def has_room(self) -> bool:
+        """Whether the leader may move more jobs to the archive."""
+        return not self.error and self.behind <= BEHIND_MAX
+
     def needed(self, snapshot: bytes | None) -> int:
+        if snapshot is None:
+            return self._applied
         try:
-            if snapshot is None:
-                return self._machine.state.archived
-            return decode_head(snapshot).archived
-        except ValueError:
+            return cluster_of(snapshot).archive_changes
+        except UnreadableEntry:
             return 0  # `Machine.restore` reports it
 
     def require(self, number: int) -> bool:
@@ -95,13 +106,6 @@ class ArchiveCopy(ExternalState):
             self._work.set()
             self._hurry.set()
         return self.position >= number
-
-    def after_replaced_state(self) -> None:
-        """Replace this copy, too: it was built from the wrong state."""
-        self._queue.clear()
-        self._required = 0
-        if self.position or self._machine.state.archived:
-            self._discard(self._generation)
 
     def _discard(self, generation: int) -> None:
         """Replace the file with another master's archive, unless a replacement has already begun."""
@@ -114,7 +118,7 @@ class ArchiveCopy(ExternalState):
 
     async def read(self, work: Callable[[ArchiveFile], T], position: int | None = None) -> T:
         """Run a query in a thread, once the copy has reached `position` or the current state. Raises Unavailable."""
-        position = self._machine.state.archived if position is None else position
+        position = self._applied if position is None else position
         try:
             async with asyncio.timeout(WAIT_S):
                 while self.position < position or not self._is_open:
@@ -141,7 +145,7 @@ class ArchiveCopy(ExternalState):
         until = self.position
         if until <= after:
             return ArchiveReply(Page(until, until), self._gap_end() > until)
-        return ArchiveReply(await self.read(lambda file: file.read(after, until), until), lacks=False)
+        return ArchiveReply(await self.read(lambda file: file.read(after, until).for_sending(), until), lacks=False)
 
     async def run(self) -> None:
         """Write and fetch changes until canceled."""
@@ -171,19 +175,21 @@ class ArchiveCopy(ExternalState):
                 advanced, self._advanced = self._advanced, asyncio.Event()
                 advanced.set()
 
-    def _add(self, number: int, change: ArchiveChange) -> None:
+    def _follow(self, applied: Applied) -> None:
+        if not applied.archive:
+            return
         if len(self._queue) >= QUEUE_MAX and self.error:
             self._queue.clear()
-        self._queue.append((number, change))
+        self._queue += applied.archive
         self._work.set()
-        if len(self._queue) >= COLLECT_MAX or change.deleted:
+        if len(self._queue) >= COLLECT_MAX or any(update.change.action == "delete" for update in applied.archive):
             self._hurry.set()
 
     def _gap_end(self) -> int:
         """Return the last change that must come from another master; at most `position` if there is none."""
-        while self._is_open and self._queue and self._queue[0][0] <= self.position:
+        while self._is_open and self._queue and self._queue[0].change.number <= self.position:
             self._queue.popleft()
-        return self._queue[0][0] - 1 if self._queue else self.position + self.behind
+        return self._queue[0].change.number - 1 if self._queue else self.position + self.behind
 
     async def _step(self) -> Extent | None:
         """Do the next piece of work. Return the new extent, or None if there is no work."""
@@ -201,14 +207,11 @@ class ArchiveCopy(ExternalState):
                 self._discard(generation)
                 return None
             return await asyncio.to_thread(self._file.write, page)
-        numbered = enumerate(islice(self._queue, PAGE_JOBS), self.position + 1)
-        changes = [change for _, change in takewhile(lambda pair: pair[0] == pair[1][0], numbered)]
-        if not changes:
+        updates = list(islice(self._queue, PAGE_JOBS))
+        if not updates:
             return None
-        after, to = self.position, changes[-1][0]
-        return await asyncio.to_thread(
-            lambda: self._file.write(Page(after, to, tuple((n, record_of(one)) for n, one in changes)))
-        )
+        after = self.position
+        return await asyncio.to_thread(lambda: self._file.write(page_of(after, updates)))
 
     async def _fetch(self, end: int) -> Page:
         position, problems = self.position, []
@@ -222,9 +225,21 @@ class ArchiveCopy(ExternalState):
                 return reply.page
             if not reply.lacks or reply.page.to < position:
                 problems.append(f"{address}: does not have it yet")
-        if problems or end > self._machine.state.archived:
+        if problems or end > self._applied:
             raise Unavailable(f"change {position + 1} must come from another master: {'; '.join(problems)}")
         # without this, the log could never be compacted again
         self.note = f"up to {end - position} archived jobs are lost: no master has them; a backup may have them"
         log.error("archive_lost", file=str(self._file.path), reason=self.note)
-        return Page(position, end, horizon=self._extent.horizon, lost_at_ms=self._machine.state.wall_ms)
+        return Page(position, end, horizon=self._extent.horizon, lost_at_ms=self._machine.state.clock.wall_ms)
+
+
+def page_of(after: int, updates: Iterable[ArchiveUpdate]) -> Page:
+    """Return a page with the first of these changes, which end at a gap in their numbers."""
+    packer, changes, size_bytes = Packer(), [], 0
+    for number, update in enumerate(updates, after + 1):
+        if update.change.number != number or size_bytes >= PAGE_BYTES:
+            break
+        record = packer.for_archive(update)
+        changes.append((number, record))
+        size_bytes += len(record.body)
+    return Page(after, after + len(changes), tuple(changes))

@@ -5,55 +5,77 @@ from typing import Any, TypeVar
 
 import sqlalchemy as sa
 
+from tiflow.core.machine import Applied
 from tiflow.daemon.threads import Threads
 from tiflow.errors import Unavailable
+from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror_source import MirrorSource
+from tiflow.master.replica.machine import Machine
 from tiflow.meta.projector import Projector
 from tiflow.meta.queries import History
+from tiflow.meta.records import ArchivedJob
 from tiflow.meta.tables import shown
-from tiflow.sched.state.model import ArchivedJob
 
 READ_THREADS_MAX = 2  #: a database that hangs can block only these threads
+HIDDEN_MAX = 10_000  #: deletions that reads take into account before the database has them
 
 T = TypeVar("T")
 
 
 class Mirror:
-    """The metadata database during one term. A follower only uses `read`."""
+    """The metadata database during one term. On a follower, `term` is 0, and only `read` is used."""
 
-    def __init__(self, engine: sa.Engine, cluster_id: str, term: int, source: MirrorSource) -> None:
-        self.projector = Projector(engine, cluster_id, term, source)
+    def __init__(self, engine: sa.Engine, cluster_id: str, term: int, machine: Machine, copy: ArchiveCopy) -> None:
+        self._source = MirrorSource(machine, copy)
+        self.projector = Projector(engine, cluster_id, term, self._source)
+        self._engine = engine
+        self._cluster_id = cluster_id
+        self._term = term
+        self._machine = machine
+        self._copy = copy
         self._url = shown(engine.url)
-        self._source = source
-        self._history = History(engine, cluster_id)
         self._reading = Threads(READ_THREADS_MAX)
 
     async def run(self) -> None:
         """Write to the database until canceled."""
-        await self.projector.run()
+        self._machine.listeners.append(self._follow)
+        try:
+            await self.projector.run()
+        finally:
+            self._machine.listeners.remove(self._follow)
+
+    def _follow(self, applied: Applied) -> None:
+        self._source.follow(applied)
+        self.projector.wake()
 
     async def read(self, work: Callable[[History], T]) -> T:
         """Run a query in a thread. Raises Unavailable."""
         if self.projector.error:
             raise Unavailable(f"the metadata database is not responding: {self.projector.error}")
-        return await self._reading.run(lambda: work(self._history))
+        written, hidden = self.projector.position.archived, []
+        if self._term and written < self._source.position().archived:  # the database learns of deletions later
+            hidden = await self._copy.read(lambda file: file.deletions(written, HIDDEN_MAX))
+        return await self._reading.run(lambda: work(History(self._engine, self._cluster_id, hidden)))
 
-    async def confirm(self, jobs: dict[ArchivedJob, int]) -> dict[ArchivedJob, int]:
-        """Return the archived jobs that the database stores at the given `mod_revision`, and queue the other jobs for
-        writing. The projector's position is no proof, because the database may just have been reverted to a backup.
-        Raises Unavailable."""
-        if not self.projector.contacted:  # the database may belong to another history, with the same uids
-            return {}
-        stored = await self.read(lambda history: history.archived_revisions([job.uid for job in jobs]))
-        confirmed = {job: revision for job, revision in jobs.items() if stored.get(job.uid) == revision}
-        self._source.write_again([job.uid for job in jobs if job not in confirmed])
+    async def confirm(self, jobs: list[ArchivedJob]) -> list[ArchivedJob]:
+        """Return the archived jobs of which the database has this version, and queue the other jobs for writing.
+
+        The projector's position is no proof, because the database may just have been reverted to a backup.
+
+        Raises:
+            Unavailable: The database does not answer.
+        """
+        if not self.projector.contacted:  # the database may belong to another history, with the same changes
+            return []
+        stored = await self.read(lambda history: history.changes([job.uid for job in jobs]))
+        self._source.write_again(job.uid for job in jobs if stored.get(job.uid) != job.change)
         self.projector.wake()
-        return confirmed
+        return [job for job in jobs if stored.get(job.uid) == job.change]
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `MetadataInfo` that describe the database."""
         projector, masters = self.projector, self._source.position()
-        behind = max(0, masters.revision - projector.position.revision)
+        behind = self._source.unwritten + projector.uncompared
         behind += max(0, masters.archived - projector.position.archived)
         state = "unavailable" if projector.error else "available"
         notes = [projector.revert_note]

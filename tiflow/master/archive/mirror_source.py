@@ -3,158 +3,178 @@
 Changes come from two places, and a batch has some of each:
 
 - The archive lists its changes by number. A new database starts at number 0, which fills in all archived jobs.
-- The state orders its jobs and its notes of deletions by revision.
+- Each log entry of the term tells which jobs and receipts of the state have changed.
 
 A job may move between the state and the archive at any time. Each move is a later change in one of the two, and the
 projector writes one batch at a time, so the last write for a job always has its current version.
 """
 
 import asyncio
-from collections.abc import Callable, Collection
-from functools import partial
-from typing import TypeAlias
+from collections.abc import Iterable, Sequence
+from hashlib import blake2b
+from itertools import islice
 
+from msgspec import msgpack
+
+from tiflow.core.actions.recovery.code import Rows
+from tiflow.core.actions.results import PAGE_BYTES
+from tiflow.core.machine import Applied
+from tiflow.core.state.cluster import History, Receipt
+from tiflow.daemon.pacing import in_slices
+from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.rows import event_rows, job_row, pack_for_mirror, with_spec
+from tiflow.master.replica.machine import Machine
 from tiflow.meta.archive_file import ArchiveFile
-from tiflow.meta.job_records import JobRecord
-from tiflow.meta.queries import unpack_archive
-from tiflow.meta.records import Batch, JobVersion, Position
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.model import Group, History, Job, JobEvents
-from tiflow.sched.state.tables import Tables
+from tiflow.meta.job_records import chunks
+from tiflow.meta.records import Batch, JobRecord, JobRow, Position, ReceiptRow
 
 BATCH_JOBS = 100  #: jobs from the state in one batch; the event loop collects them without a pause
-BATCH_BYTES = 8 << 20  #: approximate total size of the specs in one batch
-BATCH_RESULT_ROWS = 20_000  #: approximate number of result rows in one batch
-
-#: Builds a version in a thread. A builder holds only frozen values, so the state may change in the meantime.
-_Builder: TypeAlias = Callable[[], JobVersion]
+BATCH_BYTES = 8 << 20  #: approximate size of their arguments and results
+BATCH_RECEIPTS = 500
+#: Each write of a job includes its arguments, so the progress of a larger map is written only when the map ends, or
+#: is paused, resumed or canceled.
+PROGRESS_REQUEST_BYTES_MAX = 64 << 10
 
 
 class MirrorSource:
-    """The `projector.Source` of one term."""
+    """The `projector.Source` of one term. `follow` must receive each log entry."""
 
     def __init__(self, machine: Machine, copy: ArchiveCopy) -> None:
         self._machine = machine
         self._copy = copy
-        self._wanted: list[int] = []
+        # A job or a receipt is forgotten when it leaves the state, so these do not grow during an outage.
+        self._jobs: dict[int, None] = {}  #: the uids of the jobs that must be written, the oldest change first
+        self._clients: dict[str, None] = {}  #: the same for receipts
+        self._sent_jobs: list[int] = []  #: those of the batch that is being written
+        self._sent_clients: list[str] = []
 
-    def write_again(self, uids: list[int]) -> None:
-        """Add these archived jobs to the next batch, because the database lacks them."""
-        self._wanted = uids
+    @property
+    def unwritten(self) -> int:
+        """The number of jobs and receipts that have changed, and are not written yet."""
+        return len(self._jobs) + len(self._clients) + len(self._sent_jobs) + len(self._sent_clients)
+
+    def follow(self, applied: Applied) -> None:
+        changes = applied.changes
+        for uid, _, call in changes.get("calls", ()):
+            if call is None:
+                self._jobs.pop(uid, None)  # the archive has a change for a job that leaves the state
+            elif call.request.id:
+                self._jobs[uid] = None
+        for uid, _, _ in changes.get("maps", ()):
+            call = self._machine.state.calls.get(uid)
+            if call is not None and call.request.id and call.request_bytes <= PROGRESS_REQUEST_BYTES_MAX:
+                self._jobs[uid] = None
+        for client, _, receipt in changes.get("receipts", ()):
+            if receipt is None:
+                self._clients.pop(client, None)
+            else:
+                self._clients[client] = None
 
     # ---- the methods of `projector.Source`
 
     def position(self) -> Position:
-        return Position(self._machine.state.revision, self._machine.state.archived)
+        state = self._machine.state
+        return Position(state.revision, state.cluster_row.archive_changes)
 
     def histories(self) -> tuple[History, ...]:
-        return self._machine.state.histories
+        return self._machine.state.cluster_row.histories
 
     def origin(self) -> str:
-        return self._machine.state.origin
+        return self._machine.state.cluster_row.origin
 
     async def batch(self, after: Position) -> Batch:
-        wanted, self._wanted = self._wanted, []
-        archived, until = after.archived, self._machine.state.archived
+        self._jobs |= dict.fromkeys(self._sent_jobs)
+        self._clients |= dict.fromkeys(self._sent_clients)
+        self._sent_jobs, self._sent_clients = [], []
+        until = self.position().archived
+        archived, records = await self._from_archive(after.archived, until)
 
-        def read(file: ArchiveFile) -> list[JobRecord]:
-            nonlocal archived
-            page = file.read(after.archived, until)
-            archived = page.to
-            return file.records(wanted) + [record for _, record in page.changes]
-
-        builders = await self._from_archive(read) if wanted or archived < until else []
-        # no await follows until the builders exist, so they all describe the same state
+        # No await follows until the rows are collected, so they all describe the same state.
         state = self._machine.state
-        revision, jobs, deleted = _changed_jobs(state, after.revision)
-        builders += [_builder(state, job) for job in jobs]
-        is_cut = archived < until or revision < state.revision
-        written = await asyncio.to_thread(lambda: [build() for build in builders]) if builders else []
-        return Batch(Position(revision, archived), tuple(written), deleted, is_cut, state.next_placement)
+        revision, next_uid = state.revision, state.next_uid
+        # Only a deletion removes a job from the database; an expiry does not.
+        records = [one for one in records if one.is_deleted or (one.job is not None and one.uid not in state.calls)]
+        jobs, receipts = self._take_jobs(), self._take_receipts()
+        receipts_from_ms = state.index.receipts.first()[0] if receipts else 0
+        is_cut = archived < until or bool(self._jobs or self._clients)
 
-    async def version(self, uid: int) -> JobVersion | None:
+        packed: tuple[JobRecord, ...] = ()
+        if records or jobs:
+            packed = await asyncio.to_thread(_records_of, records, jobs)
+        return Batch(revision, archived, packed, tuple(map(_row_of, receipts)), receipts_from_ms, is_cut, next_uid)
+
+    def note_written(self) -> None:
+        self._sent_jobs, self._sent_clients = [], []
+
+    def write_again(self, uids: Iterable[int]) -> None:
+        self._jobs |= dict.fromkeys(uids)
+
+    def begin_comparison(self) -> list[int]:
         state = self._machine.state
-        while (job := state.job_of(uid)) is None:
-            builders = await self._from_archive(lambda file: file.records([uid]))
-            if uid not in state.job_ids:
-                return await asyncio.to_thread(builders[0]) if builders else None
-        return await asyncio.to_thread(_builder(state, job))
+        self._clients |= dict.fromkeys(state.receipts)
+        return list(state.index.jobs.values())
 
-    async def unknown(self, uids: Collection[int]) -> list[int]:
-        others = [uid for uid in uids if uid not in self._machine.state.job_ids]
-        if not others or not self._machine.state.archived:
+    async def checksums(self, uids: Sequence[int]) -> dict[int, int]:
+        jobs = list(filter(None, map(self._machine.state.calls.get, uids)))
+        return await asyncio.to_thread(lambda: {job.uid: rows.checksum_of(job) for job in jobs})
+
+    async def unknown(self, uids: Sequence[int]) -> list[int]:
+        others: list[int] = []
+        async for part in in_slices(chunks(uids)):
+            others += [uid for uid in part if uid not in self._machine.state.calls]
+        if not others or not self.position().archived:
             return others
-        archived = await self._copy.read(lambda file: file.history.archived_revisions(others))
+        archived = await self._copy.read(lambda file: file.history.changes(others))
         return [uid for uid in others if uid not in archived]
 
     # ---- parts of a batch
 
-    async def _from_archive(self, read: Callable[[ArchiveFile], list[JobRecord]]) -> list[_Builder]:
-        state = self._machine.state
-        if not state.archived:
-            return []
-        records = await self._copy.read(read)
-        builders: list[_Builder] = []
-        for record in records:
-            if record.deleted or record.uid in state.deleted:
-                continue  # only the note of a deletion removes a job from the database; an expiry does not
-            if record.job is None or record.uid in state.job_ids:
-                builders.append(partial(JobVersion, record.uid, events=record.events))
-            else:
-                builders.append(partial(_archived_version, record))
-        return builders
+    async def _from_archive(self, after: int, until: int) -> tuple[int, list[JobRecord]]:
+        """Read the next changes, and the archived jobs that must be written again. Return the new position too."""
+        wanted = [uid for uid in islice(self._jobs, BATCH_JOBS) if uid not in self._machine.state.calls]
+        if not until:
+            self._mark_sent(wanted)
+            return after, []
+        if not wanted and after >= until:
+            return after, []
+
+        def read(file: ArchiveFile) -> tuple[int, list[JobRecord], list[JobRecord]]:
+            page = file.read(after, until)
+            return page.to, [record for _, record in page.changes], file.history.records(wanted)
+
+        position, changed, again = await self._copy.read(read)
+        self._mark_sent([record.uid for record in again if record.uid not in self._machine.state.calls])
+        return position, changed + again
+
+    def _take_jobs(self) -> list[tuple[JobRow, Rows]]:
+        state, jobs, size_bytes = self._machine.state, [], 0
+        for job in filter(None, map(state.calls.get, islice(self._jobs, BATCH_JOBS))):
+            if size_bytes >= BATCH_BYTES:
+                break
+            some_rows = rows.rows_for_mirror(state, job)
+            jobs.append((rows.job_row(state, job), some_rows))
+            size_bytes += job.request_bytes + PAGE_BYTES * len(some_rows.get("pages", ()))
+        self._mark_sent([row.uid for row, _ in jobs])
+        return jobs
+
+    def _mark_sent(self, uids: list[int]) -> None:
+        self._sent_jobs += uids
+        for uid in uids:
+            self._jobs.pop(uid, None)
+
+    def _take_receipts(self) -> list[Receipt]:
+        self._sent_clients = list(islice(self._clients, BATCH_RECEIPTS))
+        for client in self._sent_clients:
+            del self._clients[client]
+        return list(filter(None, map(self._machine.state.receipts.get, self._sent_clients)))
 
 
-def _changed_jobs(state: Tables, after: int) -> tuple[int, list[Job], tuple[int, ...]]:
-    """Return the revision at which the next batch ends, the jobs that were written up to then, and the uids of the
-    jobs that were deleted."""
-    changed = state.changed_since(after, BATCH_JOBS)
-    # a full page ends at the revision of its last record; an incomplete one contains all changes
-    revision = changed[-1].mod_revision if len(changed) >= BATCH_JOBS else state.revision
-    jobs, deleted = [], []
-    size = result_rows = last = 0
-    for record in changed:
-        if (size >= BATCH_BYTES or result_rows >= BATCH_RESULT_ROWS) and record.mod_revision != last:
-            revision = last
-            break
-        last = record.mod_revision
-        if not isinstance(record, Job):
-            deleted.append(record.uid)
-            continue
-        jobs.append(record)
-        size += record.spec_bytes
-        if record.ended_at_ms:
-            result_rows += record.result_rows
-    return revision, jobs, tuple(deleted)
+def _records_of(archived: list[JobRecord], jobs: list[tuple[JobRow, Rows]]) -> tuple[JobRecord, ...]:
+    packer = rows.Packer()
+    records = [record if record.job is None else rows.archived_for_mirror(record) for record in archived]
+    return (*records, *(packer.for_mirror(row, some_rows) for row, some_rows in jobs))
 
 
-def _builder(state: Tables, job: Job) -> _Builder:
-    archive = state.copy_of(job) if job.ended_at_ms else None
-    return partial(_current_version, job, state.groups_of(job), state.events.get(job.uid), archive)
-
-
-def _current_version(
-    job: Job,
-    groups: tuple[Group, ...],
-    events: JobEvents | None,
-    archive: Tables | None,
-) -> JobVersion:
-    return JobVersion(
-        job.uid,
-        job=with_spec(job_row(job, groups), job),
-        events=event_rows(events),
-        archive=None if archive is None else pack_for_mirror(archive),
-    )
-
-
-def _archived_version(record: JobRecord) -> JobVersion:
-    assert record.job is not None
-    archive = unpack_archive(record.body)
-    return JobVersion(
-        record.uid,
-        job=with_spec(record.job, archive.jobs[record.job.id]),
-        events=record.events,
-        archive=pack_for_mirror(archive),
-    )
+def _row_of(receipt: Receipt) -> ReceiptRow:
+    client = blake2b(receipt.client.encode(), digest_size=16).hexdigest()
+    return ReceiptRow(client, receipt.check_at_ms, msgpack.encode(receipt))

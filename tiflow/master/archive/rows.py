@@ -1,104 +1,213 @@
-"""Converts jobs to the rows of the archive and of the metadata database. All functions may run in a thread."""
+"""Converts between the rows of a job in the state, and its record in the archive and in the metadata database.
+
+Rows are frozen, so the functions that do not take the replicated state may run in a thread.
+"""
 
 import zlib
+from hashlib import blake2b
+from typing import TypedDict, cast
 
-from msgspec import msgpack
+from msgspec import MsgspecError, msgpack
 from msgspec.structs import replace
 
-from tiflow.master.views.jobs import pack_info
-from tiflow.meta.job_records import JobRecord
-from tiflow.meta.records import EventRow, JobRow
-from tiflow.sched.apply.calls import without_parent
-from tiflow.sched.query.blobs import job_blobs
-from tiflow.sched.query.tasks import job_type
-from tiflow.sched.state.draft import ArchiveChange
-from tiflow.sched.state.model import Group, Job, JobEvents, job_state, progress
-from tiflow.sched.state.result_table import ResultTable
-from tiflow.sched.state.snapshot import encode_state
-from tiflow.sched.state.step_table import StepTable
-from tiflow.sched.state.tables import Tables
+from tiflow.core.actions.lookup import options_of
+from tiflow.core.actions.recovery.code import Rows, code_of
+from tiflow.core.actions.results import decode_result
+from tiflow.core.machine import ArchiveUpdate
+from tiflow.core.state.calls import Call, Outcome, Phase
+from tiflow.core.state.cluster import Bounds, Release, Template
+from tiflow.core.state.parts import Chunk, Input, Map, Page, Signal, Step, Workflow
+from tiflow.core.state.state import State
+from tiflow.errors import Unavailable
+from tiflow.master.views.jobs import job_info, pack_info
+from tiflow.master.work import blobs
+from tiflow.master.work.blobs import CODE_TABLES
+from tiflow.master.work.outcomes import encode_result
+from tiflow.meta.records import JobRecord, JobRow, SharedCode
 
 ROW_BYTES = 150  #: approximate size of a row with its index entries, apart from its long values
+COMPRESSED_BYTES_MIN = 2_000  #: compressing less would take longer than storing it
+UNPACKED_BYTES_MAX = 16 << 30  #: a body that claims to be larger is corrupt
+_ZLIB_HEADER = b"\x78"  #: no msgpack map begins with this byte
+_BOUNDS = Bounds()
 
 
-def record_of(change: ArchiveChange) -> JobRecord:
-    """Return the rows of a change to the archive of the masters."""
-    events = event_rows(change.events)
-    if change.job is None:
-        return JobRecord(change.uid, events=events, deleted=change.deleted)
-    (job,) = change.job.jobs.values()
-    row = job_row(job, tuple(change.job.groups.values()))
-    body = pack_archive(change.job)
-    size = len(body) + len(row.info or b"") + sum(len(event.message) for event in events)
-    blobs = tuple(sorted(job_blobs(change.job, job).items()))
-    size += ROW_BYTES * (2 + len(events) + len(blobs))
-    return JobRecord(change.uid, replace(row, archived_bytes=size), events, body, blobs=blobs)
+class _Body(TypedDict, total=False):
+    """The format of `JobRecord.body` and `SharedCode.body`."""
+
+    calls: list[Call]
+    maps: list[Map]
+    chunks: list[Chunk]
+    pages: list[Page]
+    inputs: list[Input]
+    workflows: list[Workflow]
+    steps: list[Step]
+    signals: list[Signal]
+    templates: list[Template]
+    releases: list[Release]
 
 
-def pack_archive(archive: Tables) -> bytes:
-    """Serialize a state for `queries.unpack_archive`."""
-    return zlib.compress(b"".join(encode_state(archive)), level=1)
+_encode = msgpack.Encoder().encode
+_decode = msgpack.Decoder(_Body).decode
 
 
-def pack_for_mirror(archive: Tables) -> bytes:
-    """Serialize only the metadata of an ended job: its errors stay, but its results, its steps and the arguments of
-    a pool's calls do not. This changes `archive`, which must be a copy."""
-    (job,) = archive.jobs.values()
-    archive.jobs[job.id] = replace(job, expired=True)
-    errors = {}
-    for key, group in archive.groups.items():
-        for number, row in archive.results.of_group(job.uid, group.name, failed_only=True):
-            errors[job.uid, number] = replace(row, results=b"", exception=b"")
-        if group.spec is not None:
-            archive.groups[key] = replace(group, spec=replace(group.spec, items=()))
-    archive.results = ResultTable()
-    archive.results.write(errors)
-    archive.steps = StepTable()
-    return pack_archive(archive)
+def pack(rows: Rows) -> bytes:
+    data = _encode(rows)
+    if len(data) < COMPRESSED_BYTES_MIN:
+        return data
+    return zlib.compress(data, level=1)
 
 
-def job_row(job: Job, groups: tuple[Group, ...]) -> JobRow:
-    """Return the row of a job, without its spec."""
-    sums = progress(groups)
+def unpack(record: JobRecord) -> Rows:
+    """Return the rows of a job with its code, as `rows_of_job` has returned them. Raises Unavailable."""
+    if record.code is None or not record.body:
+        raise Unavailable(f"the job with uid {record.uid} cannot be read: the database has rejected or lost its rows")
+    try:
+        return _unpack(record.body) | _unpack(record.code.body)
+    except (MsgspecError, zlib.error) as error:
+        raise Unavailable(f"the job with uid {record.uid} cannot be read: {error}") from None
+
+
+def _unpack(body: bytes) -> Rows:
+    if body.startswith(_ZLIB_HEADER):
+        body = zlib.decompressobj().decompress(body, UNPACKED_BYTES_MAX)
+    return cast("Rows", _decode(body))
+
+
+def state_of(rows: Rows) -> State:
+    """Return a state that contains only these rows."""
+    state = State(_BOUNDS)
+    _add_rows(state, rows)
+    return state
+
+
+def _add_rows(state: State, rows: Rows) -> None:
+    for name, some_rows in rows.items():
+        table = state.tables[name]
+        for row in some_rows:
+            key = table.key_of(row)
+            table.store(key, table.get(key), row)
+
+
+def job_row(state: State, job: Call, **columns: int | str) -> JobRow:
+    """Return the row of a job. `columns` are those that the state does not determine."""
+    info = job_info(state, job)
+    (counts,) = info.groups
+    packed, kept_until_ms = None, 0
+    if job.outcome is not None:
+        packed, keep_ms = pack_info(state, job, info), options_of(state, job).keep_ms
+        if keep_ms is not None:
+            kept_until_ms = job.ended_at_ms + keep_ms
     return JobRow(
         uid=job.uid,
-        id=job.id,
-        state=str(job_state(job, groups)),
-        type=job_type(job),
-        spec=b"",
-        token=job.token,
-        job_key=job.key,
-        failures_reported=job.failures_reported,
-        priority=job.spec.priority,
-        total=sums.total + job.dropped,
-        succeeded=sums.succeeded + job.dropped - job.dropped_failed - job.dropped_canceled,
-        failed=sums.failed + job.dropped_failed,
-        canceled=sums.canceled + job.dropped_canceled,
+        id=info.id,
+        project=info.project,
+        state=info.state,
+        type=info.type,
+        priority=job.priority,
+        total=counts.total,
+        succeeded=counts.succeeded,
+        failed=counts.failed,
+        canceled=counts.canceled,
         submitted_at_ms=job.submitted_at_ms,
         started_at_ms=job.started_at_ms,
         ended_at_ms=job.ended_at_ms,
-        kept_until_ms=job.kept_until_ms,
-        mod_revision=job.mod_revision,
-        info=pack_info(job, groups) if job.ended_at_ms else None,
+        kept_until_ms=kept_until_ms,
+        checksum=checksum_of(job),
+        info=packed,
+        **columns,  # type: ignore[arg-type]
     )
 
 
-def with_spec(row: JobRow, job: Job) -> JobRow:
-    return replace(row, spec=msgpack.encode(without_parent(job)))
+def checksum_of(job: Call) -> int:
+    """Return `JobRow.checksum`. It ignores the progress of a map, which the map's next change corrects."""
+    return zlib.crc32(_encode(job)) + 1
 
 
-def event_rows(record: JobEvents | None) -> tuple[EventRow, ...]:
-    if record is None:
-        return ()
-    rows: list[EventRow] = []
-    if record.omitted:
-        first = record.events[0]
-        rows.append(
-            EventRow(record.uid, first.revision, 0, first.at_ms, "omitted", f"{record.omitted} events omitted")
-        )
-    seq, revision = 0, 0
-    for event in record.events:
-        seq = seq + 1 if event.revision == revision else 1
-        revision = event.revision
-        rows.append(EventRow(record.uid, revision, seq, event.at_ms, event.kind, event.message, event.by))
-    return tuple(rows)
+class Packer:
+    """Makes the records of one batch of jobs, and encodes the code that they share only once."""
+
+    def __init__(self) -> None:
+        #: By the ids of the rows. The value keeps these rows alive, so no other objects can have their ids.
+        self._code: dict[tuple[object, ...], tuple[SharedCode, Rows, Rows]] = {}
+        self._states: dict[str, State] = {}  #: by the digest of some code, a state with that code and its jobs
+
+    def for_archive(self, update: ArchiveUpdate) -> JobRecord:
+        change = update.change
+        if change.action != "store":
+            return JobRecord(change.uid, is_deleted=change.action == "delete")
+        own_rows, code, code_rows = self._split(update.rows)
+        (job,) = own_rows["calls"]
+        state = self._states.get(code.digest)
+        if state is None:
+            state = self._states[code.digest] = state_of(code_rows)
+        elif job.uid in state.calls:  # it has run again, and may have lost some of its parts
+            state = state_of(code_rows)
+        _add_rows(state, own_rows)
+
+        body, uses = pack(own_rows), blobs.uses_of_rows(own_rows, blobs.use_of(job))
+        row = job_row(state, job, code=code.digest, change=change.number)
+        size_bytes = len(body) + len(row.info or b"") + ROW_BYTES * (2 + len(uses))
+        return JobRecord(job.uid, replace(row, archived_bytes=size_bytes), body, code, tuple(uses.items()))
+
+    def for_mirror(self, row: JobRow, rows: Rows) -> JobRecord:
+        own_rows, code, _ = self._split(rows)
+        if row.ended_at_ms:
+            own_rows = _without_values(own_rows)
+        return JobRecord(row.uid, replace(row, code=code.digest), pack(own_rows), code)
+
+    def _split(self, rows: Rows) -> tuple[Rows, SharedCode, Rows]:
+        """Return the rows of a job without its code, and its code both encoded and as rows."""
+        own_rows = rows.copy()
+        templates, releases = own_rows.pop("templates", []), own_rows.pop("releases", [])
+        project = rows["calls"][0].request.project
+        key = (project, *map(id, templates), *map(id, releases))
+        known = self._code.get(key)
+        if known is None:
+            # These fields change while the code stays the same.
+            code_rows: Rows = {
+                "templates": [replace(template, is_current=True, check_at_ms=0) for template in templates],
+                "releases": [replace(release, check_at_ms=0) for release in releases],
+            }
+            body = pack(code_rows)
+            digest = blake2b(project.encode() + body, digest_size=16).hexdigest()
+            known = self._code[key] = SharedCode(digest, project, body, blobs.of_code(code_rows)), code_rows, rows
+        return own_rows, known[0], known[1]
+
+
+def rows_for_mirror(state: State, job: Call) -> Rows:
+    """Like `rows_of_job`, but without the parts that the metadata database never stores."""
+    rows: Rows = {"calls": [job]}
+    for name in ("maps", "workflows"):
+        if job.uid in state.tables[name]:
+            rows[name] = [state.tables[name][job.uid]]
+    for name in ("inputs",) if job.outcome is None else ("chunks", "pages"):
+        parts = state.index.parts.with_prefix((job.uid, name))
+        if parts:
+            rows[name] = [state.tables[name][key] for _, _, key in parts]
+    return rows | code_of(state, job)
+
+
+def archived_for_mirror(record: JobRecord) -> JobRecord:
+    """Convert a record of the archive. Raises Unavailable."""
+    rows = {name: some_rows for name, some_rows in unpack(record).items() if name not in CODE_TABLES}
+    return replace(record, body=pack(_without_values(rows)), blobs=())
+
+
+def _without_values(rows: Rows) -> Rows:
+    """Return the metadata of an ended job: its errors stay, but its results, inputs, steps and signals do not."""
+    (job,) = rows["calls"]
+    assert job.outcome is not None
+    outcome = _without_value(job.outcome)
+    if job.phase is Phase.SUCCEEDED and job.outcome.values:  # otherwise it would seem to have returned nothing
+        outcome = replace(outcome, values=(encode_result(b""),))
+    kept: Rows = {"calls": [replace(job, outcome=outcome)]}
+    kept |= {name: rows[name] for name in ("maps", "workflows", "chunks") if name in rows}
+    for page in rows.get("pages", ()):
+        results = [replace(one, outcome=_without_value(one.outcome)) for one in map(decode_result, page.results)]
+        kept.setdefault("pages", []).append(replace(page, results=tuple(map(_encode, results)), blobs=()))
+    return kept
+
+
+def _without_value(outcome: Outcome) -> Outcome:
+    return replace(outcome, values=(), blobs=())

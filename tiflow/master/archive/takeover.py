@@ -12,31 +12,33 @@ from typing import TypeVar
 
 import sqlalchemy as sa
 import structlog
-from msgspec import MsgspecError, msgpack
+from msgspec import msgpack
 
 from tiflow.config.master import MasterConfig
+from tiflow.core.actions.recovery import takeover
+from tiflow.core.actions.recovery.code import Rows
+from tiflow.core.state.calls import Kind
+from tiflow.core.state.cluster import Receipt
 from tiflow.daemon.tasks import Scope
-from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, Rejected, Unavailable
+from tiflow.master.archive import rows
 from tiflow.master.replica.clocks import check_clock_for_restore
+from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.work import blobs, payloads
+from tiflow.meta.job_records import PAGE_JOBS, chunks
 from tiflow.meta.queries import History
-from tiflow.meta.records import JobRow
+from tiflow.meta.records import JobRecord
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import reason
 from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
-from tiflow.sched.apply.archiving.prune import has_had_jobs
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import CancelJob, PlaceTasks, PruneJobs, RestoreJob
-from tiflow.sched.state.model import JobState
-from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.keys import FENCES_PER_MS
-from tiflow.spec.model import SECRET_FILE, GroupSpec, JobSpec, Python
+from tiflow.spec.names import bare
 
 RETRY_S = 0.5
 CHECK_S_MAX = 2.0  #: a new cluster waits this long for its database before it accepts jobs
-JOBS_AT_ONCE = 20
-SUBMISSIONS_AT_ONCE = 1_000
 
+_decode_receipt = msgpack.Decoder(Receipt).decode
 T = TypeVar("T")
 log = structlog.get_logger()
 
@@ -66,10 +68,10 @@ class Takeover:
         or if an earlier leader began a takeover. Otherwise a new cluster checks that no jobs were lost. Scheduling
         must work without the database, so that check continues in `scope` if the database is down."""
         state = self._machine.state
-        if state.restored_from:
-            if not state.persisted:
+        if state.cluster_row.restored_from:
+            if state.cluster_row.is_restoring:
                 await self._take_over(required=True)
-        elif has_had_jobs(state):
+        elif takeover.has_had_jobs(state):
             if wanted:
                 log.warning("restore_ignored", reason="this cluster already has jobs")
         elif wanted or self._config.metadata.on_lost_data == "restore":
@@ -82,7 +84,7 @@ class Takeover:
         jobs = await _retry_while_unavailable(count, "metadata_check_delayed")
         if not jobs:
             return
-        if has_had_jobs(self._machine.state):  # an exit would stop these jobs, too
+        if takeover.has_had_jobs(self._machine.state):  # an exit would stop these jobs, too
             log.error(
                 "jobs_not_restored", jobs=jobs, reason="this cluster accepted jobs before it reached the database"
             )
@@ -99,118 +101,89 @@ class Takeover:
             if lost is None or await self._import(lost):
                 break
             await asyncio.sleep(RETRY_S)
-        state = self._machine.state
-        if state.restored_from:
-            await self._proposer.propose(PruneJobs(state.revision))  # sets `persisted`: the takeover is complete
+        if self._machine.state.cluster_row.is_restoring:
+            await self._proposer.propose(takeover.finish)
 
     async def _import(self, lost: LostCluster) -> bool:
         """Import the jobs. Return False if the database has changed in the meantime."""
         state = self._machine.state
-        if state.restored_from not in ("", lost.cluster_id):
+        restored_from = state.cluster_row.restored_from
+        if restored_from not in ("", lost.cluster_id):
             raise FailedPrecondition(
                 f"the metadata database belongs to cluster {lost.cluster_id}, but this cluster was restoring jobs of "
-                f"cluster {state.restored_from}: another cluster has taken over the database; stop one of the two"
+                f"cluster {restored_from}: another cluster has taken over the database; stop one of the two"
             )
         check_clock_for_restore(self._config, self._proposer.wall_ms(), lost.next_fence // FENCES_PER_MS)
-        await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, origin=lost.origin))
-        await self._proposer.propose(PlaceTasks((), first_id=lost.next_fence))
+        await self._proposer.propose(takeover.begin, lost.cluster_id, lost.origin, lost.next_fence)
         history = History(self._engine, lost.cluster_id)
-        ended = await asyncio.to_thread(history.submissions, state.bounds.clients_max)
-        for start in range(0, len(ended), SUBMISSIONS_AT_ONCE):
-            part = tuple(ended[start : start + SUBMISSIONS_AT_ONCE])
-            await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, ended=part))
-        uids: dict[int, int] = {}
-        for start in range(0, len(lost.jobs), JOBS_AT_ONCE):
-            rows = lost.jobs[start : start + JOBS_AT_ONCE]
-            async with Scope("takeover") as scope:
-                tasks = {row.uid: scope.spawn(self._restore(row, lost), expected=(TiflowError,)) for row in rows}
-                for old_uid, task in tasks.items():
-                    if new_uid := await task:
-                        uids[old_uid] = new_uid
-        if not await _retry_while_unavailable(partial(adopt, self._engine, lost, self._cluster_id, uids)):
+        for part in chunks(await asyncio.to_thread(history.receipts, state.bounds.receipts_max)):
+            await self._proposer.propose(takeover.restore_receipts, list(map(_decode_receipt, part)))
+
+        uids = await asyncio.to_thread(history.unfinished)
+        unrestored: list[int] = []
+        done = stopped = 0
+        while done < len(uids):
+            records = await asyncio.to_thread(history.records, uids[done : done + PAGE_JOBS])
+            done += len(records)
+            # The actions are queued in the order of the uids, so the source of an input comes first.
+            for record, obstacle in zip(records, await asyncio.gather(*map(self._restore, records)), strict=True):
+                if obstacle and record.job is not None:
+                    log.error("job_cannot_continue", job_id=record.job.id, reason=obstacle)
+                    stopped += 1
+                if record.uid not in state.calls and obstacle:
+                    unrestored.append(record.uid)
+        if not await _retry_while_unavailable(partial(adopt, self._engine, lost, self._cluster_id, unrestored)):
             return False
-        stopped = [row.id for row in lost.jobs if row.uid not in uids or state.jobs[row.id].restore_note]
-        log.warning(
-            "jobs_restored",
-            lost_cluster_id=lost.cluster_id,
-            revision=lost.floor,
-            jobs=len(uids),
-            cannot_continue=len(stopped),
-        )
+        jobs = len(uids) - len(unrestored)
+        log.warning("jobs_restored", lost_cluster_id=lost.cluster_id, jobs=jobs, cannot_continue=stopped)
         return True
 
-    async def _restore(self, row: JobRow, lost: LostCluster) -> int:
-        """Restore one job and return its new uid. Return 0 if that fails, so that the other jobs can continue."""
+    async def _restore(self, record: JobRecord) -> str:
+        """Restore one job, and return why it cannot continue. A job that fails must not keep the others back."""
         try:
-            spec = msgpack.decode(row.spec, type=JobSpec)
-        except MsgspecError as error:
-            why = f"its spec cannot be read ({error})" if row.spec else "the database had rejected its spec"
-            log.error("job_cannot_continue", job_id=row.id, reason=why)
-            return 0
-        command = restore_command(row, spec, lost)
+            job_rows = rows.unpack(record)
+        except Unavailable as error:
+            return str(error)
+        obstacle = why_it_cannot_continue(job_rows)
         try:
-            await self._proposer.propose(command)
+            await self._proposer.propose_internal(takeover.restore_job, job_rows, obstacle=obstacle)
         except Rejected as error:
-            log.error("job_cannot_continue", job_id=row.id, reason=str(error))
-            return 0
-        if command.reason:
-            log.error("job_cannot_continue", job_id=row.id, reason=command.reason)
-        uid = self._machine.state.jobs[row.id].uid
-        if row.state == JobState.CANCELING:
-            await self._proposer.propose(CancelJob(row.id))
-        return uid
+            return str(error)
+        return obstacle
 
 
-def restore_command(row: JobRow, spec: JobSpec, lost: LostCluster) -> RestoreJob:
-    note = "" if row.state == JobState.CANCELING else why_it_cannot_continue(spec)
-    return RestoreJob(
-        lost.cluster_id,
-        lost.floor,
-        spec=spec,
-        token=row.token,
-        submitted_at_ms=row.submitted_at_ms,
-        paused=bool(note) or row.state in (JobState.PAUSING, JobState.PAUSED),
-        reason=note,
-        key=row.job_key,
-        failures_reported=row.failures_reported,
-    )
+def why_it_cannot_continue(job_rows: Rows) -> str:
+    """Describe what a job needs besides its rows, with the remedy. Return "" if it needs nothing."""
+    (job,) = job_rows["calls"]
+    if job.stop is not None or job.cleanup_from:
+        return ""
+    if job.kind is Kind.SUBMISSIONS:
+        return "its calls and their results are lost; run its program again"
+    templates = job_rows.get("templates", ())
+    own_code = [template for template in templates if not template.version]  # a deploy restores any other code
+    options = [one.options for one in templates if not one.version or one.name == job.request.function]
+    if job.request.overrides is not None:
+        options.append(job.request.overrides.values)
+    functions = [job.request.function]
+    functions += [one.function for some in options for one in (some.on_failure, some.on_success) if one is not None]
 
-
-def why_it_cannot_continue(spec: JobSpec) -> str:
-    """Describe what a job needs besides its spec, with the remedy. Return "" if it needs nothing."""
-    groups = list(all_groups(spec))
     reasons = []
-    if spec.durable:
+    if job.kind is Kind.WORKFLOW:
         reasons.append("its steps are lost, so resuming it repeats all of them")
-    if spec.is_pool:
-        reasons.append("its calls and their results are lost; cancel it, and run its program again")
-    apps = set(map(_app_of, groups)) - {""}
+    apps = {bare(function.partition("/")[0]) for function in functions if payloads.is_deployed(function)}
     if apps:
         reasons.append(f"its app is lost; deploy {', '.join(sorted(apps))} again before you resume it")
-    if any(map(_has_uploads, groups)):
+    if blobs.of_code({"templates": own_code}) or blobs.uses_of_rows(job_rows, blobs.use_of(job)):
         reasons.append("its uploaded code or data is lost unless an executor still has it; otherwise submit it again")
-    secrets = {name for group in groups for name in group.secrets.values() if not name.startswith(SECRET_FILE)}
+    secrets = {name for some in options for name in some.secrets}
     if secrets:
         reasons.append(f"its secrets are lost; store {', '.join(sorted(secrets))} again before you resume it")
-    limits = [use.limit for group in groups for use in group.limits]
+    limits = [limit for some in options for limit in some.limits]
     undefined = {limit.name for limit in limits} - {limit.name for limit in limits if not limit.is_reference}
-    if undefined:
-        reasons.append(f"its limits are lost; define {', '.join(sorted(undefined))} again, or it runs without them")
+    if undefined and not apps:
+        names = ", ".join(sorted(name.partition(":")[2] for name in undefined))
+        reasons.append(f"its limits are lost; set {names} again, and resume them before you resume the job")
     return "; ".join(reasons)
-
-
-def _app_of(group: GroupSpec) -> str:
-    """Return the name of the app whose function a group calls; "" if there is no such app."""
-    if isinstance(group.work, Python):
-        return group.work.deployed.partition("/")[0]
-    return ""
-
-
-def _has_uploads(group: GroupSpec) -> bool:
-    """Whether a group needs blobs that a deploy cannot restore, such as the large arguments of a call by name."""
-    if _app_of(group):
-        return any(attachment.stop for attachment in group.attachments)
-    return bool(group.attachments)
 
 
 async def _retry_while_unavailable(work: Callable[[], T], event: str = "restore_delayed") -> T:

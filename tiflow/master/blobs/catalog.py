@@ -7,17 +7,16 @@ Spare blobs are also evicted when a disk is full.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 
 from msgspec import Struct, field
 
+from tiflow.base.terminal import size
+from tiflow.core.actions.quotas import QuotaExceeded, data_quota
+from tiflow.core.state.state import State
 from tiflow.errors import ResourceExhausted
-from tiflow.sched.query.blobs import Use
-from tiflow.sched.state.quota import Level, check_quota
-from tiflow.sched.state.tables import Tables
-from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key, Use
 from tiflow.spec.model import Blob
-from tiflow.spec.steps import Need
 
 LEASED_MAX = 200_000  #: blobs in all leases of a project, which need memory here
 
@@ -58,11 +57,11 @@ class Lease(Struct):
     project: str
     keys: Sequence[Key]
     until_s: float
-    placement: int = 0  #: if not 0, the lease protects this placement's result, and ends when the placement ends
+    fence: int = 0  #: if not 0, the lease protects the result of the attempt with this token, and ends with it
 
-    def has_ended(self, now_s: float, placements: Collection[int]) -> bool:
-        if self.placement:
-            return self.placement not in placements
+    def has_ended(self, now_s: float, fences: Container[int]) -> bool:
+        if self.fence:
+            return self.fence not in fences
         return self.until_s < now_s
 
 
@@ -109,7 +108,7 @@ class Catalog:
                     self.set_use(key, entry, Use.NONE)
                     del self.entries[key]
 
-    def check_quota(self, state: Tables, project: str, keys: Iterable[Key]) -> None:
+    def check_quota(self, state: State, project: str, keys: Iterable[Key]) -> None:
         """Raise QuotaExceeded if these blobs would exceed the project's quota. A blob that is leased but not yet
         stored is checked again, because a lease that is resumed after a change of leader skips the check."""
         new_bytes, used_bytes = 0, self.needed_bytes[project]
@@ -120,7 +119,16 @@ class Catalog:
             elif not entry.was_stored:
                 new_bytes += key.blob.size_bytes
                 used_bytes -= key.blob.size_bytes
-        check_quota(state, project, Need(data_bytes=new_bytes), Level.RUNNING, used_bytes)
+        quota_bytes = data_quota(state, project)
+        if not new_bytes or used_bytes + new_bytes <= quota_bytes:
+            return
+        remedy = "delete handles or ended jobs, wait for jobs to end, or raise the quota"
+        if new_bytes > quota_bytes:
+            remedy = "it can never fit, so raise the quota"
+        raise QuotaExceeded(
+            f"project {project} may keep {size(quota_bytes)} of data in the cluster; it has {size(used_bytes)}, and "
+            f"this needs {size(new_bytes)} more; {remedy} with `tiflow project set {project} --data-max SIZE`"
+        )
 
     # ---- what is needed
 

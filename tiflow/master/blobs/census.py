@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterable, Mapping
 
 from msgspec import Struct
 
+from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.catalog import Catalog, Entry
-from tiflow.sched.state.commit import State
 from tiflow.spec.data.blobs import Key
 
 #: a blob is `degraded` if it has too few copies, and `lost` if no running holder has one
@@ -87,9 +87,9 @@ class Census:
             self.overdue = []
             return
         async for uid, keys in in_slices(list(jobs.items())):
-            job = state.job_of(uid)
-            if job is not None and not job.ended_at_ms:
-                for risk in filter(None, (self._found.get((job.spec.project, name)) for name in RISKS)):
+            job = state.calls.get(uid)
+            if job is not None and job.outcome is None:
+                for risk in filter(None, (self._found.get((job.request.project, name)) for name in RISKS)):
                     if len(risk.jobs) < JOBS_MAX and not risk.keys.isdisjoint(keys):
-                        risk.jobs.append(job.id)
+                        risk.jobs.append(job.request.id)
         self.overdue = list(self._found.values())

@@ -30,8 +30,7 @@ class Places:
 
     def is_safe(self, entry: Entry, without: str = "") -> bool:
         """Whether a blob would survive the loss of any one machine, provided that the cluster has several. A
-        schedule's
-        blob must also survive the loss of all executors."""
+        schedule's blob must also survive the loss of all executors."""
         copies = self.of(entry.holders - {without})
         if entry.is_scheduled and not any(place.is_master for place in copies):
             return False

@@ -7,37 +7,24 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from time import monotonic
 
-from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound, ResourceExhausted, TiflowError
 from tiflow.master.archive.backup_blobs import Download
 from tiflow.master.blobs.catalog import Catalog
+from tiflow.master.blobs.references import BlobRows
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.query.blobs import Use, deployed_blobs, job_blobs, template_blobs
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import App, Job, Schedule
 from tiflow.spec.data.blobs import Key
 
 HOLDERS_WAIT_S = 0.1
 
 
-async def wanted_blobs(
-    state: State, jobs: Iterable[Job], deployed: Iterable[Schedule | App], deferred: Iterable[tuple[Job, int]]
-) -> dict[Key, bool]:
-    """Return the blobs of these unfinished jobs, schedules and apps, and whether each blob is indispensable.
+async def wanted_blobs(rows: BlobRows) -> dict[Key, bool]:
+    """Return the blobs of the unfinished jobs, the schedules and the apps, and whether each blob is indispensable.
 
-    The state changes while it is read, so the blobs of calls that have ended are included: such a call may still be
-    running in the backup, or may have to run again because its result is lost.
+    The state changes during the search, so capture the state for the backup as soon as this function returns.
     """
-    wanted: dict[Key, bool] = {}
-    async for owner in in_slices(deployed):
-        wanted |= dict.fromkeys(deployed_blobs(owner), True)
-    async for example, _ in in_slices(deferred):
-        wanted |= dict.fromkeys(template_blobs(example), True)
-    async for job in in_slices(jobs):
-        for key, use in job_blobs(state, job).items():
-            wanted[key] = wanted.get(key, False) or use == Use.ACTIVE
-    return wanted
+    found = await rows.find()
+    return dict.fromkeys(found.changed, False) | dict.fromkeys(found.active, True)
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from time import monotonic
 from typing import NoReturn
 
@@ -14,6 +15,9 @@ import structlog
 
 from tiflow.base import terminal
 from tiflow.base.values import address_host, is_loopback
+from tiflow.core.actions.quotas import data_quota
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.state import State
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope, first
@@ -22,16 +26,13 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import Place, Places
-from tiflow.master.blobs.references import References, find_references
+from tiflow.master.blobs.references import BlobRows, References, find_references
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
+from tiflow.master.work import blobs, payloads
 from tiflow.rpc import api
-from tiflow.sched.query.blobs import Use
-from tiflow.sched.state.model import Job
-from tiflow.sched.state.quota import data_quota
-from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
-from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route, Use
 from tiflow.spec.model import Blob
 from tiflow.store.holder import machine
 
@@ -48,16 +49,20 @@ BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 NO_SPACE_S = 1.0  #: the backoff after a holder has run out of space
 FAILING_S = 10.0  #: copies count as failing for this long after the end of a backoff
 REPAIRS_MAX = 4  #: concurrent copy requests; more would take bandwidth away from tasks
+#: The planner asks where the data of a call is. These bound the blobs of a map that are searched for those of an
+#: item, the blobs of a call that count, and the holders of each blob.
+LOCAL_SEARCHED_MAX, LOCAL_BLOBS_MAX, LOCAL_HOLDERS_MAX = 200, 8, 32
 
 log = structlog.get_logger()
 
 
 class BlobReplicator:
-    """`sessions` holds the leader's sessions, by executor uid."""
+    """`sessions` holds the leader's sessions, by executor uid. `rows.follow` must receive each log entry."""
 
     def __init__(self, replica: Replica, sessions: Mapping[str, Session], archive: Archive) -> None:
         self.catalog = Catalog()
         self.census = Census(self.catalog)
+        self.rows = BlobRows(replica.machine)
         self.masters = replica.addresses  #: the leader's address comes first
         self._replica = replica
         self._sessions = sessions
@@ -69,7 +74,7 @@ class BlobReplicator:
         #: until then, clients may have leases that this leader does not know
         self._settled_s = monotonic() + config.lease.seconds
         #: the executors of earlier leaders, by uid: until when they may have results that this leader does not know
-        self._returning = dict.fromkeys(replica.state.names.values(), math.inf)
+        self._returning = dict.fromkeys(replica.state.index.executors.values(), math.inf)
         self._due_s = monotonic()  #: when the next sweep should begin
         self._has_references = True  #: whether the last sweep found any references
         self._unsafe: list[Key] = []  #: the blobs that lack copies and can be copied, the most important first
@@ -113,7 +118,7 @@ class BlobReplicator:
 
     @property
     def awaits_executors(self) -> bool:
-        return not self.knows_holders and len(self._sessions) < min(2, len(self._replica.state.names))
+        return not self.knows_holders and len(self._sessions) < min(2, len(self._replica.state.index.executors))
 
     def places(self) -> Places:
         state, inventories, sessions = self._replica.state, self.catalog.inventories, self._sessions
@@ -148,7 +153,7 @@ class BlobReplicator:
         """
         if holder not in self.masters:
             executor = self._replica.state.executors.get(holder)
-            return executor is None or not executor.alive
+            return executor is None or not executor.is_alive
         names = [member.name for member in self._replica.other_members if member.address == holder]
         peers = self._replica.raft.status().peers if names else ()
         return any(peer.silent for peer in peers if peer.name in names)
@@ -198,8 +203,7 @@ class BlobReplicator:
         another master may be replaced. Return 1 while the leader does not know yet.
 
         While copying is failing, spare blobs are not counted, and an executor waits only for the blobs whose last
-        copy
-        it holds."""
+        copy it holds."""
         catalog, places = self.catalog, self.places()
         inventory = catalog.inventories.get(holder)
         if not (catalog.entries or self._has_references):
@@ -306,12 +310,12 @@ class BlobReplicator:
 
     # ---- jobs
 
-    def check_stored(self, job: Job, values: Iterable[Blob] = ()) -> None:
-        """Raise FailedPrecondition if a job cannot run again because the data of its spec, or one of the values of
-        its steps, is gone. Otherwise keep that data until a sweep has seen the job."""
-        attached = (one.blob for group in all_groups(job.spec) for one in group.attachments)
+    def check_stored(self, state: State, job: Call, values: Iterable[Blob] = ()) -> None:
+        """Raise FailedPrecondition if a job cannot run again because its code, its arguments, or one of the `values`
+        of its steps is gone. Otherwise keep that data until a sweep has seen the job, which may be archived."""
+        keys = {Key(job.request.project, blob) for blob in (*blobs.of_request(job.request), *values)}
         gone = []
-        for key in {Key(job.spec.project, blob) for blob in (*attached, *values)}:
+        for key in keys.union(blobs.needed_by_code(state, job)):
             entry = self.catalog.entries.get(key)
             if entry is not None and entry.holders:
                 entry.use, entry.touched_s = max(entry.use, Use.RETRY), monotonic()
@@ -319,16 +323,34 @@ class BlobReplicator:
                 gone.append(key)
         if gone and self.knows_holders:
             remedy = "submit the job again"
-            if job.spec.durable:
+            if job.kind is Kind.WORKFLOW:
                 remedy = (
                     "if they are values of steps, compute them again with `tiflow job retry ID --from STEP`; "
                     "submitting the workflow again would repeat all its finished steps"
                 )
             raise FailedPrecondition(
-                f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no "
-                "longer in the cluster: they were removed for room or after data.keep, or their machines are down; "
-                f"{remedy}"
+                f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.request.id} "
+                "are no longer in the cluster: they were removed for room or after data.keep, or their machines are "
+                f"down; {remedy}"
             )
+
+    def local_bytes(self, call: Call) -> dict[str, int]:
+        """Return how much of the data of a call, or of the first item of a row, each holder already has."""
+        amounts: dict[str, int] = {}
+        if not self.catalog.entries:
+            return amounts
+        state, request = self._replica.machine.state, call.request
+        needed = request.blobs
+        if call.kind is Kind.ITEMS and 0 < len(state.calls[call.owner].request.blobs) <= LOCAL_SEARCHED_MAX:
+            attachments = payloads.arguments_of(state, call).attachments
+            needed = tuple(one.blob for one in attachments if one.is_for(call.position, call.position + 1))
+        template = state.index.current.get(request.function)
+        if template is not None:
+            needed += template.blobs[:LOCAL_BLOBS_MAX]
+        for blob in needed[:LOCAL_BLOBS_MAX]:
+            for holder in islice(self.catalog.holders(request.project, blob), LOCAL_HOLDERS_MAX):
+                amounts[holder] = amounts.get(holder, 0) + blob.size_bytes
+        return amounts
 
     def end_leases(self, project: str) -> None:
         """Let the next sweeps discard the values that clients have put into a deleted project."""
@@ -350,8 +372,8 @@ class BlobReplicator:
             if began_s > self._due_s + self._config.lease.seconds / 2:
                 # this process was stopped, so clients could not renew their leases
                 self._settled_s = began_s + self._config.lease.seconds
-            placements = self._replica.state.placements
-            for id in [id for id, lease in catalog.leases.items() if lease.has_ended(began_s, placements)]:
+            fences = self._replica.state.index.fences
+            for id in [id for id, lease in catalog.leases.items() if lease.has_ended(began_s, fences)]:
                 catalog.end_lease(id, began_s)
             for holder in [
                 id for id, inventory in catalog.inventories.items() if inventory.seen_s < began_s - FORGET_S
@@ -371,7 +393,7 @@ class BlobReplicator:
         with the previous leader. It has as long as a client has for its leases, counted from the start of its
         session."""
         for uid, until_s in list(self._returning.items()):
-            if until_s < now_s or not self._replica.state.on_executor.get(uid):
+            if until_s < now_s or not self._replica.state.index.leased.with_prefix((uid,), 1):
                 del self._returning[uid]
             elif uid in self._sessions:
                 self._returning[uid] = min(until_s, now_s + self._config.lease.seconds)
@@ -380,9 +402,9 @@ class BlobReplicator:
 
     async def _sweep(self, began_s: float) -> None:
         catalog, state = self.catalog, self._replica.state
-        placements = (row for uid in self._returning for row in state.placements_on(uid))
-        awaited = {state.jobs[row.job_id].spec.project for row in placements if row.stop == 1}  # see `_note_returns`
-        found = await find_references(self._replica, self._archive)
+        leased = (state.calls[uid] for one in self._returning for _, uid in state.index.leased.with_prefix((one,)))
+        awaited = {call.request.project for call in leased if call.count == 1}  # see `_note_returns`
+        found = await find_references(self._replica, self.rows, self._archive)
         self._has_references = bool(found.uses) or not found.has_archive
         may_remove = found.has_archive and began_s > self._settled_s
         # without all leases and all archived jobs, any blob may still be needed

@@ -1,5 +1,6 @@
 """The values used in blob requests and replies. See `tiflow.store`."""
 
+from enum import IntEnum
 from typing import Annotated, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct
@@ -19,6 +20,16 @@ Blobs: TypeAlias = Annotated[tuple[Blob, ...], Meta(max_length=BLOBS_PER_REQUEST
 class Key(NamedTuple):
     project: Name
     blob: Blob
+
+
+class Use(IntEnum):
+    """Why a blob is kept. If a blob has several uses, the highest counts. The numbers are stored in the archive."""
+
+    NONE = 0
+    SPARE = 1  #: succeeded work used the blob, and might be cloned or recomputed; or a job failed long ago
+    RETRY = 2  #: a failed or canceled job needs the blob if it is retried, or the blob is an old result
+    RESULT = 3  #: the blob is a durable result or the exception of a job that has ended
+    ACTIVE = 4  #: an unfinished job, a schedule or a version of an app needs the blob
 
 
 class Part(NamedTuple):

@@ -102,6 +102,13 @@ def add_batch(state: State, ticket: int, batch: Batch) -> None:
     state.unarchivings.put(replace(progress, batches=batch.number + 1, check_at_ms=check_at_ms))
 
 
+def abandon(state: State, uid: int, ticket: int) -> None:
+    """Delete the batches that have arrived, because the request that needed the job was rejected."""
+    progress = state.unarchivings.get(uid)
+    if progress is not None and progress.ticket == ticket:
+        archive.abandon_unarchiving(state, uid)
+
+
 def _store_parts(state: State, rows: Rows) -> None:
     for table, parts in rows.items():
         for row in parts:

@@ -10,7 +10,6 @@ revision = "1"
 down_revision = None
 
 BYTES = sa.LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
-TEXT = sa.Text().with_variant(mysql.TEXT(charset="utf8mb4"), "mysql", "mariadb")
 
 
 def upgrade(op: Operations) -> None:
@@ -23,19 +22,17 @@ def upgrade(op: Operations) -> None:
         _column("term", sa.BigInteger()),
         _column("revision", sa.BigInteger()),
         _column("archived", sa.BigInteger()),
+        _column("writes", sa.BigInteger()),
         _column("next_fence", sa.BigInteger()),
         if_not_exists=True,
     )
     op.create_table(
         "jobs",
-        _key("uid", sa.BigInteger()),
+        _key("uid", sa.BigInteger().with_variant(sa.Integer(), "sqlite")),
         _column("id", _name(257)),
+        _column("project", _name(128)),
         _column("state", _name(32)),
         _column("type", _name(32)),
-        _column("spec", BYTES),
-        _column("token", _text(128)),
-        _column("job_key", _name(32)),
-        _column("failures_reported", sa.Integer()),
         _column("priority", sa.Integer()),
         _column("total", sa.BigInteger()),
         _column("succeeded", sa.BigInteger()),
@@ -45,24 +42,31 @@ def upgrade(op: Operations) -> None:
         _column("started_at_ms", sa.BigInteger()),
         _column("ended_at_ms", sa.BigInteger()),
         _column("kept_until_ms", sa.BigInteger()),
-        _column("mod_revision", sa.BigInteger()),
+        _column("code", _name(32)),
+        _column("checksum", sa.BigInteger()),
+        _column("change", sa.BigInteger()),
         _column("archived_bytes", sa.BigInteger()),
         sa.Column("info", BYTES, nullable=True),
         if_not_exists=True,
     )
-    for column in ("id", "state", "mod_revision"):
+    for column in ("id", "state", "code", "checksum"):
         _create_index(op, "jobs", column)
     op.create_table(
-        "job_events",
-        _key("uid", sa.BigInteger()),
-        _key("revision", sa.BigInteger()),
-        _key("seq", sa.Integer()),
-        _column("at_ms", sa.BigInteger()),
-        _column("kind", _name(32)),
-        _column("message", TEXT),
-        _column("by_whom", _text(255)),
+        "job_code",
+        _key("digest", _name(32)),
+        _column("project", _name(128)),
+        _column("blobs", BYTES),
+        _column("body", BYTES),
         if_not_exists=True,
     )
+    op.create_table(
+        "receipts",
+        _key("client", _name(32)),
+        _column("check_at_ms", sa.BigInteger()),
+        _column("body", BYTES),
+        if_not_exists=True,
+    )
+    _create_index(op, "receipts", "check_at_ms")
     op.create_table(
         "job_archives",
         _key("uid", sa.BigInteger()),
@@ -82,11 +86,6 @@ def _column(name: str, kind: sa.types.TypeEngine[Any]) -> sa.Column[Any]:
 
 def _name(length: int) -> sa.types.TypeEngine[str]:
     exact = mysql.VARCHAR(length, charset="ascii", collation="ascii_bin")
-    return sa.String(length).with_variant(exact, "mysql", "mariadb")
-
-
-def _text(length: int) -> sa.types.TypeEngine[str]:
-    exact = mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin")
     return sa.String(length).with_variant(exact, "mysql", "mariadb")
 
 

@@ -1,0 +1,86 @@
+"""Which blobs the rows of the state refer to, and why. Every field with blobs is listed here."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from tiflow.core.actions.recovery.code import Rows, code_of
+from tiflow.core.state.calls import Call, Kind, Phase, Request
+from tiflow.core.state.state import State
+from tiflow.spec.data.blobs import Key, Use
+from tiflow.spec.model import Blob
+
+CODE_TABLES = ("templates", "releases")
+#: The tables whose rows belong to a call. Each row has either the field `blobs`, or an outcome.
+PART_TABLES = ("pages", "inputs", "steps", "chores")
+
+
+def of_request(request: Request) -> tuple[Blob, ...]:
+    if request.overrides is None:
+        return request.blobs
+    return request.blobs + request.overrides.blobs
+
+
+def of_part(table: str, row: Any) -> tuple[Blob, ...]:
+    """Return the blobs of a row of one of PART_TABLES."""
+    blobs: tuple[Blob, ...] = ()
+    if table == "pages":
+        blobs = row.blobs
+    elif row.outcome is not None:
+        blobs = row.outcome.blobs
+    return blobs
+
+
+def of_code(rows: Rows) -> tuple[Blob, ...]:
+    """Return the blobs of the templates and releases among these rows."""
+    return tuple({blob: None for table in CODE_TABLES for row in rows.get(table, ()) for blob in row.blobs})
+
+
+def job_of(state: State, call: Call | None) -> Call | None:
+    """Return the job that a call belongs to; None if that job has left the state."""
+    while call is not None and not call.request.id:
+        call = state.calls.get(call.owner)
+    return call
+
+
+def use_of(job: Call) -> Use:
+    """Return why a job needs its code, its arguments and the values of its steps."""
+    if job.outcome is None:
+        return Use.ACTIVE
+    if job.phase is Phase.SUCCEEDED or job.kind is Kind.SUBMISSIONS:
+        return Use.SPARE
+    return Use.RETRY
+
+
+def uses_of_call(call: Call, use: Use) -> Iterator[tuple[Blob, Use]]:
+    """Yield the blobs in the row of a call. `use` is the result of `use_of` for its job."""
+    # A submitted call that has ended runs again only if its result is lost.
+    request_use = Use.SPARE if call.outcome is not None and not call.request.id else use
+    for blob in of_request(call.request):
+        yield blob, request_use
+    for outcome in (call.outcome, call.stop, call.gang_outcome):
+        if outcome is not None:
+            for blob in outcome.blobs:
+                yield blob, max(use, Use.RESULT)
+
+
+def uses_of_part(table: str, row: Any, use: Use) -> Iterator[tuple[Blob, Use]]:
+    """Like `uses_of_call`, for a row of one of PART_TABLES."""
+    if table == "pages":
+        use = max(use, Use.RESULT)
+    for blob in of_part(table, row):
+        yield blob, use
+
+
+def uses_of_rows(rows: Rows, use: Use) -> dict[Blob, Use]:
+    """Return the blobs in the result of `rows_of_job`, without those of the code."""
+    pairs = list(uses_of_call(rows["calls"][0], use))
+    for table in rows.keys() & PART_TABLES:
+        for row in rows[table]:
+            pairs += uses_of_part(table, row, use)
+    return dict(sorted(pairs))  # the highest use of a blob comes last
+
+
+def needed_by_code(state: State, call: Call) -> list[Key]:
+    """Return the blobs of the templates of a call and of its follow-ups, unless they belong to an app."""
+    templates = [template for template in code_of(state, call).get("templates", ()) if not template.version]
+    return [Key(call.request.project, blob) for blob in of_code({"templates": templates})]
