@@ -15,6 +15,7 @@ from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.master.replica.replica import Replica
+from tiflow.master.views.job_index import JobIndex
 from tiflow.raft.node import ReadStart
 from tiflow.rpc import api
 from tiflow.security.principal import EXECUTOR, Caller
@@ -43,6 +44,7 @@ class Context:
         self.config = replica.config
         self.raft = replica.raft
         self.machine = replica.machine
+        self.job_index = JobIndex(replica.machine)
         self.proposer = replica.proposer
         self.clocks = replica.clocks
         self.channels = replica.channels

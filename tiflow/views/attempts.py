@@ -21,7 +21,7 @@ class Attempt(Struct, frozen=True, gc=False):
     index: int  #: index of the first task
     tasks: int  #: number of tasks
     attempt: int  #: number of the attempt; 0 if this record merges several attempts
-    #: one of "placed", "running", "succeeded", "failed", "canceled", "lost", "released", "preempted" or "result-lost"
+    #: one of "placed", "running", "succeeded", "failed", "canceled", "lost", "released" or "preempted"
     outcome: str
     placed_at_ms: Millis | None = None  #: time at which the tasks were placed on the executor
     started_at_ms: Millis | None = None  #: start of the first task
@@ -83,7 +83,7 @@ class JobHistory(Struct, frozen=True):
 
     events: tuple[JobEvent, ...]  #: events of the whole job, oldest first
     tasks: tuple[TaskStep, ...]  #: placements, starts and ends of the job's tasks, oldest first
-    omitted: int = 0  #: number of older entries of `tasks` that are no longer kept
+    omitted: int = 0  #: about how many tasks are left out of `tasks`; ask for their histories one at a time
     attempts: tuple[Attempt, ...] = ()  #: measured attempts, ordered by start time; only if requested
     #: number of attempts that were left out because there were too many, and they could not be merged
     attempts_omitted: int = 0

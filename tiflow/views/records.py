@@ -99,7 +99,7 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions that an executor must meet, in the order in which they are applied
     candidates: int  #: number of executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: category of the reason. If `held` is set, this is "paused", "delay", "quota" (the project's slot quota),
+    #: category of the reason. If `held` is set, this is "paused", "delay", "inputs", "quota" (of slots),
     #: "limit", "room" (the project has no space for more values), "backoff", "secret" or "step" (of a workflow).
     #: Otherwise it is "executors" if no executor can run a task now, or "placement" if tasks are about to be placed
     cause: str = ""
@@ -401,10 +401,10 @@ class TaskInfo(Struct, frozen=True):
 class JobEvent(Struct, frozen=True):
     """An event in the history of a job."""
 
-    revision: int  #: revision of the change
+    revision: int  #: a number by which the events and the task steps of a job can be sorted
     at_ms: Millis  #: time of the event
-    #: one of "submitted", "warning", "started", "building", "paused", "resumed", "canceling", "failing", "failures",
-    #: "rerun", "restored", "retried", "ended", "follow-up" or "omitted"
+    #: one of "submitted", "warning", "started", "building", "paused", "resumed", "canceling", "failing", "restored",
+    #: "retried", "updated", "ended" or "follow-up"
     kind: str
     message: str  #: details of the event
     by: str = ""  #: caller of the command that caused the event; "" if it was tiflow itself
@@ -425,9 +425,9 @@ class TaskStep(Struct, frozen=True):
     the time of the first one.
     """
 
-    revision: int  #: revision of the change
+    revision: int  #: as in `JobEvent`
     at_ms: Millis  #: time of the step
-    #: one of "placed", "started", "succeeded", "failed", "lost", "released", "preempted", "canceled" or "result-lost"
+    #: one of "placed", "started", "succeeded", "failed", "lost", "released", "preempted" or "canceled"
     kind: str
     group: str  #: name of the group
     start: int  #: index of the first task
@@ -442,7 +442,7 @@ class JobStory(Struct, frozen=True):
     """The history of the tasks of a job."""
 
     steps: tuple[TaskStep, ...]  #: steps, oldest first
-    omitted: int = 0  #: number of older steps that are no longer kept
+    omitted: int = 0  #: about how many tasks are left out; the history of a single task is always complete
 
 
 class ReservedRoom(Struct, frozen=True):
@@ -642,15 +642,16 @@ class LimitInfo(Struct, frozen=True):
     declared_concurrency: int  #: concurrency that applies after a reset
     declared_rate: str  #: rate that applies after a reset
     running: int  #: number of attempts and workflows that hold the limit
-    waiting: int  #: number of calls that need the limit and have not started, for whatever reason
+    #: number of calls that need the limit and have not started, for whatever reason. Calls that are not queued yet
+    #: count for the limits of their function, even if their caller has chosen other limits
+    waiting: int
     recent_starts: int  #: number of starts within the rate's time window; 0 if the limit has no rate
     #: like `waiting`, but excluding the calls of jobs that are paused or delayed
     queued: int = 0
     #: What holds back the queue, or the queue of one of `keys`: pause, concurrency or rate. It is "" if the limit has
     #: spare capacity, in which case queued calls are waiting for executors or for other limits.
     held_by: str = ""
-    #: when the oldest queued call began to wait; None if unknown. The cluster does not record this time for the first
-    #: attempts of a script's `submit` and `map` calls
+    #: when the oldest queued call began to wait, or when its previous attempt ended; None if no call is queued
     oldest_at_ms: Millis | None = None
     #: shortest time in which the rate lets all queued calls start; None if unknown
     clears_in_ms: Millis | None = None

@@ -32,18 +32,17 @@ def http(cluster: Cluster) -> Http:
     return Http.of(cluster, cluster.masters[0])
 
 
-def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster, http: Http):
+def test_executors_know_the_attempts_that_the_history_leaves_out(cluster: Cluster, http: Http):
     items = [f"{index} {'x' * 180}" if index % 2 else "1" for index in range(2_400)]
     with cluster.client() as client:
         job = start_map(client, "builtins:int", items, retries=0)
         job.wait()
-        assert not client.job(job.id).history(group="main", index=1).tasks
+        assert client.job(job.id).history().omitted
+        assert client.job(job.id).history(group="main", index=1).tasks[-1].kind == "failed"
         (attempt,) = client.job(job.id).history(1, attempts=True).attempts
         assert (attempt.outcome, attempt.reason[:10], attempt.exit_code) == ("failed", "ValueError", None)
         assert all(task.executor and task.duration_ms is not None for task in client.job(job.id).tasks())
-        assert [one.count for one in client.job(job.id).info(details=True).errors.errors] == [1_200], (
-            "the last 200 errors are cut"
-        )
+        assert [one.count for one in client.job(job.id).info(details=True).errors.errors] == [1_200]
     shown = cluster.cli("job", "tasks", job.id, "--state", "failed", "--start", "2", "--limit", "600", check=True)
     assert [int(line.split()[1]) for line in shown.stdout.splitlines()[1:]] == list(range(3, 1_202, 2))
     assert shown.stderr == "for more tasks: --start 1202\n"

@@ -92,15 +92,14 @@ def _show_events(found: JobHistory) -> None:
     for event in found.events:
         details = [event.message, f"by {event.by}" if event.by else ""]
         rows.append((event.revision, event.at_ms, "", event.kind, "", "", "; ".join(filter(None, details))))
-    # Within one revision, a job is submitted and started before anything happens to its tasks.
+    # Within one millisecond, a job is submitted and started before anything happens to its tasks.
     rows.sort(key=lambda row: (row[0], bool(row[2]) or row[3] not in ("submitted", "started", "retried")))
     print_table(
-        ("TIME", "REVISION", "TASK", "EVENT", "ATTEMPT", "EXECUTOR", "DETAILS"),
-        [(_clock(at_ms), revision, *(cell or "-" for cell in cells)) for revision, at_ms, *cells in rows],
-        wide=("REVISION",),
+        ("TIME", "TASK", "EVENT", "ATTEMPT", "EXECUTOR", "DETAILS"),
+        [(_clock(at_ms), *(cell or "-" for cell in cells)) for _, at_ms, *cells in rows],
     )
     if found.omitted:
-        echo(f"{found.omitted} older events of tasks are no longer kept", err=True)
+        echo(f"about {found.omitted} more tasks are not shown; --task shows the history of any task", err=True)
 
 
 def _clock(at_ms: int) -> str:

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Sequence
-from functools import partial
 from itertools import islice
 
 import grpc
@@ -10,24 +9,27 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.bitsets import runs
+from tiflow.core.actions.executors import find_executor
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices, next_turn
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.auth.redaction import shown_tasks
 from tiflow.master.context import Context
 from tiflow.master.views import attempts as views
-from tiflow.master.views import usage
+from tiflow.master.views import history, usage
 from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.item_pages import Pages
-from tiflow.master.views.jobs import check_task
+from tiflow.master.views.jobs import check_task, group_name
 from tiflow.master.views.placed import placed_tasks
 from tiflow.master.views.tasks import LIST_MAX, list_tasks
+from tiflow.master.views.values import TaskValues
+from tiflow.master.work import payloads
+from tiflow.master.work.locations import location_of, running_call
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
-from tiflow.sched.apply.executors import find_executor
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, Placement
 from tiflow.security.principal import Caller
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Command
@@ -60,51 +62,60 @@ class AttemptService:
     async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
         state, job = await self._find(request.id, request.uid)
         self._context.record_wait(request.waiter, job.uid)
-        page = await list_tasks(state, job, request, self._context.state.executors)
-        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
-        if leader := self._context.reading_leader:
+        page = await self._page(state, job, request, caller)
+        leader = self._context.reading_leader
+        if leader is not None:
             page = leader.progress.added_to(job, page)
-            page = await usage.added_to(self._context.state, leader.sessions, job, page)
+
         ended = [task for task in page if views.has_run(task)]
         if not ended:
             return page
         names = {task.executor for task in ended}
         names = names - {""} | self._candidates(job) if "" in names else names
         measured, missing = await self._ask(job, names, await offload(lambda: _request(ended)))
-        return await offload(lambda: views.with_measurements(page, measured, missing))
+        are_submitted = job.kind is Kind.SUBMISSIONS
+        return await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
+
+    async def _page(self, state: State, job: Call, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
+        values = TaskValues(state, job)
+        page = await list_tasks(state, job, request.group, request.start, request.limit, request.states)
+        page = shown_tasks(await self._pages.with_items(job.request.project, values, page), caller.principal)
+        leader = self._context.reading_leader
+        if leader is None:
+            return page
+        return [usage.added_to(state, leader.sessions, job, task) async for task in in_slices(page)]
 
     async def get_attempts(self, request: api.GetAttempts, caller: Caller) -> TaskAttempts:
         state, job = await self._find(request.id, request.uid)
-        check_task(state, job, request.group, request.index)
-        copy, one_task = (
-            self._copy(state, job, job.result_rows),
-            api.ListTasks(job.id, request.group, request.index, 1),
-        )
-        page = await list_tasks(state, job, one_task, copy.executors)
-        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
-        if leader := self._context.reading_leader:
-            page = await usage.added_to(self._context.state, leader.sessions, job, page)
-        known = await offload(lambda: views.replicated(copy, job, (request.group, request.index)))
+        known = history.attempt_log(state, job, request.group, request.index).attempts
+        page = await self._page(state, job, api.ListTasks(request.id, request.group, request.index, 1), caller)
+        if not page or page[0].index != request.index:
+            raise NotFound(f"step {request.index} of job {shown(job.request.id)} has not run as a task of its own")
+
         names = {one.executor for one in known if one.ended_at_ms}
-        if _lacks_steps(copy, job) and not any(one.attempt == 1 for one in known):
+        if views.has_run(page[0]) and not any(one.attempt == 1 for one in known):
             names |= self._candidates(job)
         measured, missing = await self._ask(job, names, _request(page))
-        (task,) = await offload(lambda: views.with_measurements(page, measured, missing))
+        are_submitted = job.kind is Kind.SUBMISSIONS
+        (task,) = await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
         attempts = await offload(lambda: views.of_task(known, measured))
         return TaskAttempts(task, tuple(attempts[-LIST_MAX:]), missing)
 
     async def get_stack(self, request: api.GetStack, caller: Caller) -> TaskStack:
         state, job = await self._find(request.id, request.uid)
-        placement, index = _running_task(state, job, request.group, request.index)
-        task = f"task {placement.group}/{index} of job {shown(job.id)}"
-        if isinstance(state.placed_spec(placement).work, Command):
+        call, group, index = _running_task(state, job, request.group, request.index)
+        job_id = shown(job.request.id)
+        task = f"task {group}/{index} of job {job_id}"
+        if isinstance(payloads.group_of(state, call).work, Command):
             raise FailedPrecondition(
-                f"{task} is a command, and only Python functions have a stack; see `tiflow job logs {shown(job.id)}`"
+                f"{task} is a command, and only Python functions have a stack; see `tiflow job logs {job_id}`"
             )
-        executor = state.executors[placement.executor]
+
+        assert call.lease is not None
+        executor = state.executors[call.lease.seat.executor]
         try:
             reply = await self._channels.executor(executor.address).Stack(
-                pb.StackRequest(placement=placement.id, index=index),
+                pb.StackRequest(placement=call.lease.fence, index=index),
                 timeout=STACK_S_MAX + ASK_S,
                 metadata=((EXPECTED_UID, executor.uid.encode()),),
             )
@@ -114,15 +125,14 @@ class AttemptService:
                 reason = cut(error.details())
             raise FailedPrecondition(f"cannot read the stack of {task}: {reason}") from None
         text = reply.data[:STACK_BYTES_MAX].decode(errors="replace")
-        return TaskStack(placement.group, index, placement.attempt, executor.name, text)
+        return TaskStack(group, index, call.attempt, executor.name, text)
 
     async def get_timeline(self, request: api.GetTimeline, caller: Caller) -> Timeline:
         state, job = await self._find(request.id, request.uid)
-        copy = self._copy(state, job, job.result_rows)
         from_ms, to_ms, limit = request.from_ms, request.to_ms or 1 << 53, request.limit
-        known = await offload(lambda: views.replicated(copy, job))
+        known, _, omitted = history.attempt_log(state, job)
         names = {one.executor for one in known}
-        if _lacks_steps(copy, job):
+        if omitted or (job.attempts and job.attempts[0].number > 1):
             names |= self._candidates(job)
         share = 2 * limit // max(1, len(names))  # twice, because executors do not run equal numbers of tasks
         measured, missing = await self._ask(job, names, pb.AttemptsRequest(from_ms=from_ms, to_ms=to_ms, limit=share))
@@ -132,11 +142,10 @@ class AttemptService:
 
     async def get_errors(self, request: api.GetErrors, caller: Caller) -> JobErrors:
         state, job = await self._find(request.id, request.uid)
-        has_failed = any(group.failed for group in state.groups_of(job))
-        copy = self._copy(state, job, 0 if has_failed else job.result_rows)
-        found = await offload(partial(job_errors, copy, job))
+        values = TaskValues(state, job)
+        found = await job_errors(state, job)
         examples = [TaskInfo(one.group, one.index, "failed", item=one.item) for one in found.errors]
-        examples = shown_tasks(await self._pages.with_items(job, examples), caller.principal)
+        examples = shown_tasks(await self._pages.with_items(job.request.project, values, examples), caller.principal)
         errors = (replace(one, item=task.item) for one, task in zip(found.errors, examples, strict=True))
         return replace(found, errors=tuple(errors))
 
@@ -144,25 +153,19 @@ class AttemptService:
         state = await self._context.read()
         uid, leader = find_executor(state, request.name).uid, self._context.reading_leader
         session = leader.sessions.get(uid) if leader else None
-        ids = sorted(one.id for one in state.placements_on(uid))
-        tasks = placed_tasks(state, session, ids, caller.principal, request.start)
+        tasks = placed_tasks(state, session, uid, caller.principal, request.start)
         return [task async for task in in_slices(islice(tasks, min(request.limit, LIST_MAX)))]
 
-    async def _find(self, job_id: str, uid: int) -> tuple[State, Job]:
+    async def _find(self, job_id: str, uid: int) -> tuple[State, Call]:
         return await self._context.find(await self._context.read(), job_id, uid)
 
-    def _copy(self, state: State, job: Job, from_row: int) -> State:
-        copy, current = state.copy_of(job, from_row), self._context.state
-        copy.executors, copy.bounds = current.executors.copy(), current.bounds  # an archived job has neither
-        return copy
-
-    def _candidates(self, job: Job) -> set[str]:
+    def _candidates(self, job: Call) -> set[str]:
         """Return the names of all executors that may have run tasks of a job."""
         executors = self._context.state.executors.values()
-        return {one.name for one in executors if one.alive or one.ended_at_ms >= job.submitted_at_ms}
+        return {one.name for one in executors if one.is_alive or one.ended_at_ms >= job.submitted_at_ms}
 
     async def _ask(
-        self, job: Job, names: set[str], query: pb.AttemptsRequest
+        self, job: Call, names: set[str], query: pb.AttemptsRequest
     ) -> tuple[list[Attempt], dict[str, str]]:
         """Return the attempts that executors have recorded, and an error for each executor that did not respond."""
         left, answers, loop = sorted(names), dict[str, bytes](), asyncio.get_running_loop()
@@ -173,15 +176,16 @@ class AttemptService:
                 name = left.pop()
                 await next_turn()
                 state = self._context.state
-                if name not in state.names:
+                uid = state.index.executors.get(name)
+                if uid is None:
                     missing[name] = f"executor {name} is gone"
                     continue
-                address = state.executors[state.names[name]].address
+                address = state.executors[uid].address
                 request = pb.AttemptsRequest(cluster_id=self._context.raft.cluster_id, job_uid=job.uid, executor=name)
                 request.MergeFrom(query)
                 try:
                     reply = await self._channels.executor(address).Attempts(
-                        request, timeout=until_s - loop.time(), metadata=((EXPECTED_UID, state.names[name].encode()),)
+                        request, timeout=until_s - loop.time(), metadata=((EXPECTED_UID, uid.encode()),)
                     )
                     answers[name] = reply.data
                 except grpc.RpcError as error:
@@ -201,23 +205,29 @@ class AttemptService:
         return await offload(decode), missing
 
 
-def _running_task(state: State, job: Job, group: str, index: int | None) -> tuple[Placement, int]:
-    """Return the placement and the index of a task; see `api.GetStack`. Raises NotFound, FailedPrecondition."""
-    hint = f"see `tiflow job tasks {shown(job.id)}`"
-    if index is not None and not group:
-        group = next(iter(state.group_names.get(job.uid, ())), "")
+def _running_task(state: State, job: Call, group: str, index: int | None) -> tuple[Call, str, int]:
+    """Return the call, the group and the index of a task; see `api.GetStack`. Raises NotFound, FailedPrecondition."""
+    job_id = shown(job.request.id)
+    hint = f"see `tiflow job tasks {job_id}`"
+    if index is not None:
+        group = group or group_name(job)
+        check_task(state, job, group, index)
+        call = running_call(state, job.uid, group, index)
+        if call is None:
+            raise FailedPrecondition(f"task {group}/{index} of job {job_id} is not running; {hint}")
+        return call, group, index
+
     if group:
-        check_task(state, job, group, -1 if index is None else index)
-    placements = (one for one in state.placements_of(job.uid) if group in ("", one.group))
-    if index is None:
-        for placement in placements:
-            for start, _ in runs(placement.started, placement.start):
-                return placement, start
-        raise FailedPrecondition(f"job {shown(job.id)} has no running task; {hint}")
-    for placement in placements:
-        if placement.has(index):
-            return placement, index
-    raise FailedPrecondition(f"task {group}/{index} of job {shown(job.id)} is not running; {hint}")
+        check_task(state, job, group, -1)
+    for fence in sorted(state.index.fences):
+        call = state.calls[state.index.fences[fence]]
+        if call.lease is None or not call.lease.begun or call.request.project != job.request.project:
+            continue
+        location = location_of(state, call)
+        if location.job.uid == job.uid and group in ("", location.group):
+            start, _ = next(runs(call.lease.begun, location.index))
+            return call, location.group, start
+    raise FailedPrecondition(f"job {job_id} has no running task; {hint}")
 
 
 def _checked(data: bytes) -> list[Attempt]:
@@ -227,12 +237,6 @@ def _checked(data: bytes) -> list[Attempt]:
     if any(views.begin_ms(one) < 0 for one in found):
         raise ValueError("it has a negative time")
     return found
-
-
-def _lacks_steps(state: State, job: Job) -> bool:
-    if job.uid in state.attempt_logs:
-        return bool(state.attempt_logs[job.uid].omitted)
-    return bool(job.started_at_ms)
 
 
 def _request(tasks: Sequence[TaskInfo]) -> pb.AttemptsRequest:

@@ -8,39 +8,41 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from tiflow.core.actions.lookup import options_of
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.archive.mirror import Mirror
-from tiflow.master.views.jobs import archived_info, job_info
+from tiflow.master.context import Context
+from tiflow.master.views.jobs import archived_info, job_function, job_info, job_state, job_type, with_arguments
 from tiflow.master.views.tasks import LIST_MAX
-from tiflow.master.views.values import with_arguments
+from tiflow.master.work import payloads
 from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
 from tiflow.rpc import api
-from tiflow.sched.query.tasks import job_function, job_type
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import JOB_TERMINAL
+from tiflow.spec.model import NOTIFICATION
 from tiflow.views.job_filter import STATES, JobFilter
-from tiflow.views.records import JobInfo, JobPage
+from tiflow.views.records import ENDED, JobInfo, JobPage
 
 LISTED_GROUPS_MAX = 10_000  #: maximum number of groups and labels in a page of jobs: about 1 MB
 QUERY_ROWS_MAX = 250
+UIDS_PER_READ = 100
 WALKED_MAX = 5_000  #: jobs in the state that one request looks at
 SEARCHED_MAX = 20_000  #: archived jobs that one request searches for a filter that has no index there
 
 
 async def list_jobs(
-    state: State, archive: Archive | None, request: api.ListJobs, projects: tuple[str, ...] = ()
+    context: Context, request: api.ListJobs, projects: tuple[str, ...] = (), *, reads_archive: bool = True
 ) -> JobPage:
     """Return a page of jobs, newest first. If there is a filter, or the caller is limited to some `projects`, any
     page may be short, not only the last. Raises InvalidArgument."""
-    wanted, warning = request.filter, ""
+    await context.job_index.catch_up()
+    wanted, warning, archive = request.filter, "", context.archive if reads_archive else None
     if projects:
         wanted = replace(wanted, project=tuple(name for name in wanted.project or projects if name in projects))
         if not wanted.project:
-            return JobPage((), counts=state.job_counts(projects))
-    search = _Search(state, wanted, min(request.limit or 100, LIST_MAX))
+            return JobPage((), counts=job_counts(context, projects))
+    search = _Search(context, wanted, min(request.limit or 100, LIST_MAX))
     page = await search.in_state(request.before_uid)
     if archive is not None and search.ended_states:
         mirror, missing = archive.mirror_of_expired, "archived"
@@ -52,14 +54,26 @@ async def list_jobs(
                 page = await search.with_archived(page, mirror, request.before_uid)
         except Unavailable as error:
             warning = f"{missing} jobs are missing: {error}"
-    return JobPage(page.jobs, page.next, warning, state.job_counts(projects))
+    return JobPage(page.jobs, page.next, warning, job_counts(context, projects))
+
+
+def job_counts(context: Context, projects: tuple[str, ...] = ()) -> dict[str, int]:
+    """Return the number of jobs in each state, including archived jobs, sorted by the name of the state.
+
+    States without jobs are left out, and notifications are not counted. Archived jobs are not counted by project, so
+    the states of ended jobs are missing if `projects` is given.
+    """
+    counts = context.job_index.counts(projects)
+    counts.update(context.state.cluster_row.archived)
+    left_out = {NOTIFICATION, *ENDED} if projects else {NOTIFICATION}
+    return {name: count for name, count in sorted(counts.items()) if count and name not in left_out}
 
 
 class _Search:
-    def __init__(self, state: State, wanted: JobFilter, limit: int) -> None:
-        self._state, self._wanted, self._limit = state, wanted, limit
+    def __init__(self, context: Context, wanted: JobFilter, limit: int) -> None:
+        self._context, self._wanted, self._limit = context, wanted, limit
         self._matches, self._states = wanted.matcher(), set(wanted.state or STATES)
-        self.ended_states = tuple(name for name in self._states if name in JOB_TERMINAL)
+        self.ended_states = tuple(name for name in self._states if name in ENDED)
 
     async def in_state(self, before_uid: int) -> JobPage:
         return await self._first(((uid, self._current(uid)) for uid in self._uids(before_uid)), WALKED_MAX)
@@ -68,7 +82,7 @@ class _Search:
         """Add the archived or expired jobs that belong on a page. Raises Unavailable."""
         wanted, size = self._wanted, min(self._limit, QUERY_ROWS_MAX)
         indexed = self.ended_states[0] if len(self.ended_states) == 1 else ""
-        if not wanted.has_only_states or 1 < len(self.ended_states) < len(JOB_TERMINAL):
+        if not wanted.has_only_states or 1 < len(self.ended_states) < len(ENDED):
             size = QUERY_ROWS_MAX
             last = await archive.read(
                 partial(History.nth_uid, count=SEARCHED_MAX, state=indexed, before_uid=before_uid)
@@ -104,27 +118,26 @@ class _Search:
 
     def _uids(self, before_uid: int) -> Iterator[int]:
         """Yield the indexed uids for the wanted projects and states, highest first."""
-        projects = tuple(set(self._wanted.project))
-        while uids := [
-            uid
-            for summary in self._state.summaries(projects)
-            for name in self._states & summary.uids.keys()
-            for uid in summary.newest(100, name, before_uid)
-        ]:
-            for before_uid in sorted(uids, reverse=True)[:100]:
-                yield before_uid
+        projects = set(self._wanted.project)
+        while uids := self._context.job_index.newest(projects, self._states, before_uid, UIDS_PER_READ):
+            yield from uids
+            before_uid = uids[-1]
 
     def _current(self, uid: int) -> JobInfo | None:
-        job = self._state.job_of(uid)
-        if job is None or self._state.job_states[uid] not in self._states:
+        state = self._context.state
+        job = state.calls.get(uid)
+        if job is None or job_state(state, job) not in self._states:
             return None
-        matches = self._matches(
-            job.id, job_type(job), job.spec.project, job.spec.labels, job.submitted_at_ms, job_function(job.spec)
-        )
-        return with_arguments(job_info(self._state, job), job) if matches else None
+        request, group, labels = job.request, payloads.group_of(state, job), dict(options_of(state, job).labels)
+        function = job_function(job, group, labels)
+        if not self._matches(
+            request.id, job_type(job, group), request.project, labels, job.submitted_at_ms, function
+        ):
+            return None
+        return with_arguments(state, job, job_info(state, job))
 
     def _archived(self, row: JobRow) -> JobInfo | None:
-        if row.uid in self._state.job_ids or row.uid in self._state.deleted:
+        if row.uid in self._context.state.calls:
             return self._current(row.uid)
         job = archived_info(row)
         matches = self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms, job.function)

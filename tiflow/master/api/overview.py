@@ -2,17 +2,22 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
-from itertools import chain, islice, takewhile
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from operator import attrgetter
 
 from msgspec.structs import replace
 
 from tiflow.base import terminal
+from tiflow.core.actions.admin.cluster import acknowledge
+from tiflow.core.state.access import AccessToken
+from tiflow.core.state.cluster import Ending, Subject
+from tiflow.core.state.schedules import Schedule
+from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.api.access.open_join import OpenJoinService
-from tiflow.master.api.job_list import list_jobs
+from tiflow.master.api.job_list import job_counts, list_jobs
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.storage import StorageService
 from tiflow.master.blobs.census import RISKS, Risk
@@ -20,8 +25,9 @@ from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
-from tiflow.master.views.failed_jobs import FailedJobs
-from tiflow.master.views.jobs import job_info, trouble_of
+from tiflow.master.views.executors import trouble_of
+from tiflow.master.views.job_index import JobIndex
+from tiflow.master.views.jobs import job_info, restore_note
 from tiflow.master.views.problems import (
     ALL_EXECUTORS,
     ALL_PROJECTS,
@@ -31,11 +37,10 @@ from tiflow.master.views.problems import (
     under_its_cause,
     with_acknowledgement,
 )
+from tiflow.master.views.schedules import is_blocked, problem_of
+from tiflow.master.work.locations import location_of
+from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import api
-from tiflow.sched.apply.schedules import problem_of
-from tiflow.sched.state.commands import Acknowledge
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import AccessToken, Schedule, Subject
 from tiflow.security.principal import ADMIN, JOIN, OPERATOR, Caller, Principal
 from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec import names
@@ -47,7 +52,8 @@ from tiflow.views.records import JobInfo, MetadataInfo
 STATES = (*RISKS, "gone", "unhealthy", "blocked", "stopped", "failed", "undelivered", "failing", "waiting")
 EACH_MAX = 5  #: maximum number of problems shown per state
 JOBS_MAX = 100  #: maximum number of jobs examined per state
-WALKED_MAX = 20_000  #: jobs per state that are scanned to choose which to examine; the scan takes 2 ms
+PAUSED_MAX = 20_000  #: paused jobs that are searched for those that a restore has paused
+LANES_MAX = 2_000  #: lanes that are searched for the caller's queued jobs
 LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
 ARCHIVE_S_MAX = 0.5
 
@@ -63,7 +69,7 @@ class OverviewService:
     ) -> None:
         self._context = context
         self._jobs = jobs
-        self._failed = FailedJobs(context.machine)
+        self._failed = context.job_index.failed
         self._activity = activity
         self._storage = storage
         self._open_join = open_join
@@ -81,27 +87,28 @@ class OverviewService:
         by_state = {name: [one for one in unseen if one.state == name] for name in STATES}
         seen = sorted((one for one in problems if one.acknowledged), key=_acknowledged_ms, reverse=True)
         executors, slots = count_executors(state, sessions)
+        tasks_due, cluster = self._context.job_index.tasks_due(), state.cluster_row
         return Overview(
             now_ms=now_ms,
             problems=tuple(one for found in by_state.values() for one in found[:EACH_MAX]),
             more=tuple(name for name, found in by_state.items() if len(found) > EACH_MAX),
             throughput=self._activity.throughput(now_ms),
-            jobs=state.job_counts(principal.projects),
+            jobs=job_counts(self._context, principal.projects),
             executors=executors,
             slots=slots,
-            tasks_waiting=sum(count for name, count in state.tasks_due().items() if principal.sees(name)),
+            tasks_waiting=sum(count for name, count in tasks_due.items() if principal.sees(name)),
             metadata=MetadataInfo(**self._storage.status()),
             warning=warning if leader else "only a leader knows why jobs wait and which executors are unhealthy",
             cluster_id=self._context.raft.cluster_id,
-            archived=sum(state.archived_jobs.counts.values()),
-            pruned=state.pruned_total,
+            archived=sum(cluster.archived.values()),
+            pruned=cluster.archived_total,
             revision=state.revision,
-            changed_at_ms=state.wall_ms or None,
-            format=state.format,
-            versions=Counter(state.executors[uid].version for uid in state.names.values()),
+            changed_at_ms=state.clock.wall_ms or None,
+            format=cluster.format,
+            versions=Counter(state.executors[uid].version for uid in state.index.executors.values()),
             hold=leader.leases.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
             open_join=self._open_join.info(),
-            expiring_tokens=expiring_tokens(state.access.tokens, principal, now_ms),
+            expiring_tokens=expiring_tokens(state.tokens.values(), principal, now_ms),
             acknowledged=tuple(seen[:EACH_MAX]),
         )
 
@@ -130,7 +137,7 @@ class OverviewService:
             subjects.append(ALL_EXECUTORS)
         revision = request.revision or state.revision
         for subject in subjects:
-            await self._context.proposer.propose(Acknowledge(subject, revision, caller.name))
+            await self._context.proposer.propose(acknowledge, subject, revision, caller.name)
 
     async def _acknowledge(
         self, name: str, problems: list[Problem], seen_revision: int, caller: Caller
@@ -141,7 +148,7 @@ class OverviewService:
             raise FailedPrecondition(f"{name[:260]} has no failure to acknowledge{lasting}")
         for one in failures:
             revision = min(one.revision, seen_revision or one.revision)
-            await self._context.proposer.propose(Acknowledge(subject_of(one), revision, caller.name))
+            await self._context.proposer.propose(acknowledge, subject_of(one), revision, caller.name)
         return tuple(with_acknowledgement(self._context.state, one) for one in failures)
 
     async def _problems(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
@@ -151,7 +158,7 @@ class OverviewService:
         risks = leader.blobs.census.overdue if leader else ()
         problems = (
             *(_data_problem(one) for one in risks if principal.sees(one.project)),
-            *_stopped_jobs(state, principal),
+            *_stopped_jobs(state, self._context.job_index, principal),
             *failed,
             *await self._active_jobs(state, now_ms, principal),
             *await _executors(state, leader, now_ms),
@@ -161,15 +168,20 @@ class OverviewService:
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
         # jobs that were acknowledged one by one must not push the others off the page
-        recent_rows = takewhile(lambda row: now_ms - row.at_ms < DAY_MS, reversed(state.acknowledgements.values()))
-        seen = sum(row.subject[0] == "job" for row in recent_rows)
+        seen = len(
+            [
+                row
+                for row in state.acknowledgements.values()
+                if row.subject[0] == "job" and now_ms - row.at_ms < DAY_MS
+            ]
+        )
         request = api.ListJobs(JOBS_MAX + seen, filter=JobFilter(state=("failed",), notifications=True))
         warning = ""
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):
-                page = await list_jobs(state, self._context.archive, request, principal.projects)
+                page = await list_jobs(self._context, request, principal.projects)
         except TimeoutError:
-            page = await list_jobs(state, None, request, principal.projects)
+            page = await list_jobs(self._context, request, principal.projects, reads_archive=False)
             warning = "archived jobs are missing: reading the archive took too long"
         if page.next and self._may_lack_failures(state, now_ms, principal):
             warning = warning or "older failed jobs were not read; list the failed jobs, or acknowledge all failures"
@@ -194,15 +206,14 @@ class OverviewService:
         return max(own, acknowledged(ALL_PROJECTS)) < self._failed.missing_revision
 
     async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
-        own = state.summaries(principal.projects)
-        lists = [one.uids.get(name, []) for one in own for name in ("waiting", "running")]
-        if state.deferred:  # a million delayed jobs must not hide the others
-            lists += [uids for level in state.queues.values() for name, uids in level.items() if principal.sees(name)]
-        awake = ((uid for uid in uids[:WALKED_MAX] if not _is_suspended(state, uid)) for uids in lists)
-        oldest = {uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own))}
+        index, projects = self._context.job_index, principal.projects
+        oldest = {
+            uid for name in ("waiting", "running") for uid in index.oldest(projects, name, JOBS_MAX, is_awake=True)
+        }
+        oldest.update(islice(_queued_jobs(state, principal), JOBS_MAX))
         short = self._without_room(state, principal)
         uids = [*sorted(short), *sorted(oldest - short)]
-        jobs = [job_info(state, one) async for uid in in_slices(uids) if (one := state.job_of(uid))]
+        jobs = [job_info(state, state.calls[uid]) async for uid in in_slices(uids) if uid in state.calls]
         reasons = await self._jobs.wait_reasons(jobs)
         problems = list(filter(None, map(failure_of, jobs)))
         for job in jobs:
@@ -222,18 +233,18 @@ class OverviewService:
         return problems
 
     def _without_room(self, state: State, principal: Principal) -> set[int]:
-        """Return the uids of some jobs that wait for room although they run or are suspended."""
+        """Return the uids of some jobs that wait for room although they run."""
         leader = self._context.reading_leader
         stalled = leader.waits.stalled_jobs() if leader else ()
-        in_need = (uid for uids in state.in_need.values() for uid in islice(uids, EACH_MAX + 1))
-        jobs = filter(None, map(state.job_of, chain(stalled, in_need)))
-        return set(islice((job.uid for job in jobs if principal.sees(job.spec.project)), EACH_MAX + 1))
+        visible = (uid for uid in stalled if uid in state.calls and principal.sees(state.calls[uid].request.project))
+        return set(islice(visible, EACH_MAX + 1))
 
 
-def expiring_tokens(tokens: Sequence[AccessToken], principal: Principal, now_ms: int) -> tuple[ExpiringToken, ...]:
+def expiring_tokens(tokens: Iterable[AccessToken], principal: Principal, now_ms: int) -> tuple[ExpiringToken, ...]:
     """Return the tokens that expire soon: the caller's own token and, for an administrator, every token that has no
     successor yet. A short-lived token is reported only after three quarters of its lifetime."""
     valid = [token for token in tokens if not token.revoked_at_ms and token.role != JOIN]
+    valid.sort(key=attrgetter("created_at_ms"))
     newest = {(token.name, token.role, token.projects): token for token in valid}  # the oldest token comes first
     found = []
     for token in valid:
@@ -246,28 +257,28 @@ def expiring_tokens(tokens: Sequence[AccessToken], principal: Principal, now_ms:
     return tuple(sorted(found, key=lambda token: token.expires_at_ms)[:EACH_MAX])
 
 
-def _stopped_jobs(state: State, principal: Principal) -> list[Problem]:
+def _stopped_jobs(state: State, index: JobIndex, principal: Principal) -> list[Problem]:
     """Return the jobs that a restore from the metadata database has paused, because they cannot simply continue."""
-    if not state.restored_from:
+    if not state.cluster_row.restored_from:
         return []
-    paused = (uid for one in state.summaries(principal.projects) for uid in one.uids.get("paused", [])[:WALKED_MAX])
-    jobs = (state.jobs[state.job_ids[uid]] for uid in paused)
-    return [Problem("job", job.id, "stopped", job.restore_note) for job in jobs if job.restore_note]
+    jobs = [state.calls[uid] for uid in index.oldest(principal.projects, "paused", PAUSED_MAX)]
+    return [Problem("job", job.request.id, "stopped", restore_note(job)) for job in jobs if restore_note(job)]
 
 
-def _is_suspended(state: State, uid: int) -> bool:
-    """Whether this is a workflow or a deferred job that needs no executor now. Thousands of them must not hide other
-    jobs."""
-    if uid in state.deferred:
-        return True
-    return uid in state.steps.jobs and not state.queued_groups(uid) and uid not in state.of_job
+def _queued_jobs(state: State, principal: Principal) -> Iterator[int]:
+    """Yield the uid of the first job in each lane. A long queue must not hide other jobs, and a suspended workflow
+    may have a step that is stuck."""
+    for lane, queues in islice(state.index.lanes.items(), LANES_MAX):
+        if principal.sees(lane.project):
+            yield location_of(state, state.calls[next(iter(queues.values())).head]).job.uid
 
 
 def _progress_ms(state: State, job: JobInfo) -> int:
     """Return when a step last changed or, if there are no steps, when the job became eligible to start."""
-    step = next(reversed(state.steps.of(job.uid).steps.values()), None)
-    if step is None:
+    newest = state.index.step_order.last_below((job.uid + 1, 0, 0))
+    if newest is None or newest[0] != job.uid:
         return job.start_at_ms or job.submitted_at_ms
+    step = state.steps[job.uid, newest[2]]
     return max(step.began_at_ms, step.ended_at_ms)
 
 
@@ -291,31 +302,35 @@ def _data_problem(risk: Risk) -> Problem:
 
 
 async def _schedules(state: State, principal: Principal, now_ms: int) -> list[Problem]:
-    return [
-        Problem("schedule", one.name, "blocked", problem, one.last_at_ms or None, revision=_blocked_revision(one))
-        async for one in in_slices(list(state.schedules.values()))
-        if (problem := problem_of(state, one, now_ms)) and principal.sees(one.spec.project)
-    ]
+    problems = []
+    async for schedule in in_slices(list(state.schedules.values())):
+        reason = problem_of(state, schedule, now_ms) if principal.sees(schedule.project) else ""
+        if reason:
+            at_ms, revision = schedule.last_firing.at_ms or None, _blocked_revision(state, schedule)
+            problems.append(Problem("schedule", schedule.name, "blocked", reason, at_ms, revision=revision))
+    return problems
 
 
-def _blocked_revision(schedule: Schedule) -> int:
+def _blocked_revision(state: State, schedule: Schedule) -> int:
     """Return `Problem.revision`. A backfill's problem lasts until the backfill continues or is stopped."""
-    backfill = schedule.backfill
-    if not schedule.is_blocked or (backfill and backfill.pending and backfill.error):
+    backfill = state.backfills.get(schedule.name)
+    if not is_blocked(schedule.last_firing) or (backfill and backfill.pending and backfill.refusal):
         return 0
-    return schedule.outcome_revision
+    return schedule.last_firing.revision
 
 
 async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:
     unhealthy, gone = [], {}
     log_ms = leader.term.proposer.now_ms() if leader else 0
-    async for one in in_slices(list(state.executors.values())):
-        failures = state.failures.get(one.name)
-        if leader and (reason := trouble_of(state, one, leader.sessions.get(one.uid), log_ms)):
+    async for one in in_slices(sorted(state.executors.values(), key=attrgetter("ended_revision"))):
+        reason = trouble_of(state, one, leader.sessions.get(one.uid), log_ms) if leader else ""
+        if reason:
             unhealthy.append(Problem("executor", one.name, "unhealthy", reason))
-        # an executor that shut down cleanly has no failure
-        elif failures and one.name not in state.names and now_ms - one.ended_at_ms < GONE_MS:
+        elif one.ending is Ending.SHUT_DOWN:
+            gone.pop(one.name, None)
+        elif one.ending is not None and one.name not in state.index.executors and now_ms - one.ended_at_ms < GONE_MS:
+            reason = ENDINGS[one.ending]
             gone[one.name] = Problem(
-                "executor", one.name, "gone", failures.reason, one.ended_at_ms, revision=one.mod_revision
+                "executor", one.name, "gone", reason, one.ended_at_ms, revision=one.ended_revision
             )
     return unhealthy + sorted(gone.values(), key=lambda one: one.at_ms or 0, reverse=True)

@@ -2,35 +2,29 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator
-from functools import partial
+from collections.abc import AsyncGenerator, Iterator
 from itertools import takewhile
 
-from msgspec.structs import replace
-
+from tiflow.core.machine import Applied
+from tiflow.core.state.calls import Call, Event, Kind, Phase
+from tiflow.core.state.cluster import Ending, Executor
+from tiflow.core.state.state import State
+from tiflow.core.state.table import Change
 from tiflow.daemon.pacing import next_turn
-from tiflow.master.views.failed_jobs import error_of
+from tiflow.master.replica.machine import Machine
+from tiflow.master.views import history
+from tiflow.master.views.jobs import ENDED_STATES, full_error
+from tiflow.master.views.schedules import firing_note, is_blocked
+from tiflow.master.work.outcomes import ENDINGS
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import (
-    AnyCommand,
-    DeleteProject,
-    DrainExecutor,
-    ExpireExecutor,
-    FireSchedule,
-    RegisterExecutor,
-    UndrainExecutor,
-)
-from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.events import JobEvent
-from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
 from tiflow.views.events import KEPT_MAX, ClusterEvent, EventBatch
 
 BATCH_MAX = 500
 MESSAGE_CHARS_MAX = 300
-_CLUSTER_COMMANDS = frozenset({RegisterExecutor, ExpireExecutor, DrainExecutor, UndrainExecutor, FireSchedule})
+_CLUSTER_TABLES = frozenset({"executors", "drains", "schedules", "deleted_projects"})
+_ONE_SUCCESS = "1 succeeded, 0 failed, 0 canceled"
 POLL_S = 0.1  #: polling adds nothing to the time of `apply`
 
 
@@ -42,7 +36,7 @@ class EventLog:
         self._raft = raft
         self._events: deque[ClusterEvent] = deque()
         self._known_after = machine.state.revision
-        machine.before_commit.append(self._note)
+        machine.listeners.append(self._note)
         machine.on_restored.append(self._forget)
 
     async def watch_events(self, request: api.WatchEvents, caller: Caller) -> AsyncGenerator[EventBatch, None]:
@@ -74,65 +68,87 @@ class EventLog:
         self._events.clear()
         self._known_after = self._machine.state.revision
 
-    def _note(self, draft: Draft, command: AnyCommand) -> None:
-        """This is a part of `apply`, so the frequent case does as little as possible."""
-        if type(command) in _CLUSTER_COMMANDS and (event := _cluster_event(draft, command)):
-            self._append(event)
-        if type(command) is DeleteProject and command.name in draft.access.deleting_projects:
-            # a later project with the same name must not see these events
-            self._events = deque(event for event in self._events if event.project != command.name)
-        if draft.new_events:
-            for job in draft.jobs.values():
-                self._note_job(draft, job)
+    def _note(self, applied: Applied) -> None:
+        """This is a part of `apply`, so the events of a plain call need no further function."""
+        state, changes = self._machine.state, applied.changes
+        if not _CLUSTER_TABLES.isdisjoint(changes):
+            self._note_cluster(state, changes)
 
-    def _note_job(self, draft: Draft, job: Job) -> None:
-        history = draft.events.get(job.uid)
-        if history is None:
-            return
-        # a command adds at most one event of each kind, so its events are among the last ones
-        for event in history.events[-len(draft.new_events[job.uid]) :]:
-            if event.revision != draft.state.revision:
+        events, wall_ms, revision = self._events, state.clock.wall_ms, state.revision
+        for _, old, job in changes.get("calls", ()):
+            if job is None or not job.request.id:
                 continue
-            if event.kind in ("failing", "failures") and job.ended_at_ms:
-                continue  # the event for the job's end carries the error
-            change, message = _describe(draft, job, event)
-            self._append(
-                ClusterEvent(event.at_ms, "job", job.id, change, message, job.spec.project, event.by, event.revision)
+            request = job.request
+            is_plain = job.kind is Kind.CALL and not request.schedule
+            found: list[tuple[str, str, str]] = []  #: the change, its message and its caller
+
+            # A job that returns from the archive is new in the state too, but has an earlier time.
+            if old is None and job.submitted_at_ms == wall_ms and is_plain:
+                found.append(("submitted", "1 task", request.by))
+            elif old is None and job.submitted_at_ms == wall_ms:
+                found.append(("submitted", history.submitted_text(job), history.submitter_of(job)))
+            if job.notes and (old is None or old.notes is not job.notes):
+                found += _new_notes(old, job, wall_ms)
+            if job.started_at_ms == wall_ms and (old is None or not old.started_at_ms):
+                found.append(("started", "", ""))
+            if job.ended_at_ms == wall_ms and (old is None or old.outcome is not job.outcome):
+                is_success = is_plain and job.phase is Phase.SUCCEEDED
+                found.append(("succeeded", _ONE_SUCCESS, "") if is_success else _end_of(state, job))
+                if job.notes:
+                    found.sort(key=lambda event: event[0] == "follow-up")
+
+            for change, message, by in found:
+                message = message[:MESSAGE_CHARS_MAX]
+                events.append(
+                    ClusterEvent(wall_ms, "job", request.id, change, message, request.project, by, revision)
+                )
+
+        while len(events) > KEPT_MAX:
+            self._known_after = events.popleft().revision or 0
+
+    def _note_cluster(self, state: State, changes: dict[str, list[Change]]) -> None:
+        for name, old, _ in changes.get("deleted_projects", ()):
+            if old is None:  # a later project with the same name must not see these events
+                self._events = deque(event for event in self._events if event.project != name)
+        for kind, name, change, message, project in _cluster_events(state, changes):
+            message = message[:MESSAGE_CHARS_MAX]
+            self._events.append(
+                ClusterEvent(state.clock.wall_ms, kind, name, change, message, project, revision=state.revision)
             )
 
-    def _append(self, event: ClusterEvent) -> None:
-        if len(event.message) > MESSAGE_CHARS_MAX:
-            event = replace(event, message=event.message[:MESSAGE_CHARS_MAX])
-        self._events.append(event)
-        if len(self._events) > KEPT_MAX:
-            self._known_after = self._events.popleft().revision or 0
+
+def _new_notes(old: Call | None, job: Call, wall_ms: int) -> Iterator[tuple[str, str, str]]:
+    for note in job.notes:
+        is_new = note.at_ms == wall_ms and (old is None or note not in old.notes)
+        if is_new and note.event not in (Event.STARTED, Event.ENDED):  # these two repeat earlier events
+            yield *history.note_text(note), note.by
 
 
-def _cluster_event(draft: Draft, command: AnyCommand) -> ClusterEvent | None:
-    """Return what a command has done to an executor or a schedule; None if it was a repeat."""
-    state = draft.state
-    event = partial(ClusterEvent, state.wall_ms, revision=state.revision)
-    match command:
-        case RegisterExecutor() if draft.executors:
-            return event("executor", command.name, "joined", f"{command.address}, {command.slots} slots")
-        case ExpireExecutor() if draft.executors:
-            change = "stopped" if command.goodbye else "lost"
-            return event("executor", state.executors[command.uid].name, change, command.reason)
-        case DrainExecutor() if command.name not in state.drains:
-            return event("executor", command.name, "drained")
-        case UndrainExecutor() if command.name in state.drains:
-            return event("executor", command.name, "undrained")
-        case FireSchedule(backfill=0):
-            schedule = draft.schedules.get(command.name)
-            if schedule is not None and schedule.is_blocked:
-                return event("schedule", schedule.name, "blocked", schedule.note, schedule.spec.project)
-    return None
+def _end_of(state: State, job: Call) -> tuple[str, str, str]:
+    name, message = ENDED_STATES[job.phase], history.outcomes_text(state, job)
+    error = full_error(state, job) if name == "failed" else ""
+    if error:
+        message = f"{error} ({message})"
+    return name, message, ""
 
 
-def _describe(draft: Draft, job: Job, event: JobEvent) -> tuple[str, str]:
-    """Return `change` and `message` of the cluster event for an event of a job."""
-    if event.kind != "ended":
-        return event.kind, event.message
-    if event.state == "failed" and (error := error_of(draft, job)):
-        return "failed", f"{error} ({event.outcomes})"
-    return event.state, event.outcomes
+def _cluster_events(state: State, changes: dict[str, list[Change]]) -> Iterator[tuple[str, str, str, str, str]]:
+    """Yield the kind, the name, the change, the message and the project of the events that concern no job."""
+    executor: Executor | None
+    for _, old, executor in changes.get("executors", ()):
+        if executor is None:
+            continue
+        if old is None or old.incarnation != executor.incarnation:
+            yield "executor", executor.name, "joined", f"{executor.address}, {executor.slots} slots", ""
+        if executor.ending is not None and executor.ended_revision == state.revision:
+            change = "stopped" if executor.ending is Ending.SHUT_DOWN else "lost"
+            yield "executor", executor.name, change, ENDINGS[executor.ending], ""
+
+    for name, old, drain in changes.get("drains", ()):
+        if old is None or drain is None:
+            yield "executor", name, "undrained" if drain is None else "drained", "", ""
+
+    for name, _, schedule in changes.get("schedules", ()):
+        has_fired = schedule is not None and schedule.last_firing.revision == state.revision
+        if has_fired and is_blocked(schedule.last_firing):
+            yield "schedule", name, "blocked", firing_note(state, schedule), schedule.project

@@ -3,12 +3,13 @@
 Nothing here is part of the replicated state. Each master keeps its own numbers in memory, and starts from zero after
 a restart. The numbers come from three sources:
 
-- `work` sees each command just before it is committed to the state, and counts what happens to jobs and tasks. Only
+- `work` compares the old and the new rows of each log entry, and counts what happens to jobs and tasks. Only
   the leader counts, so the sum over all masters contains each event at most once. `projects` splits these counts by
   project, with a limited number of labels. `activity` keeps the recent ends of attempts for the dashboard,
   and the recent calls of each function of an app.
 - `gauges` reads the current values from Raft and from the state during a scrape.
-- `refusals` regularly picks a waiting job and finds out why no executor takes its tasks.
+- `refusals` regularly picks a waiting job and finds out why no executor takes its tasks. It asks `wait_reasons`,
+  which also explains the waiting jobs in lists and in the overview.
 
 Counting happens in the event loop that Raft shares, so it only adds to plain numbers. A scrape of /metrics copies
 these numbers into a `tiflow.daemon.metrics.MetricsPage`, and prometheus-client formats that page in a thread.

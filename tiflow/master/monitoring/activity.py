@@ -6,9 +6,9 @@ knows waiting times and counts calls, so these numbers begin again with each lea
 
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Callable
 from itertools import accumulate
 
-from tiflow.sched.state.draft import Draft
 from tiflow.views.apps import CallStats
 from tiflow.views.overview import Throughput
 
@@ -63,17 +63,19 @@ class _Period:
 
 
 class Activity:
-    def __init__(self) -> None:
+    """`catch_up` is called before each question, because `WorkMetrics` passes its numbers on in batches."""
+
+    def __init__(self, catch_up: Callable[[], None] = lambda: None) -> None:
+        self._catch_up = catch_up
         self._periods: dict[int, _Period] = {}  #: by number
         self._known_from = 0  #: the first period after the last gap in the log that this master has applied
-        self._revision = 0
         self._failed_on: Counter[str] = Counter()
         self._has_gap = False
         self._calls_since_ms: int | None = None  #: from when all calls are counted; None: this master does not lead
         self._calls_kept = 0
 
     def note_snapshot(self) -> None:
-        """Note that a snapshot was installed, so the commands before the next command are unknown."""
+        """Note that a snapshot was installed, so the entries before the next entry are unknown."""
         self._has_gap = True
         self.stop_calls()
 
@@ -89,19 +91,14 @@ class Activity:
             for period in self._periods.values():
                 self._forget_calls(period)
 
-    def count(self, draft: Draft) -> None:
-        """Count the attempts that a command ends. This is a part of `apply`."""
-        if draft.state.revision <= self._revision:  # the repair of a state repeats commands
-            return
-        self._revision = draft.state.revision
-        period = self._period(draft.state.wall_ms)
-        for step in draft.attempt_events:
-            if step.details[0] == "succeeded":
-                period.succeeded += step.stop - step.start
-            elif step.details[0] == "failed":
-                period.failed += (tasks := step.stop - step.start)
-                period.failed_on[step.details[3]] += tasks
-                self._failed_on[step.details[3]] += tasks
+    def count_successes(self, wall_ms: int, tasks: int) -> None:
+        self._period(wall_ms).succeeded += tasks
+
+    def count_failures(self, wall_ms: int, executor_uid: str, tasks: int) -> None:
+        period = self._period(wall_ms)
+        period.failed += tasks
+        period.failed_on[executor_uid] += tasks
+        self._failed_on[executor_uid] += tasks
 
     def count_wait(self, wall_ms: int, wait_ms: int, tasks: int) -> None:
         self._period(wall_ms).waits_ms.add(wait_ms, tasks)
@@ -129,6 +126,7 @@ class Activity:
 
     def call_stats(self, function: str, from_ms: int, to_ms: int) -> CallStats | None:
         """Sum the calls from the start of a period until `to_ms`. Return None if no part of that time is known."""
+        self._catch_up()
         if self._calls_since_ms is None or self._calls_since_ms > to_ms:
             return None
         from_ms = max(from_ms, self._calls_since_ms)
@@ -147,11 +145,13 @@ class Activity:
 
     def failures(self, wall_ms: int) -> Counter[str]:
         """Return the failed attempts of the last hour, by the uid of their executor."""
+        self._catch_up()
         self._forget(wall_ms // PERIOD_MS)
         return self._failed_on
 
     def throughput(self, wall_ms: int) -> Throughput:
         """The last period is still in progress."""
+        self._catch_up()
         self._period(wall_ms)
         numbers, idle = range(wall_ms // PERIOD_MS + 1 - SHOWN, wall_ms // PERIOD_MS + 1), _Period()
         periods = [self._periods.get(number, idle) if number >= self._known_from else None for number in numbers]

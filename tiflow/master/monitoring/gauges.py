@@ -1,27 +1,38 @@
-"""Metrics that are read from Raft and the state at each scrape. Only the executor group metrics iterate over jobs."""
+"""Metrics that are read from Raft and the state at each scrape. None of them iterates over calls."""
 
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from heapq import nlargest
+from itertools import islice
+from operator import attrgetter
 from typing import Any
 
+from tiflow.core.plan import fit
+from tiflow.core.plan.fit import Conditions
+from tiflow.core.plan.scaling import group_loads
+from tiflow.core.state.calls import Phase
+from tiflow.core.state.queues import Lane
+from tiflow.core.state.state import State
 from tiflow.daemon.metrics import MetricsPage
-from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.leader.leader import Leader
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.usage import total_used
-from tiflow.master.views.jobs import executor_state, requested_of
+from tiflow.master.views.executors import executor_state, requested_of
+from tiflow.master.views.schedules import problem_of
 from tiflow.raft.node import RaftNode
-from tiflow.sched.apply.schedules import problem_of
-from tiflow.sched.plan.scaling import Demands
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import JobState
 from tiflow.spec.limits import JOB_PREFIX
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
+from tiflow.spec.names import bare
+from tiflow.views.job_filter import STATES
 from tiflow.views.usage import Usage
 
 LIMITS_SHOWN_MAX = 100  #: limits with the most waiting calls
 PROJECTS_SHOWN_MAX = 10  #: projects whose tasks use the most CPU
 HOLDERS_SHOWN_MAX = 10  #: executors with the most data
+LANES_MAX = 2_000  #: lanes whose calls are counted by their limits and their maps
+
+_items_of_queue = attrgetter("items")
 
 
 def _is_recent(raft: RaftNode, contact_ms: int | None) -> bool:
@@ -60,25 +71,41 @@ def write_raft(page: MetricsPage, raft: RaftNode) -> None:
 
 
 def write_limits(page: MetricsPage, state: State) -> None:
-    used = state.limit_index.usage_of
-    named = (limit for limit in state.limits.values() if not limit.name.startswith(JOB_PREFIX))
-    busiest = nlargest(LIMITS_SHOWN_MAX, named, key=lambda limit: used(limit.id).waiting)
-    limits = {(limit.project, limit.name): limit for limit in busiest}
-    running = {labels: sum(used(limit.id).held.values()) for labels, limit in limits.items()}
+    calls = _waiting_by_limit(state)
+    named = (limit for limit in state.limits.values() if not bare(limit.id).startswith(JOB_PREFIX))
+    busiest = nlargest(LIMITS_SHOWN_MAX, named, key=lambda limit: calls[limit.id])
+    limits = {(limit.project, bare(limit.id)): limit for limit in busiest}
+
+    running = {labels: state.index.held_by_limit[limit.id] for labels, limit in limits.items()}
     page.gauge("tiflow_limit_running", "Attempts that hold a limit", running, "project", "limit")
-    waiting = {labels: used(limit.id).waiting for labels, limit in limits.items()}
+    waiting = {labels: calls[limit.id] for labels, limit in limits.items()}
     page.gauge("tiflow_limit_waiting", "Calls that need a limit and have not started", waiting, "project", "limit")
-    paused = {labels: limit.paused for labels, limit in limits.items()}
+    paused = {labels: limit.is_paused for labels, limit in limits.items()}
     page.gauge("tiflow_limit_paused", "1 if a limit is paused", paused, "project", "limit")
 
 
-def write_jobs(page: MetricsPage, state: State, wall_ms: int) -> None:
-    jobs = {name.value: 0 for name in JobState} | state.job_counts()
+def _waiting_by_limit(state: State) -> Counter[str]:
+    """Count the queued calls that need each limit."""
+    calls = Counter[str]()
+    if not state.limits:
+        return calls
+    for lane, queues in islice(state.index.lanes.items(), LANES_MAX):
+        demand = fit.demand_of(state, lane)
+        if demand is None or not demand.options.limits or lane.has_limits_already:
+            continue
+        items = sum(map(_items_of_queue, queues.values()))
+        calls.update({limit.name: items for limit in demand.options.limits})
+    return calls
+
+
+def write_jobs(page: MetricsPage, state: State, job_counts: Mapping[str, int], wall_ms: int) -> None:
+    jobs = {name: job_counts.get(name, 0) for name in STATES}
     page.gauge("tiflow_jobs", "Jobs, including archived ones", jobs, "state")
-    page.gauge("tiflow_jobs_archived", "Jobs in the archive", sum(state.archived_jobs.counts.values()))
-    queued = len(state.waiting) + len(state.limit_index.queued)  # nearly all jobs with limits queue one group
-    page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", queued)
-    late_ms = max(0, wall_ms - state.fires[0][0]) if state.fires else 0
+    page.gauge("tiflow_jobs_archived", "Jobs in the archive", sum(state.cluster_row.archived.values()))
+    page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", _queued_jobs(state))
+
+    times_ms = [schedule.next_at_ms for schedule in state.schedules.values() if schedule.next_at_ms]
+    late_ms = max(0, wall_ms - min(times_ms, default=wall_ms))
     page.gauge("tiflow_schedule_late_seconds", "Delay of the most overdue schedule", late_ms / 1_000)
     blocked = sum(bool(problem_of(state, schedule, wall_ms)) for schedule in state.schedules.values())
     page.gauge(
@@ -86,11 +113,22 @@ def write_jobs(page: MetricsPage, state: State, wall_ms: int) -> None:
     )
 
 
+def _queued_jobs(state: State) -> int:
+    """Count the queued calls, and each map with queued items once."""
+    queued = sum([count for (_, phase), count in state.index.counts.items() if phase is Phase.QUEUED])
+    maps = set()
+    for lane, queues in islice(state.index.lanes.items(), LANES_MAX):
+        if lane.map:
+            maps.add(lane.map)
+            queued -= sum(map(_items_of_queue, queues.values()))
+    return queued + len(maps)
+
+
 def write_executors(
     page: MetricsPage, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup]
 ) -> None:
     scaled = {group.name for group in groups}
-    fixed = sum(state.executors[uid].labels.get(GROUP_LABEL) not in scaled for uid in state.names.values())
+    fixed = sum(state.executors[uid].labels.get(GROUP_LABEL) not in scaled for uid in state.index.executors.values())
     page.gauge("tiflow_executors_fixed", "Executors that are not gone and not in an autoscaled group", fixed)
     executors, slots = count_executors(state, sessions)
     page.gauge("tiflow_executors", "Executors", executors, "state")
@@ -99,12 +137,12 @@ def write_executors(
 
 def write_executor_usage(page: MetricsPage, state: State, sessions: Mapping[str, Session]) -> None:
     used_cores, used_bytes = total_used([session.usage for session in sessions.values()])
-    requests = [requested_of(state, uid) for uid, loads in state.loads.items() if loads]
+    requests = [requested_of(state, uid) for uid, load in state.index.loads.items() if load.resources or load.devices]
     cores = {"used": used_cores, "requested": sum(one.get("cpu", 0) for one in requests) / 1_000}
     page.gauge("tiflow_executors_cpu_cores", "Cores of the tasks on all executors", cores, "kind")
     memory = {"used": used_bytes, "requested": sum(one.get("memory", 0) for one in requests)}
     page.gauge("tiflow_executors_memory_bytes", "Memory of the tasks on all executors", memory, "kind")
-    offered = sum(state.executors[uid].capacity.get("gpu", 0) for uid in state.names.values())
+    offered = sum(state.executors[uid].capacity.get("gpu", 0) for uid in state.index.executors.values())
     gpus = {"offered": offered / 1_000, "requested": sum(one.get("gpu", 0) for one in requests) / 1_000}
     page.gauge("tiflow_executors_gpus", "GPUs of all executors that are not gone", gpus, "kind")
 
@@ -121,13 +159,13 @@ def write_task_usage(page: MetricsPage, by_project: Mapping[str, Usage]) -> None
 
 def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict[str, int], dict[str, int]]:
     """Return the numbers of executors and of slots, by their states."""
-    executors = {"alive": 0, "draining": 0, "drained": 0, "gone": len(state.dead)}
+    executors = {"alive": 0, "draining": 0, "drained": 0, "gone": len(state.executors) - len(state.index.executors)}
     slots = {"free": 0, "used": 0, "drained": 0, "unavailable": 0}
-    for uid in state.names.values():
+    for uid in state.index.executors.values():
         executor, session = state.executors[uid], sessions.get(uid)
         name = executor_state(state, executor, session)
         executors[name] += 1
-        used = min(state.active(uid), executor.slots)  # the other tasks are in its backlog
+        used = executor.slots - max(0, state.index.loads[uid].free_slots)
         slots["used"] += used
         if used < executor.slots:
             if name != "alive":
@@ -140,15 +178,16 @@ def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict
     return executors, slots
 
 
-async def write_executor_groups(
-    page: MetricsPage, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup], wall_ms: int
+def write_executor_groups(
+    page: MetricsPage, state: State, leader: Leader | None, groups: Sequence[ExecutorGroup], now_ms: int
 ) -> None:
-    """`sessions` is empty on followers, which therefore assume that all executors are healthy."""
-    demands = Demands(state, groups, wall_ms)
-    async for uid in in_slices(demands.jobs()):
-        demands.add(uid)
-    demands.add_deferred()
-    loads = demands.loads({uid for uid, session in sessions.items() if session.unhealthy})
+    """A follower has no `leader`, and assumes that all executors are healthy. `now_ms` is log time."""
+    if leader is None:
+        conditions = Conditions(set(state.index.executors.values()))
+        loads = group_loads(state, conditions, _lanes_by_function(state), groups, now_ms)
+    else:
+        loads = group_loads(state, leader.conditions, leader.planner.lanes_by_function(), groups, now_ms)
+
     for field, text in (
         ("executors", "Executors that are alive"),
         ("used_slots", "Slots with a task"),
@@ -157,6 +196,13 @@ async def write_executor_groups(
     ):
         values = {name: getattr(load, field) for name, load in loads.items()}
         page.gauge(f"tiflow_executor_group_{field}", text, values, "group")
+
+
+def _lanes_by_function(state: State) -> Iterable[Collection[Lane]]:
+    lanes = defaultdict(list)
+    for lane in islice(state.index.lanes, 10 * LANES_MAX):
+        lanes[lane.priority, lane.function].append(lane)
+    return lanes.values()
 
 
 def write_data(page: MetricsPage, state: State, blobs: BlobReplicator) -> None:
@@ -168,7 +214,7 @@ def write_data(page: MetricsPage, state: State, blobs: BlobReplicator) -> None:
         ("master", address): inventories[address].size_bytes for address in blobs.masters if address in inventories
     }
     known = filter(None, map(state.executors.get, inventories))
-    executors = (one for one in known if one.alive)
+    executors = (one for one in known if one.is_alive)
     for executor in nlargest(HOLDERS_SHOWN_MAX, executors, key=lambda one: inventories[one.uid].size_bytes):
         sizes["executor", executor.name] = inventories[executor.uid].size_bytes
     page.gauge("tiflow_data_holder_bytes", "Data in the store of a master or an executor", sizes, "kind", "holder")

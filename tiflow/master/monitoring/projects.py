@@ -4,16 +4,20 @@ Prometheus' `increase()` misses the first value of a new series. So a project ge
 which shows its counters at 0; until then it counts as "other". Counts never move between labels.
 """
 
+from collections import Counter
 from collections.abc import Mapping
 from heapq import nlargest
 from typing import Final
 
+from tiflow.core.actions.quotas import data_quota, memory_quota
+from tiflow.core.state.calls import Phase
+from tiflow.core.state.cluster import Project
+from tiflow.core.state.state import State
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
-from tiflow.sched.state.model import JOB_TERMINAL
-from tiflow.sched.state.quota import data_quota, memory_quota
-from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.names import project_in
+from tiflow.views.records import ENDED
 
 OTHER: Final = "other"
 LABELS_MAX: Final = 50
@@ -24,7 +28,7 @@ OUTCOMES: Final = ("succeeded", "failed", "canceled", "skipped")
 class ProjectCounts:
     def __init__(self, active_at_ms: int = 0) -> None:
         self.tasks = dict.fromkeys(OUTCOMES, 0)
-        self.jobs = dict.fromkeys(sorted(state.value for state in JOB_TERMINAL), 0)
+        self.jobs = dict.fromkeys(sorted(ENDED), 0)
         self.wait = Histogram(DURATION_S)
         self.active_at_ms = active_at_ms  #: log time
 
@@ -45,22 +49,22 @@ class ProjectMetrics:
         counts.active_at_ms = now_ms
         return counts
 
-    def _assign_labels(self, state: Tables) -> None:
-        labeled, before_ms = self._labeled, state.now_ms - IDLE_MS
-        active = {name: usage for name, usage in state.usage.items() if usage.jobs}
+    def _assign_labels(self, state: State) -> None:
+        labeled, before_ms = self._labeled, state.clock.now_ms - IDLE_MS
+        active = {name: usage for name, usage in state.index.usage.items() if usage.jobs}
         idle = [name for name, one in labeled.items() if one.active_at_ms < before_ms and name not in active]
         sizes = dict.fromkeys(self._unlabeled, 0)
         self._unlabeled = {}
         if len(labeled) < LABELS_MAX and len(state.projects) < LABELS_MAX:  # all fit, so they need not be active
             sizes |= dict.fromkeys(state.projects, 0)
-        sizes |= {name: usage.waiting + usage.running for name, usage in active.items()}
+        sizes |= {name: usage.waiting + usage.slots for name, usage in active.items()}
         candidates = [name for name in sizes if name not in labeled and name != OTHER]
         for name in nlargest(LABELS_MAX - len(labeled) + len(idle), candidates, key=sizes.__getitem__):
             if len(labeled) >= LABELS_MAX:
                 del labeled[idle.pop()]
-            labeled[name] = ProjectCounts(state.now_ms)
+            labeled[name] = ProjectCounts(state.clock.now_ms)
 
-    def write_counters(self, page: MetricsPage, state: Tables) -> None:
+    def write_counters(self, page: MetricsPage, state: State) -> None:
         self._assign_labels(state)
         projects = (self._labeled | {OTHER: self._other}).items()
         jobs = {(end, name): count for name, one in projects for end, count in one.jobs.items()}
@@ -70,23 +74,26 @@ class ProjectMetrics:
         waits = {name: one.wait for name, one in projects}
         page.histogram("tiflow_task_wait_seconds", "Time from ready to placed", waits, "project")
 
-    def write_gauges(self, page: MetricsPage, state: Tables) -> None:
-        due = state.tasks_due()
-        waiting = {name: due[name] for name in self._labeled}
-        waiting[OTHER] = due.total() - sum(waiting.values())
-        page.gauge("tiflow_tasks_waiting", "Tasks that are not placed yet", waiting, "project")
-        running = {name: state.usage_of(name).running for name in self._labeled}
-        running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())
-        page.gauge("tiflow_tasks_running", "Tasks that are placed or running", running, "project")
+    def write_gauges(self, page: MetricsPage, state: State, tasks_due: Mapping[str, int]) -> None:
+        page.gauge("tiflow_tasks_waiting", "Tasks that are not placed yet", self._by_label(tasks_due), "project")
+        running = Counter[str]()
+        for (function, phase), count in state.index.counts.items():
+            if phase is Phase.RUNNING:
+                running[project_in(function)] += count
+        page.gauge("tiflow_tasks_running", "Tasks that are placed or running", self._by_label(running), "project")
 
-    def write_quotas(self, page: MetricsPage, state: Tables, needed_bytes: Mapping[str, int]) -> None:
-        memory = {name: state.usage_of(name).memory_bytes for name in self._labeled}
-        memory[OTHER] = state.memory_bytes - sum(memory.values())
+    def write_quotas(self, page: MetricsPage, state: State, needed_bytes: Mapping[str, int]) -> None:
+        memory = self._by_label({name: usage.memory_bytes for name, usage in state.index.usage.items()})
         page.gauge("tiflow_memory_bytes", "Memory that a project's records use on the masters", memory, "project")
-        quotas = {name: memory_quota(state, name) for name in self._labeled}
+        quotas = {name: memory_quota(state, state.projects.get(name) or Project(name)) for name in self._labeled}
         page.gauge("tiflow_memory_quota_bytes", "Quota of memory", quotas, "project")
-        sizes = {name: needed_bytes.get(name, 0) for name in self._labeled}
-        sizes[OTHER] = sum(needed_bytes.values()) - sum(sizes.values())
+
+        sizes = self._by_label(needed_bytes)
         page.gauge("tiflow_data_bytes", "Data that jobs, schedules and clients need", sizes, "project")
         quotas = {name: data_quota(state, name) for name in self._labeled}
         page.gauge("tiflow_data_quota_bytes", "Quota of data", quotas, "project")
+
+    def _by_label(self, by_project: Mapping[str, int]) -> dict[str, int]:
+        values = {name: by_project.get(name, 0) for name in self._labeled}
+        values[OTHER] = sum(by_project.values()) - sum(values.values())
+        return values

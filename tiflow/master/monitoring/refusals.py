@@ -1,33 +1,32 @@
 """Samples why tasks wait. The planner never visits executors that do not fit, so it cannot count its refusals."""
 
 import random
-from itertools import chain, islice
-from operator import itemgetter
+from itertools import islice
 from typing import Final
 
-from tiflow.daemon.pacing import in_slices
-from tiflow.master.leader.placement import Placer
-from tiflow.sched.state.commit import State
+from tiflow.master.leader.leader import Leader
+from tiflow.master.monitoring.wait_reasons import explanations
+from tiflow.master.work.locations import location_of
 from tiflow.views.records import Explanation
 
 INTERVAL_S: Final = 10.0
-GROUPS_MAX: Final = 20  #: groups of a job that are examined
+LANES_MAX: Final = 10_000  #: lanes among which one is chosen
 FILTERS: Final = (
     *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
     *("reserved", "gang-size", "gang", "quota", "limit", "secret", "backoff", "none"),
 )
 
 
-async def sample_refusal(state: State, placer: Placer) -> str | None:
-    """Return why the tasks of a random queued job wait: one of FILTERS. None: no job is queued."""
-    if not state.has_waiting():
+def sample_refusal(leader: Leader) -> str | None:
+    """Return why the first call of a random lane waits: one of FILTERS. None: no call is queued."""
+    state = leader.term.state
+    lanes = state.index.lanes
+    if not lanes:
         return None
-    uids = chain(state.waiting, map(itemgetter(0), state.limit_index.queued))
-    uid = next(islice(uids, random.randrange(len(state.waiting) + len(state.limit_index.queued)), None))
-    async for explanation in in_slices(islice(placer.explain(uid), GROUPS_MAX)):
-        if explanation.group in state.queued_groups(uid):
-            return _filter_of(explanation)
-    return None
+    queues = next(islice(lanes.values(), random.randrange(min(len(lanes), LANES_MAX)), None))
+    call = state.calls[next(iter(queues.values())).head]
+    found = explanations(leader, location_of(state, call).job)
+    return _filter_of(found[0]) if found else None
 
 
 def _filter_of(explanation: Explanation) -> str:

@@ -1,39 +1,80 @@
-"""Counts what happens to jobs and tasks.
+"""Counts what happens to jobs and tasks, by comparing the old and the new rows of each log entry.
 
-All masters apply each command, and apply it again after a restart. Only the leader that proposed it counts it, so the
+All masters apply each entry, and apply it again after a restart. Only the leader counts it for the metrics, so the
 sum over all masters contains an event at most once. Nothing here is a part of the replicated state.
+
+Every call passes through `WorkMetrics.count` on every master, so that method only adds to a `_Tally`. Equal events
+share an entry of the tally, which is added to the metrics when somebody reads them, or when a period ends.
 """
 
-from collections.abc import Callable
-from typing import Any
+from collections import defaultdict
+from typing import Protocol
 
-import structlog
-
+from tiflow.core.actions import results
+from tiflow.core.actions.jobs import end_of_delay
+from tiflow.core.machine import Applied
+from tiflow.core.state.calls import Attempt, Call, Code, Event, Kind, Outcome, Phase
+from tiflow.core.state.cluster import Ending
+from tiflow.core.state.parts import Step
+from tiflow.core.state.state import State
+from tiflow.core.state.table import Change
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
-from tiflow.master.monitoring.activity import Activity, Calls
-from tiflow.master.monitoring.projects import OUTCOMES, ProjectMetrics
-from tiflow.master.views.functions import function_of, function_of_job, function_of_step
-from tiflow.sched.state import commands
-from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Group, Job, JobState, Placement, job_state
-from tiflow.sched.state.tables import GroupKey, Tables
-from tiflow.spec.model import MASTER_GROUP
+from tiflow.master.monitoring.activity import PERIOD_MS, Activity
+from tiflow.master.monitoring.projects import ProjectMetrics
+from tiflow.master.replica.machine import Machine
+from tiflow.master.views.functions import function_of, function_of_step
+from tiflow.master.views.history import outcome_name
+from tiflow.master.views.jobs import ENDED_STATES
+from tiflow.master.views.schedules import firing_outcome
+from tiflow.master.views.task_states import is_task
+from tiflow.master.work.outcomes import TASK_FAILURES
+from tiflow.spec.model import Millis
 
-_OLD_JOBS = (commands.RestoreJob, commands.UnarchiveJob)  #: they add jobs whose events were counted before
+TALLY_ENTRIES_MAX = 500  #: different attempts in a tally, which bounds the time to add it to the metrics
 
-log = structlog.get_logger()
+_LOSS_REASONS = {
+    Ending.LEASE_EXPIRED: "expired",
+    Ending.AGENT_DIED: "expired",
+    Ending.REPLACED: "restarted",
+    Ending.SHUT_DOWN: "shutdown",
+}
+
+
+class Role(Protocol):
+    @property
+    def is_leader(self) -> bool:
+        """False until the entries of earlier terms are applied."""
+
+
+class _Tally:
+    """The events of some entries of one period, during which this master has always led or always followed. In the
+    keys, a function may be the name of any template, and only the functions of apps are kept in the end."""
+
+    def __init__(self, wall_ms: Millis, is_leader: bool) -> None:
+        self.wall_ms = wall_ms
+        self.period = wall_ms // PERIOD_MS
+        self.is_leader = is_leader
+        #: tasks by project, function, and how long they have waited for their grant; None if that is unknown
+        self.grants = defaultdict[tuple[str, str, Millis | None], int](int)
+        #: tasks by function, code, exit code, executor, run time, and the time from the grant to the end
+        self.attempts = defaultdict[tuple[str, Code, int, str, Millis, Millis], int](int)
+        self.tasks = defaultdict[tuple[str, str, str], int](int)  #: by project, function and outcome
+        self.jobs = defaultdict[tuple[str, Phase], int](int)  #: by project and phase
+        self.cpu_us = 0
+        self.memory_bytes = 0
 
 
 class WorkMetrics:
-    """`is_leader` must be false until the entries of earlier terms are applied."""
+    """Follows a state machine."""
 
-    def __init__(self, is_leader: Callable[[], bool]) -> None:
-        self._is_leader = is_leader
-        self._revision = 0
+    def __init__(self, machine: Machine, role: Role) -> None:
+        self._machine = machine
+        self._role = role
+        self._tally = _Tally(0, is_leader=False)
         self.projects = ProjectMetrics()
-        self.activity = Activity()
-        self._ready_at_ms: dict[GroupKey, int] = {}  #: for waiting groups that became ready after their submission
+        self.activity = Activity(self.catch_up)
+
         self._placed = 0
         self._attempts = dict.fromkeys(("succeeded", "failed", "canceled", "released", "preempted", "lost"), 0)
         self._lost = dict.fromkeys(("expired", "restarted", "shutdown"), 0)
@@ -43,189 +84,201 @@ class WorkMetrics:
         self._memory_bytes = 0
         self._start = Histogram(DURATION_S)
         self._run = Histogram(DURATION_S)
-        self._by_command: dict[type, Callable[[Draft, Any], None]] = {
-            commands.TaskEvents: self._count_events,
-            commands.ExpireExecutor: self._count_expiry,
-            commands.RegisterExecutor: lambda draft, _: self._count_lost(draft, "restarted"),
-            commands.FireSchedule: self._count_run,
-            commands.RecordSteps: self._count_step,
-        }
+        machine.listeners.append(self.count)
+        machine.on_restored += [self.catch_up, self.activity.note_snapshot]
 
-    def count(self, draft: Draft, command: commands.AnyCommand) -> None:
-        """Count the changes of a command; see `Machine.before_commit`."""
-        kind = type(command)
-        if kind is commands.TaskEvents:
-            self.activity.count(draft)
-        if not self._is_leader():
-            self._ready_at_ms.clear()
-            self.activity.stop_calls()
-            return
-        if draft.state.revision <= self._revision or kind in _OLD_JOBS:  # the repair of a state repeats commands
-            return
-        self._revision = draft.state.revision
-        self.activity.start_calls(draft.state.wall_ms)
-        try:
-            if kind is commands.PlaceTasks:
-                self._count_placements(draft)
-                return
-            handler = self._by_command.get(kind)
-            if handler is not None:
-                handler(draft, command)
-            for key, group in draft.groups.items():
-                self._count_group(draft, key, group)
-            for job in draft.jobs.values():
-                self._count_job(draft, job)
-        except Exception:  # a bug in metrics must not stop the master
-            log.exception("metrics_failed", throttle="metrics", command=kind.__name__)
+    # ---- the tally
 
-    def _count_placements(self, draft: Draft) -> None:
-        state = draft.state
-        for placement in draft.placements.values():
-            assert placement is not None
-            job, tasks = state.jobs[placement.job_id], placement.left.bit_count()
-            self._placed += tasks
-            wait_ms = self._wait_ms(state, job, placement)
-            if wait_ms is not None:
-                self.projects.of(job.spec.project, state.now_ms).wait.observe(wait_ms / 1_000, tasks)
-                self.activity.count_wait(state.wall_ms, wait_ms, tasks)
-                if state.app_jobs and (calls := self._calls_of(state, job, placement.group)):
-                    calls.waits_ms.add(wait_ms, tasks)
+    def count(self, applied: Applied) -> None:
+        """Add the events of one entry to the tally.
 
-    def _calls_of(self, state: Tables, job: Job, group: str) -> Calls | None:
-        """Return where the tasks of a group are counted, if they are calls of a function of an app."""
-        if function := function_of(state, job, group):
-            return self.activity.calls(function, state.wall_ms)
-        return None
+        An attempt or a call has ended in this entry if it has the time of the entry. Other rows only repeat earlier
+        events, for example the parts of a divided range, or a job that returns from the archive.
+        """
+        state, changes, tally = self._machine.state, applied.changes, self._tally
+        wall_ms, is_leader = state.clock.wall_ms, self._role.is_leader
+        is_full = len(tally.attempts) + len(tally.grants) >= TALLY_ENTRIES_MAX
+        if is_full or tally.period != wall_ms // PERIOD_MS or tally.is_leader != is_leader:
+            tally = self._begin_tally(wall_ms, is_leader)
 
-    def _count_step(self, draft: Draft, command: commands.RecordSteps) -> None:
-        """Count a call that ran in the process of its workflow, and therefore had no task."""
-        state = draft.state
-        if not (state.app_jobs and command.begin and command.outcome and draft.job_steps):
-            return
-        if command.outcome.cause or command.outcome.is_canceled:  # it was skipped
-            return
-        job = state.jobs[state.placements[command.placement].job_id]
-        if function := function_of_step(state, job, command.begin[0]):
-            calls = self.activity.calls(function, state.wall_ms)
-            calls.waits_ms.add(0, 1)
-            calls.runs_ms.add(command.run_ms, 1)
-            if command.outcome.error:
-                calls.failed += 1
-            else:
-                calls.succeeded += 1
-
-    def _wait_ms(self, state: Tables, job: Job, placement: Placement) -> int | None:
-        """Return how long the tasks of a new placement were ready; None: unknown."""
-        key = placement.uid, placement.group
-        if placement.attempt > 1 or (job.spec.durable and placement.group != MASTER_GROUP):
-            retry = state.retries.get(key, {}).get(placement.start)
-            # sleeping does not count as waiting
-            woken_at_ms = self._ready_at_ms.get(key, 0) if job.spec.durable else 0
-            if retry is None:
-                return None
-            return state.now_ms - max(retry.due_at_ms, woken_at_ms)
-        ready_at_ms = self._ready_at_ms.get(key)
-        if ready_at_ms is not None:
-            return state.now_ms - ready_at_ms
-        group = state.groups[key]
-        if group.spec is not None:  # it became ready under an earlier leader
-            return None
-        return state.wall_ms - (job.start_at_ms or job.submitted_at_ms)
-
-    def _count_events(self, draft: Draft, command: commands.TaskEvents) -> None:
-        state = draft.state
-        for step in draft.attempt_events:
-            outcome = step.details[0]
-            if outcome in self._attempts:
-                self._attempts[outcome] += step.stop - step.start
-        for event in command.events:
-            if event.placement not in draft.placements:
+        ended: list[tuple[str, Attempt, int]] = []  #: with the function and the number of tasks
+        for _, old, call in changes.get("calls", ()):
+            if call is None:
                 continue
-            old, tasks = state.placements[event.placement], event.stop - event.start
-            if not old.start <= event.start < event.stop <= old.stop or not old.has(event.start):
-                continue  # invalid or repeated
-            if event.kind in ("succeeded", "failed"):
-                self._run.observe(event.run_ms / 1_000, tasks)
-                # the start of a short task is not reported, so it is computed from the end
-                self._start.observe((state.wall_ms - old.placed_at_ms - event.run_ms) / 1_000, tasks)
-                if state.app_jobs and (calls := self._calls_of(state, state.jobs[old.job_id], old.group)):
-                    calls.runs_ms.add(event.run_ms, tasks)
+            request, lease = call.request, call.lease
+            function = request.function
+            if call.owner and is_leader and state.apps:
+                function = function_of(state, call)
 
-    def _count_expiry(self, draft: Draft, command: commands.ExpireExecutor) -> None:
-        if draft.executors and not command.goodbye:
-            self._expired += 1
-        self._count_lost(draft, "shutdown" if command.goodbye else "expired")
+            has_new_attempt = call.attempts and (old is None or old.attempts is not call.attempts)
+            if has_new_attempt and call.attempts[-1].ended_at_ms == wall_ms:
+                ended.append(("" if call.kind is Kind.WORKFLOW else function, call.attempts[-1], call.count))
+            if not is_leader:
+                continue
 
-    def _count_lost(self, draft: Draft, reason: str) -> None:
-        tasks = sum(step.stop - step.start for step in draft.attempt_events if step.details[0] == "lost")
-        self._lost[reason] += tasks
-        self._attempts["lost"] += tasks
+            if lease is not None and (old is None or old.lease is None or old.lease.fence != lease.fence):
+                is_new = old is None and call.kind is not Kind.ITEMS
+                wait_ms = 0 if is_new else _wait_ms(state, old, call)
+                is_replay = call.kind is Kind.WORKFLOW and call.attempt > 1
+                tally.grants[request.project, "" if is_replay else function, wait_ms] += call.count
+            if request.id and call.ended_at_ms == wall_ms and (old is None or old.outcome is not call.outcome):
+                tally.jobs[request.project, call.phase] += 1
+                if call.kind is Kind.CALL and call.phase is Phase.SUCCEEDED:
+                    tally.tasks[request.project, function, "succeeded"] += 1
+                else:
+                    self._count_job(state, call)
 
-    def _count_run(self, draft: Draft, command: commands.FireSchedule) -> None:
-        schedule = draft.schedules.get(command.name)
-        if schedule is not None and schedule.outcome is not None and not command.backfill:
-            self._runs[schedule.outcome.kind] += 1
+        if "pages" in changes:
+            ended += _attempts_in_pages(state, changes["pages"])
+        if "steps" in changes:
+            ended += self._count_steps(state, changes["steps"])
+        for function, attempt, tasks in ended:
+            run_ms, taken_ms = attempt.run_us // 1_000, attempt.ended_at_ms - attempt.granted_at_ms
+            tally.attempts[function, attempt.code, attempt.exit_code, attempt.executor, run_ms, taken_ms] += tasks
+            tally.cpu_us += attempt.cpu_us
+            tally.memory_bytes = max(tally.memory_bytes, attempt.memory_bytes)
 
-    def _count_group(self, draft: Draft, key: GroupKey, new: Group) -> None:
-        state = draft.state
-        old = state.groups.get(key)
-        if old is None or (new.count > old.count and not old.waiting):  # a new group, or appended calls
-            if new.spec is not None and new.waiting:
-                self._ready_at_ms[key] = state.now_ms
+        if is_leader and "maps" in changes:
+            self._count_items(state, changes["maps"])
+        if is_leader and ("executors" in changes or "schedules" in changes):
+            self._count_cluster(state, changes)
+
+    def _count_job(self, state: State, job: Call) -> None:
+        """Count the end of a job that is not a plain success. The items of a map are counted one by one."""
+        assert job.outcome is not None
+        request = job.request
+        name = _task_outcome(job.outcome)
+        if job.uid not in state.maps:
+            self._tally.tasks[request.project, "", name] += 1
+        if "/" not in request.function or job.phase is Phase.CANCELED or job.kind is Kind.SUBMISSIONS:
             return
-        if self._ready_at_ms and not new.waiting:
-            self._ready_at_ms.pop(key, None)
-        elif (old.held or old.closed) and not new.held and new.waiting:
-            self._ready_at_ms[key] = state.now_ms
-        if new.cpu_us > old.cpu_us:
-            self._cpu_us += new.cpu_us - old.cpu_us
-        if new.memory_bytes > old.memory_bytes:
-            self._memory_bytes = max(self._memory_bytes, new.memory_bytes)
-        job = state.jobs[state.job_ids[new.uid]]
-        has_ended_tasks = new.succeeded > old.succeeded or new.failed > old.failed
-        if state.app_jobs and has_ended_tasks and (calls := self._calls_of(state, job, new.name)):
-            calls.succeeded += max(0, new.succeeded - old.succeeded)
-            calls.failed += max(0, new.failed - old.failed)
-        tasks = self.projects.of(job.spec.project, state.now_ms).tasks
-        only_successes = not (new.failed or new.closed or new.revoked)
-        outcomes = ("succeeded",) if only_successes else OUTCOMES
-        for outcome in outcomes:
-            more = getattr(new, outcome) - getattr(old, outcome)
-            if more > 0:  # a retry of the job lowers the numbers
-                tasks[outcome] += more
 
-    def _count_job(self, draft: Draft, new: Job) -> None:
-        state = draft.state
-        old = state.jobs.get(new.id)
-        if new.ended_at_ms:
-            if old is None or not old.ended_at_ms:
-                groups = draft.groups_of(new)
-                outcome = job_state(new, groups)
-                self.projects.of(new.spec.project, state.now_ms).jobs[outcome] += 1
-                if new.spec.durable or outcome is JobState.FAILED:
-                    self._count_call_of_job(state, new, groups, outcome)
-        elif old is not None and old.paused and not new.paused:
-            waiting = ((new.uid, group.name) for group in draft.groups_of(new) if group.waiting)
-            self._ready_at_ms.update(dict.fromkeys(waiting, state.now_ms))
-
-    def _count_call_of_job(self, state: Tables, job: Job, groups: list[Group], outcome: JobState) -> None:
-        """Count the end of a workflow, or calls that fail with their job, for example because it has expired."""
-        function = function_of_job(job)
-        if not function or outcome is JobState.CANCELED:
-            return
-        calls = self.activity.calls(function, state.wall_ms)
-        if not job.spec.durable:
-            if not groups[0].failed:
-                calls.failed += groups[0].canceled
-            return
-        if job.started_at_ms:
+        calls = self.activity.calls(request.function, state.clock.wall_ms)
+        if job.kind is Kind.WORKFLOW and job.started_at_ms:
             calls.runs_ms.add(job.ended_at_ms - job.started_at_ms, 1)
-        if outcome is JobState.FAILED:
-            calls.failed += 1
-        else:
+        if job.kind is Kind.MAP:  # its canceled items fail with it, for example if it has expired
+            progress = state.maps[job.uid]
+            calls.failed += 0 if progress.failed else progress.canceled
+        elif job.phase is Phase.SUCCEEDED:
             calls.succeeded += 1
+        else:
+            calls.failed += 1
 
-    def write(self, page: MetricsPage, state: Tables) -> None:
+    def _count_items(self, state: State, changes: list[Change]) -> None:
+        """Count the ended items of maps, and the ended calls of submissions."""
+        for uid, old, new in changes:
+            if old is None or new is None or not state.calls[uid].request.id:
+                continue
+            job = state.calls[uid]
+            function = function_of(state, job) if state.apps else ""
+            for name, more in (
+                ("succeeded", new.succeeded - old.succeeded),
+                ("failed", new.failed - old.failed),
+                ("canceled", new.canceled - old.canceled),
+            ):
+                if more > 0:  # a retry lowers the counts
+                    self._tally.tasks[job.request.project, function, name] += more
+
+    def _count_steps(self, state: State, changes: list[Change]) -> list[tuple[str, Attempt, int]]:
+        """Count the steps that have ended, and return their last attempts. The rows of their calls are gone."""
+        wall_ms, tally, ended = state.clock.wall_ms, self._tally, []
+        for _, old, step in changes:
+            if step is None or step.ended_at_ms != wall_ms or (old is not None and old.outcome is not None):
+                continue
+            function = function_of_step(state, step) if tally.is_leader and state.apps else ""
+            if is_task(step):
+                tally.tasks[step.project, function, _task_outcome(step.outcome)] += 1
+                if step.attempts and step.attempts[-1].ended_at_ms == wall_ms and step.call not in state.calls:
+                    ended.append((function, step.attempts[-1], 1))
+            elif function:
+                self._count_local_step(function, step, wall_ms)
+        return ended
+
+    def _count_local_step(self, function: str, step: Step, wall_ms: Millis) -> None:
+        """Count a call that has run in the process of its workflow, and therefore was no task."""
+        assert step.outcome is not None
+        name = _task_outcome(step.outcome)
+        if name not in ("succeeded", "failed"):
+            return
+        calls = self.activity.calls(function, wall_ms)
+        calls.waits_ms.add(0, 1)
+        calls.runs_ms.add(step.attempts[-1].run_us // 1_000 if step.attempts else 0, 1)
+        calls.succeeded += name == "succeeded"
+        calls.failed += name == "failed"
+
+    def _count_cluster(self, state: State, changes: dict[str, list[Change]]) -> None:
+        for _, _, executor in changes.get("executors", ()):
+            has_ended = executor is not None and executor.ended_revision == state.revision
+            if has_ended and executor.ending is not Ending.SHUT_DOWN:
+                self._expired += 1
+        for _, _, schedule in changes.get("schedules", ()):
+            if schedule is not None and schedule.last_firing.revision == state.revision:
+                self._runs[firing_outcome(schedule)] += 1
+
+    # ---- the metrics
+
+    def catch_up(self) -> None:
+        """Add the tally to the metrics."""
+        self._begin_tally(self._tally.wall_ms, self._tally.is_leader)
+
+    def _begin_tally(self, wall_ms: Millis, is_leader: bool) -> _Tally:
+        tally, self._tally = self._tally, _Tally(wall_ms, is_leader)
+        for (_, code, _, executor, _, _), tasks in tally.attempts.items():
+            if code is Code.SUCCEEDED:
+                self.activity.count_successes(tally.wall_ms, tasks)
+            elif outcome_name(code) == "failed":
+                self.activity.count_failures(tally.wall_ms, executor, tasks)
+        if tally.is_leader:
+            self._add_grants(tally)
+            self._add_attempts(tally)
+            self._add_ends(tally)
+
+        if not is_leader:
+            self.activity.stop_calls()
+        elif not tally.is_leader:
+            self.activity.start_calls(wall_ms)
+        return self._tally
+
+    def _add_grants(self, tally: _Tally) -> None:
+        now_ms = self._machine.state.clock.now_ms
+        for (project, function, wait_ms), tasks in tally.grants.items():
+            self._placed += tasks
+            if wait_ms is None:
+                continue
+            self.projects.of(project, now_ms).wait.observe(wait_ms / 1_000, tasks)
+            self.activity.count_wait(tally.wall_ms, wait_ms, tasks)
+            if "/" in function:
+                self.activity.calls(function, tally.wall_ms).waits_ms.add(wait_ms, tasks)
+
+    def _add_attempts(self, tally: _Tally) -> None:
+        self._cpu_us += tally.cpu_us
+        self._memory_bytes = max(self._memory_bytes, tally.memory_bytes)
+        for (function, code, exit_code, _, run_ms, taken_ms), tasks in tally.attempts.items():
+            name = outcome_name(code)
+            self._attempts[name] += tasks
+            if code is Code.LOST:
+                self._lost[_LOSS_REASONS[Ending(exit_code)]] += tasks
+            if name not in ("succeeded", "failed"):
+                continue
+
+            self._run.observe(run_ms / 1_000, tasks)
+            self._start.observe((taken_ms - run_ms) / 1_000, tasks)  # the start of a short task is not reported
+            if "/" in function:
+                self.activity.calls(function, tally.wall_ms).runs_ms.add(run_ms, tasks)
+
+    def _add_ends(self, tally: _Tally) -> None:
+        now_ms = self._machine.state.clock.now_ms
+        for (project, phase), jobs in tally.jobs.items():
+            self.projects.of(project, now_ms).jobs[ENDED_STATES[phase]] += jobs
+        for (project, function, name), tasks in tally.tasks.items():
+            self.projects.of(project, now_ms).tasks[name] += tasks
+            if "/" in function and name == "succeeded":
+                self.activity.calls(function, tally.wall_ms).succeeded += tasks
+            elif "/" in function and name == "failed":
+                self.activity.calls(function, tally.wall_ms).failed += tasks
+
+    def write(self, page: MetricsPage, state: State) -> None:
+        self.catch_up()
         self.projects.write_counters(page, state)
         page.counter("tiflow_tasks_placed_total", "Attempts that were placed", self._placed)
         page.counter("tiflow_task_attempts_total", "Attempts that have ended", self._attempts, "outcome")
@@ -236,3 +289,45 @@ class WorkMetrics:
         page.gauge("tiflow_task_memory_peak_bytes", "Peak memory of an ended attempt", self._memory_bytes)
         page.counter("tiflow_schedule_runs_total", "Times at which a schedule was due", self._runs, "result")
         page.counter("tiflow_sessions_expired_total", "Executors that crashed or lost their lease", self._expired)
+
+
+def _task_outcome(outcome: Outcome) -> str:
+    if outcome.code is Code.SUCCEEDED:
+        return "succeeded"
+    if outcome.code is Code.INPUT_FAILED:
+        return "skipped"
+    return "failed" if outcome.code in TASK_FAILURES else "canceled"
+
+
+def _attempts_in_pages(state: State, changes: list[Change]) -> list[tuple[str, Attempt, int]]:
+    """Return the attempts with which items have ended in this entry. The rows of these items are gone."""
+    ended = []
+    for (uid, _), old, page in changes:
+        owner = state.calls.get(uid)
+        if page is None or owner is None or owner.kind is not Kind.MAP:
+            continue
+        function = function_of(state, owner) if state.apps else ""
+        known = 0 if old is None else len(old.results)
+        for result in map(results.decode_result, page.results[known:]):
+            attempt = result.attempts[-1] if result.attempts else None
+            if attempt is not None and attempt.ended_at_ms == state.clock.wall_ms:
+                ended.append((function, attempt, result.count))
+    return ended
+
+
+def _wait_ms(state: State, old: Call | None, call: Call) -> Millis | None:
+    """Return how long a call was ready before this entry granted it; None if the rows do not tell."""
+    if old is not None and old.phase is not Phase.QUEUED:
+        return 0  # it has become ready in the same entry
+    ready_at_ms = call.submitted_at_ms
+    if call.attempts:
+        if call.kind is Kind.WORKFLOW or outcome_name(call.attempts[-1].code) == "failed":
+            return None  # no row has the time at which its step or its backoff has ended
+        ready_at_ms = call.attempts[-1].ended_at_ms
+
+    job = state.calls[call.owner] if call.kind is Kind.ITEMS else call
+    ready_at_ms = max(ready_at_ms, end_of_delay(job))
+    for note in job.notes:
+        if note.event in (Event.RESUMED, Event.RETRIED):
+            ready_at_ms = max(ready_at_ms, note.at_ms)
+    return max(0, state.clock.wall_ms - ready_at_ms)

@@ -8,23 +8,23 @@ from typing import Any, Final
 import structlog
 from starlette.routing import Route
 
+from tiflow.core.state.cluster import FORMAT
 from tiflow import __version__
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
 from tiflow.errors import NotLeader
+from tiflow.master.api.job_list import job_counts
 from tiflow.master.api.masters import CLOCKS_SHOWN_MAX
 from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
-from tiflow.master.leader.placement import PLAN_SECONDS
 from tiflow.master.monitoring import gauges, refusals
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.server.grpc_server import ServerCounts
 from tiflow.master.views import usage
 from tiflow.master.views.functions import queued_calls
-from tiflow.sched.state.commands import FORMAT
 from tiflow.security import expiry
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
 
@@ -47,10 +47,8 @@ class Monitoring:
         self.grpc = ServerCounts()
         self._process = ProcessMetrics()
         self._refusals = Counter(dict.fromkeys(refusals.FILTERS, 0))
-        self._work = WorkMetrics(lambda: raft.is_leader)
+        self._work = WorkMetrics(machine, raft)
         self.activity = self._work.activity
-        machine.before_commit.append(self._work.count)
-        machine.on_restored.append(self.activity.note_snapshot)
 
     def routes(self) -> list[Route]:
         return [
@@ -67,10 +65,11 @@ class Monitoring:
     async def _sample_queues(self) -> None:
         while True:
             await next_round(QUEUES_INTERVAL_S)
+            await self._context.job_index.catch_up()  # after a snapshot, so that no request has to wait for that
             if self._leader() is None:
                 continue
             try:
-                queues = await queued_calls(self._machine.state)
+                queues = queued_calls(self._machine.state)
                 self.activity.note_queues(queues, self._context.proposer.wall_ms())
             except Exception:  # a bug in metrics must not stop the master
                 log.exception("metrics_failed", throttle="metrics")
@@ -82,7 +81,7 @@ class Monitoring:
             if leader is None:
                 continue
             try:
-                name = await refusals.sample_refusal(self._machine.state, leader.placer)
+                name = refusals.sample_refusal(leader)
                 if name:
                     self._refusals[name] += 1
             except Exception:  # a job that cannot be explained must not stop the master
@@ -115,26 +114,24 @@ class Monitoring:
         return {"ready": not problem, "reason": problem or "a leader is known"}
 
     async def scrape(self) -> str:
+        await self._context.job_index.catch_up()
         page, state, leader = MetricsPage(), self._machine.state, self._leader()
         release = {(__version__, str(FORMAT)): 1}
         page.gauge("tiflow_build_info", "The release and its newest log format", release, "version", "format")
-        page.gauge("tiflow_revision", "Commands applied", state.revision)
-        page.gauge("tiflow_format", "Format of the log; rises when an upgrade is finalized", state.format)
-        page.gauge(
-            "tiflow_state_differs",
-            "1 if this master's state differs from the state of other masters",
-            self._context.comparison.difference is not None,
-        )
+        page.gauge("tiflow_revision", "Log entries applied", state.revision)
+        format = state.cluster_row.format
+        page.gauge("tiflow_format", "Format of the log; rises when an upgrade is finalized", format)
         page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
         gauges.write_raft(page, self._raft)
         gauges.write_metadata(page, self._metadata())
         self._work.write(page, state)
-        page.histogram("tiflow_placement_cycle_seconds", "Time to compute a plan", PLAN_SECONDS)
+        entry_seconds = self._context.proposer.entry_seconds
+        page.histogram("tiflow_placement_cycle_seconds", "Time to make a log entry with its plan", entry_seconds)
         page.counter("tiflow_placement_refusals_total", "Samples of why a job waits", self._refusals, "filter")
         if leader is not None:  # a follower's state may be arbitrarily old
-            self._work.projects.write_gauges(page, state)
+            self._work.projects.write_gauges(page, state, self._context.job_index.tasks_due())
             gauges.write_limits(page, state)
-            gauges.write_jobs(page, state, self._context.proposer.wall_ms())
+            gauges.write_jobs(page, state, job_counts(self._context), self._context.proposer.wall_ms())
             gauges.write_executors(page, state, leader.sessions, self._executor_groups)
             page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.leases.age_s())
             gauges.write_executor_usage(page, state, leader.sessions)
@@ -152,8 +149,9 @@ class Monitoring:
         # Followers report this too, so that an autoscaler can ask any master. A stale state would make the autoscaler
         # stop busy executors.
         if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:
-            sessions = leader.sessions if leader is not None else {}
-            await gauges.write_executor_groups(page, state, sessions, self._executor_groups, self._clocks.now_ms())
+            state, leader = self._machine.state, self._leader()
+            now_ms = self._context.proposer.now_ms() if leader is not None else state.clock.now_ms
+            gauges.write_executor_groups(page, state, leader, self._executor_groups, now_ms)
         return await page.render()
 
     def _write_clocks(self, page: MetricsPage, leader: Leader | None) -> None:

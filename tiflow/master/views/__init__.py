@@ -1,18 +1,22 @@
-"""Converts records of the replicated state to the values that clients see (`tiflow.views.records`).
+"""Converts the rows of the replicated state to the values that clients see (`tiflow.views.records`).
 
-The state is built for fast and deterministic changes: it stores tasks as ranges and bit sets. A client wants one row
-for each job, task or attempt. The functions here do that conversion, and never change the state. They work in the
-same way for an archived job, which is loaded as a small state of its own.
+The state is built for cheap changes: it holds codes instead of sentences, and ranges and bit sets instead of tasks.
+The functions here derive what clients see, and never change the state. They work in the same way for an archived
+job, which is loaded as a small state of its own.
 
-    jobs.py           jobs and executors
-    tasks.py          pages of tasks, and the grid of the dashboard; `item_pages.py` adds inputs that are in blobs
-    attempts.py       merges the attempts in the state with the measurements of the executors
-    usage.py          adds up the CPU and the memory that running tasks use
-    error_groups.py   groups the failures of a job that have similar messages
-    failed_jobs.py    remembers the newest failed jobs, for the overview
-    wait_reasons.py   picks the main reason why a job waits
-    schedules.py      schedules and their runs
-    naming.py         converts the keys of jobs and schedules to the names that a caller uses, and back
+    jobs.py, results.py        the state and the counts of a job, and its result rows
+    task_states.py, tasks.py   the state of each task, pages of tasks, and the grid of the dashboard
+    values.py, item_pages.py   the previews of arguments and results
+    history.py, attempts.py    the events and the attempts of a job, and the measurements that executors add
+    explanations.py            why the tasks of a job wait
+    error_groups.py            groups the failures of a job that have similar messages
+    job_index.py               finds and counts jobs by their states; it follows the log, as does `failed_jobs.py`
+    problems.py                the failures that the overview shows, and their acknowledgements
+    executors.py, placed.py    executors and what occupies them; `usage.py` adds up their CPU and memory
+    apps.py, functions.py      apps, and the calls and failures of their functions
+    step_pages.py              the steps of a workflow; `retry_advice.py` says how a failed workflow can continue
+    schedules.py, limits.py    schedules with their runs, and limits with their queues
+    naming.py                  converts the keys of jobs and schedules to the names that a caller uses, and back
 
-A list may be long, so the conversions that walk over many records yield to the event loop (`tiflow.daemon.pacing`).
+A list may be long, so the conversions that walk over many rows yield to the event loop (`tiflow.daemon.pacing`).
 """

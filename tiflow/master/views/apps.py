@@ -5,41 +5,47 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from tiflow.base import terminal
-from tiflow.daemon.pacing import in_slices
-from tiflow.errors import InvalidArgument
-from tiflow.sched.state.model import App
-from tiflow.sched.state.tables import Tables
+from tiflow.core.state.cluster import App, Template
+from tiflow.core.state.state import State
+from tiflow.master.views.job_index import JobIndex, Shape
+from tiflow.master.work import payloads
 from tiflow.spec import packages
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, schedule_name
-from tiflow.spec.deployed.calls import app_key, fitting_function
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import JobSpec
+from tiflow.spec.names import bare
 from tiflow.views.apps import AppInfo, Change, FunctionInfo, VersionInfo
 
 WARNINGS_MAX = 20  #: in the reply to a deploy
 
 
-def app_info(state: Tables, app: App) -> AppInfo:
-    current, jobs = app.current.version, state.app_jobs.get(app.name, {})
+def app_info(state: State, app: App, job_index: JobIndex) -> AppInfo:
+    releases = [state.releases[app.name, version] for version in app.versions]
+    current, jobs = releases[0], job_index.jobs_of_app(app.name)
+    jobs[current.version] += jobs.pop("", 0)
     versions = tuple(
-        VersionInfo(one.version.id, one.at_ms, one.by, _size_bytes(one.version), jobs.get(one.version.id, 0))
-        for one in app.releases
+        VersionInfo(one.version, one.at_ms, one.by, _size_bytes(payloads.code_of(one)), jobs[one.version])
+        for one in releases
     )
-    functions = tuple(function_info(name, current.functions[name]) for name in sorted(current.functions))
-    return AppInfo(app.name, app.project, current.id, app.current.revision, functions, versions, sum(jobs.values()))
+    functions = tuple(
+        function_info(name.partition("/")[2], payloads.function_of(state.templates[name, current.version]))
+        for name in sorted(current.functions)
+    )
+    return AppInfo(app.name, app.project, current.version, app.deploy, functions, versions, jobs.total())
 
 
-async def call_warnings(state: Tables, app: str, version: AppVersion) -> tuple[str, ...]:
-    """Return `Deployment.warnings`. `app` is the key of the app."""
-    problems: Counter[str] = Counter()
-    async for spec, calls in in_slices(_waiting_calls(state, app)):
-        if not calls:
-            continue
-        try:
-            fitting_function(spec, version)
-        except InvalidArgument as error:
-            problems[str(error)] += calls
+async def call_warnings(
+    state: State, job_index: JobIndex, app: str, templates: Mapping[str, Template]
+) -> tuple[str, ...]:
+    """Return `Deployment.warnings` before a deploy. `app` is the key of the app, and `templates` are the functions of
+    the new version by their keys."""
+    await job_index.catch_up()
+    problems = Counter[str]()
+    for shape, calls in job_index.waiting_calls(app).items():
+        problem = _problem_of(state, shape, templates)
+        if problem:
+            problems[problem] += calls
+
     return tuple(
         f"{problem}; {calls:,} of its waiting calls will fail in this version. Deploy a version that keeps the "
         "function and gives new parameters a default, and use `tiflow job retry` for calls that have failed by then"
@@ -47,19 +53,15 @@ async def call_warnings(state: Tables, app: str, version: AppVersion) -> tuple[s
     )
 
 
-def _waiting_calls(state: Tables, app: str) -> Iterator[tuple[JobSpec, int]]:
-    """Yield the specs of the jobs that follow the current version of an app, with their numbers of waiting calls.
-    Deferred jobs, of which there can be millions, are counted by their templates. The state may change meanwhile."""
-    uids = [uid for (key, _), following in state.following.items() if key == app for uid in following]
-    for example, jobs in state.deferred.examples():
-        calls = 0
-        if example.follows_app and app_key(example.spec) == app:
-            calls = jobs * example.spec.groups[0].count
-        yield example.spec, calls
-    for uid in uids:
-        job = state.job_of(uid)
-        if job is not None and job.follows_app:
-            yield job.spec, state.groups_of(job)[0].waiting
+def _problem_of(state: State, shape: Shape, templates: Mapping[str, Template]) -> str:
+    """Return why a new version cannot run waiting calls; "" if it can."""
+    name = bare(shape.function)
+    old, new = state.index.current.get(shape.function), templates.get(shape.function)
+    if new is None:
+        return f"{name}: the app {name.partition('/')[0]} has no such function"
+    if old is not None and old.is_workflow != new.is_workflow:
+        return f"{name}: was changed from a task to a workflow, or the reverse"
+    return payloads.mismatch_of(new, shape.positional, shape.keywords)
 
 
 def function_info(name: str, function: AppFunction) -> FunctionInfo:

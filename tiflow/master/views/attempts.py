@@ -1,6 +1,6 @@
-"""Merges the attempts in the attempt log of a job with those that executors have measured. Pure functions.
+"""Merges the attempts that the masters know (`history.attempt_log`) with those that executors have measured.
 
-The attempt log decides how an attempt ended, because an executor may finish an attempt that already counts as lost.
+The masters decide how an attempt ended, because an executor may finish an attempt that already counts as lost.
 """
 
 from bisect import bisect_left
@@ -8,10 +8,6 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from tiflow.base.bitsets import runs
-from tiflow.sched.state.attempt_log import steps_of
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import AttemptLog, Job
 from tiflow.views.attempts import Attempt
 from tiflow.views.records import TaskInfo
 
@@ -33,38 +29,6 @@ class _Index:
         return found if found.index + found.tasks > one.index else None
 
 
-def replicated(state: State, job: Job, task: tuple[str, int] | None = None) -> list[Attempt]:
-    """Return the attempts that the masters know, of all tasks or of one."""
-    steps = [
-        Attempt(
-            s.executor, s.group, s.start, s.stop - s.start, s.attempt, s.kind, None, None, s.at_ms, reason=s.reason
-        )
-        for s in steps_of(state.attempt_logs.get(job.uid) or AttemptLog(job.uid))
-        if s.executor
-    ]
-    placed, started = (_Index(one for one in steps if one.outcome == kind) for kind in ("placed", "started"))
-    found = [one for one in steps if one.outcome not in ("placed", "started")]
-    found += [
-        Attempt(state.executors[p.executor].name, p.group, start, stop - start, p.attempt, outcome, p.placed_at_ms)
-        for p in state.placements_of(job.uid)
-        for bits, outcome in ((p.started, "running"), (p.left & ~p.started, "placed"))
-        for start, stop in runs(bits, p.start)
-    ]
-    if task is not None:
-        group, index = task
-        found = [
-            replace(a, index=index, tasks=1) for a in found if a.group == group and 0 <= index - a.index < a.tasks
-        ]
-
-    def at_ms(index: _Index, one: Attempt) -> int | None:
-        step = index.find(one)
-        return step.ended_at_ms if step else None
-
-    return [
-        replace(a, placed_at_ms=a.placed_at_ms or at_ms(placed, a), started_at_ms=at_ms(started, a)) for a in found
-    ]
-
-
 def of_task(known: Sequence[Attempt], measured: Sequence[Attempt]) -> list[Attempt]:
     found = {one.attempt: one for one in measured}
     for one in known:
@@ -74,15 +38,21 @@ def of_task(known: Sequence[Attempt], measured: Sequence[Attempt]) -> list[Attem
 
 
 def with_measurements(
-    page: Sequence[TaskInfo], measured: Sequence[Attempt], missing: dict[str, str]
+    page: Sequence[TaskInfo], measured: Sequence[Attempt], missing: dict[str, str], *, are_submitted: bool = False
 ) -> list[TaskInfo]:
+    """Add what executors have measured to ended tasks. The masters forget submitted calls that have not failed, so
+    for such a call the executor also knows better whether it has succeeded or was canceled."""
     tasks = {(task.group, task.index): task for task in page}
     for one in sorted(measured, key=lambda one: -one.attempt):
         for index in range(one.index, one.index + one.tasks):
             task = tasks.get((one.group, index))
-            if task is not None and task.state == one.outcome and task.attempt in (0, one.attempt):
+            if task is None:
+                continue
+            is_guess = are_submitted and not task.attempt and {task.state, one.outcome} == {"succeeded", "canceled"}
+            if (is_guess or task.state == one.outcome) and task.attempt in (0, one.attempt):
                 tasks[one.group, index] = replace(
                     task,
+                    state=one.outcome,
                     attempt=one.attempt,
                     executor=one.executor,
                     reason=max(task.reason, one.reason, key=len),

@@ -2,18 +2,29 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterable
-from itertools import islice
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from tiflow.core.actions import results
+from tiflow.core.state.calls import Call, Code, Kind
+from tiflow.core.state.parts import CHUNK_ITEMS, Result, Step
+from tiflow.core.state.state import State
+from tiflow.daemon.offload import offload
+from tiflow.daemon.pacing import in_slices
+from tiflow.master.views import task_states
+from tiflow.master.views.jobs import task_counts
+from tiflow.master.views.results import ROWS_PER_PAGE, ended_of, outcome_at
+from tiflow.master.views.tasks import executor_name
 from tiflow.master.views.values import TaskValues
-from tiflow.sched.state.attempt_log import last_steps
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import AttemptLog, Job, ResultRow, progress
+from tiflow.master.work import payloads
+from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.attempts import ErrorGroup, JobErrors
+from tiflow.views.records import Ended
 
+PAGES_MAX = 5_000  #: pages of results that are searched for failures
 ROWS_MAX = 50_000  #: grouping this many rows takes about a second
 MESSAGES_MAX, SHOWN_MAX, EXECUTORS_MAX = 1_000, 100, 20
 
@@ -24,42 +35,81 @@ _VARIES = re.compile(r"[\d/]|\.[a-z]+$")  #: numbers, paths and names of files
 class Similar:
     """Failures with the same pattern."""
 
-    def __init__(self, first: ResultRow, words: list[str]) -> None:
+    def __init__(self, first: Ended, words: list[str]) -> None:
         self.first = first
         self.words = words
         self.executors: Counter[str] = Counter()
         self.positions: list[int] = []  #: the positions of this group's rows among all rows
 
 
-def job_errors(state: State, job: Job) -> JobErrors:
-    groups = state.groups_of(job)
-    rows = (
-        row for one in groups if one.failed for _, row in state.results.of_group(job.uid, one.name, failed_only=True)
-    )
-    failed = list(islice(rows, ROWS_MAX))
-    total = progress(groups).failed + job.dropped_failed
-    # a workflow that only re-raised the exception of a step does not count as another failure
-    if job.spec.durable and any(
-        failed[0].group == MASTER_GROUP and row.error == failed[0].error for row in failed[1:]
-    ):
-        failed, total = failed[1:], total - 1
-    names = {uid: one.name for uid, one in state.executors.items()}
-    forgotten = {(row.group, row.start): row.executor for row in failed if row.executor not in names}
-    if forgotten:
-        steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), forgotten)
-        names |= {forgotten[task]: step.executor for task, step in steps.items()}
-    errors = grouped(failed, names, state.bounds.error_chars_later)
-    gangs = {one.name for one in groups if one.failed and state.spec_of(one).gang}
-    if gangs:
-        # The first row of a gang belongs to the member that has broken it. The other members only repeat its error.
-        causes = {row.group: row.start for row in reversed(failed) if row.group in gangs}
-        errors = tuple(sorted(errors, key=lambda one: causes.get(one.group) != one.index))
-    values = {one.name: TaskValues(state, job, one) for one in groups}
-    errors = tuple(replace(one, item=values[one.group].items(one.index, one.index + 1)[0]) for one in errors)
-    return JobErrors(errors, total - sum(one.count for one in errors))
+async def job_errors(state: State, job: Call) -> JobErrors:
+    """Return the errors of a job's failed tasks. Raises Unavailable if the job leaves the state meanwhile."""
+    job = task_states.present_job(state, job)
+    values, is_gang = TaskValues(state, job), payloads.group_of(state, job).gang
+    total = task_counts(state, job).failed
+    failed: list[Ended] = []
+    async for rows in in_slices(failed_rows(state, job, PAGES_MAX)):
+        failed += rows
+        if len(failed) >= ROWS_MAX:
+            break
+
+    if job.kind is Kind.WORKFLOW:
+        # A workflow that has only re-raised the exception of a step does not count as another failure.
+        if failed and failed[0].group == MASTER_GROUP and any(row.error == failed[0].error for row in failed[1:]):
+            del failed[0]
+        total = len(failed)
+    names = {uid: executor_name(state, uid) for uid in {row.executor for row in failed}}
+    errors = await offload(lambda: grouped(failed, names))
+    if is_gang and failed:  # the first row belongs to the member that has broken the gang
+        errors = tuple(sorted(errors, key=lambda one: one.index != failed[0].start))
+    errors = tuple(replace(one, item=values.item(one.group, one.index)) for one in errors)
+    return JobErrors(errors, max(0, total - sum(one.count for one in errors)))
 
 
-def grouped(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) -> tuple[ErrorGroup, ...]:
+def failed_rows(state: State, job: Call, pages_max: int) -> Iterator[list[Ended]]:
+    """Yield the rows of the tasks that have finally failed, a few at a time. The state may change in between."""
+    if job.uid in state.maps:
+        for number in _pages_with_failures(state, job)[:pages_max]:
+            job = task_states.present_job(state, job)
+            page = state.pages.get((job.uid, number))
+            rows = []
+            for offset, result in enumerate(map(results.decode_result, page.results if page else ())):
+                if result.outcome.code is not Code.SUCCEEDED:
+                    rows += ended_of(state, job, result, number * ROWS_PER_PAGE + offset)
+            yield rows
+        return
+
+    own = outcome_at(state, job, 0)
+    if own is not None and own.outcome.code is not Code.SUCCEEDED:
+        yield ended_of(state, job, own, job.attempt)
+    for _, _, key in state.index.parts.with_prefix((job.uid, "steps")):
+        step = state.steps.get(key)
+        yield [] if step is None else _failure_of_step(state, job, step)
+
+
+def _failure_of_step(state: State, job: Call, step: Step) -> list[Ended]:
+    outcome = step.outcome
+    if outcome is None or outcome.code not in TASK_FAILURES or not step.attempts or not task_states.is_task(step):
+        return []
+    (row,) = ended_of(state, job, Result(step.number, 1, outcome, step.attempts), 0)
+    return [replace(row, group=MAIN_GROUP)]
+
+
+def _pages_with_failures(state: State, job: Call) -> list[int]:
+    progress = state.maps[job.uid]
+    if not progress.failed:
+        return []
+    if job.kind is Kind.SUBMISSIONS:
+        return [page.number for page in task_states.last_pages(state, job.uid, progress.pages)]
+    numbers: set[int] = set()
+    for number in range(progress.count // CHUNK_ITEMS + 1):
+        chunk = state.chunks.get((job.uid, number))
+        if chunk is not None and chunk.failed and len(numbers) < PAGES_MAX:
+            numbers.update(chunk.pages)
+    return sorted(numbers)
+
+
+def grouped(rows: Iterable[Ended], names: dict[str, str]) -> tuple[ErrorGroup, ...]:
     """See `similar_rows`."""
     return tuple(
         ErrorGroup(
@@ -70,27 +120,25 @@ def grouped(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) ->
             one.first.group,
             one.first.start,
         )
-        for one in similar_rows(rows, names, cut_chars)
+        for one in similar_rows(rows, names)
     )
 
 
-def similar_rows(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) -> list[Similar]:
-    """`names` maps executor uids to names. The state truncates all but the first errors to `cut_chars`."""
+def similar_rows(rows: Iterable[Ended], names: dict[str, str]) -> list[Similar]:
+    """Return the most frequent patterns of errors. `names` maps the uids of executors to their names."""
     found: dict[str, Similar] = {}
     for position, row in enumerate(rows):
         words = _WORDS.split(row.error.strip())
-        is_cut = len(row.error) == cut_chars and len(words) > 3
-        if is_cut:
-            del words[-2:]
         key = "".join(["…" if _VARIES.search(word) and "exit code" not in word else word for word in words])
-        if is_cut and key not in found:
-            key = next((whole for whole in islice(found, SHOWN_MAX) if whole.startswith(key)), key)
         if key not in found and len(found) < MESSAGES_MAX:
-            found[key] = Similar(row, _WORDS.split(row.error.strip()))
-        if similar := found.get(key):
-            for at, (old, new) in enumerate(zip(similar.words, words, strict=False)):
-                if old != new:
-                    similar.words[at] = "…"
-            similar.executors[names.get(row.executor, row.executor)] += row.stop - row.start
-            similar.positions.append(position)
+            found[key] = Similar(row, list(words))
+        similar = found.get(key)
+        if similar is None:
+            continue
+
+        for at, (old, new) in enumerate(zip(similar.words, words, strict=False)):
+            if old != new:
+                similar.words[at] = "…"
+        similar.executors[names.get(row.executor, row.executor)] += row.stop - row.start
+        similar.positions.append(position)
     return sorted(found.values(), key=lambda one: -one.executors.total())[:SHOWN_MAX]

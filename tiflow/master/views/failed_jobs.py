@@ -1,75 +1,64 @@
 """The most recently failed jobs. The archive can list jobs only in the order of their submission."""
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
-from tiflow.master.views.jobs import info_of
+from tiflow.core.machine import ArchiveUpdate
+from tiflow.core.state.calls import Call
+from tiflow.core.state.cluster import Subject
+from tiflow.core.state.state import State
+from tiflow.master.views.jobs import full_error, job_info, job_state
 from tiflow.master.views.problems import failure_of, subject_of
-from tiflow.sched.apply.follow_ups import first_failure
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Job, JobState, Subject, job_state
 from tiflow.views.records import JobInfo
 
 KEPT_MAX = 100
 
 
 class FailedJobs:
-    """Follows a state machine. It keeps only one run and one delivery per schedule, so that a failing schedule cannot
-    hide other jobs."""
+    """Keeps only one run and one delivery per schedule, so that a failing schedule cannot hide other jobs. `JobIndex`
+    passes the changes of the state on."""
 
-    def __init__(self, machine: Machine) -> None:
-        self._machine = machine
-        self._by_id: dict[str, tuple[Subject, JobInfo]] = {}  #: the oldest first
+    def __init__(self) -> None:
+        self._by_uid: dict[int, tuple[Subject, JobInfo]] = {}  #: the oldest first
         #: Failures up to this revision and this time may be missing, because they are older than the snapshot from
         #: which this master has started, or because there were too many.
         self.missing_revision = self.missing_ms = 0
-        self._reset()
-        machine.before_commit.append(self._note)
-        machine.on_restored.append(self._reset)
 
     def jobs(self) -> list[JobInfo]:
-        return [info for _, info in self._by_id.values()]
+        return [info for _, info in self._by_uid.values()]
 
-    def _reset(self) -> None:
-        self._by_id.clear()
-        self.missing_revision = self._machine.state.revision
-        self.missing_ms = self._machine.state.wall_ms
+    def reset(self, state: State) -> None:
+        self._by_uid.clear()
+        self.missing_revision, self.missing_ms = state.revision, state.clock.wall_ms
 
-    def _note(self, draft: Draft, _command: object) -> None:
-        known = self._by_id
-        for job in draft.jobs.values():
-            known.pop(job.id, None)
-            if not job.ended_at_ms:
-                continue
-            groups = tuple(draft.groups_of(job))
-            if job_state(job, groups) is JobState.FAILED:
-                info = info_of(job, groups)
-                if info.total == 1:
-                    info = replace(info, error=error_of(draft, job))
-                self._add(info)
-        if draft.deleted_jobs or draft.deleted_archived:
-            for id in [job.id for job in draft.deleted_jobs] + [job.id for job in draft.deleted_archived]:
-                known.pop(id, None)
+    def note(self, state: State, job: Call) -> None:
+        """Note the new row of a job that has failed, now or before a retry."""
+        self._by_uid.pop(job.uid, None)
+        if job_state(state, job) != "failed":
+            return
+        info = job_info(state, job)
+        if info.total == 1:
+            info = replace(info, error=full_error(state, job))
+        self._add(info)
+
+    def forget_deleted(self, updates: Iterable[ArchiveUpdate]) -> None:
+        for update in updates:
+            if update.change.action == "delete":
+                self._by_uid.pop(update.change.uid, None)
 
     def _add(self, info: JobInfo) -> None:
-        known, problem = self._by_id, failure_of(info)
+        known, problem = self._by_uid, failure_of(info)
         assert problem is not None
         subject = subject_of(problem)
         if subject[0] == "schedule":
             for other in [other for its_subject, other in known.values() if its_subject == subject]:
                 if other.failed_revision > info.failed_revision:  # an older run has come back from the archive
                     return
-                del known[other.id]
-        known[info.id] = subject, info
+                del known[other.uid]
+
+        known[info.uid] = subject, info
         if len(known) > KEPT_MAX:
             _, oldest = known.pop(next(iter(known)))
             self.missing_revision = max(self.missing_revision, oldest.failed_revision)
             self.missing_ms = max(self.missing_ms, oldest.ended_at_ms or 0)
-
-
-def error_of(draft: Draft, job: Job) -> str:
-    """Return why a job has failed, followed by the error of its first failed task."""
-    first = first_failure(draft, job)
-    if first is None or job.failure.endswith(first.error):
-        return job.failure
-    return ": ".join(filter(None, (job.failure, first.error)))

@@ -6,98 +6,89 @@ of a map, a step of one of the app's workflows, or a future of one of its tasks.
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from tiflow.base.masking import masked
-from tiflow.daemon.pacing import in_slices
-from tiflow.master.views.error_groups import similar_rows
-from tiflow.sched.apply.schedules import active_runs, other_run_for, time_of
-from tiflow.sched.apply.step_retry import repeated_steps
-from tiflow.sched.state.model import Job, ResultRow
-from tiflow.sched.state.tables import Tables
+from tiflow.core.actions.repairs import selection
+from tiflow.core.actions.schedules import history
+from tiflow.core.actions.schedules.runs import first_active
+from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
+from tiflow.core.state.parts import Rewind, Step
+from tiflow.core.state.state import State
+from tiflow.master.views.error_groups import failed_rows, similar_rows
+from tiflow.master.views.jobs import full_error
+from tiflow.master.work import payloads, steps
+from tiflow.master.work.outcomes import code_text
 from tiflow.spec import names
-from tiflow.spec.cron import schedule_of
-from tiflow.spec.deployed.apps import AppFunction, deployed_work
+from tiflow.spec.deployed.apps import AppFunction
 from tiflow.spec.deployed.signatures import Hint
-from tiflow.spec.model import MASTER_GROUP, Millis
-from tiflow.spec.steps import CALL, StepSpec
+from tiflow.spec.model import Millis, Python
+from tiflow.spec.steps import CALL
 from tiflow.views.apps import FunctionError, ParameterInfo
-from tiflow.views.records import JobInfo
+from tiflow.views.records import Ended, JobInfo
 
+LANES_MAX = 1_000  #: lanes that are searched for the steps and the futures of functions
+PAGES_MAX = 100  #: pages of a map's results that are searched for failed calls
 EXAMPLES_MAX = 3
 _KINDS = ("positional_only", "positional_or_keyword", "var_positional", "keyword_only", "var_keyword")
 _NONE = Hint("none")
 
 
-def function_of_job(job: Job) -> str:
-    """Return the key of the function that a job calls by name; "" for any other job."""
-    work = deployed_work(job.spec)
-    if work is None:
+def function_of(state: State, call: Call) -> str:
+    """Return the key of the function of an app that a call runs; "" if there is none."""
+    request = call.request
+    if payloads.is_deployed(request.function):
+        return request.function
+    if not state.apps or not (call.owner or call.kind is Kind.SUBMISSIONS):
         return ""
-    return names.key_of(job.spec.project, work.deployed)
+    step = state.steps.get((call.owner, call.position))
+    if step is not None:
+        return function_of_step(state, step)
+
+    group = payloads.group_of(state, call)  # of a future that a task of an app has submitted
+    if "TIFLOW_APP" not in group.env or not isinstance(group.work, Python):
+        return ""
+    app = names.key_of(request.project, group.env["TIFLOW_APP"])
+    return _function_named(state, app, names.function_name(group.work.function))
 
 
-def function_of_step(state: Tables, job: Job, step: StepSpec) -> str:
+def function_of_step(state: State, step: Step) -> str:
     """Return the key of the function that a step calls; "" unless the app of the workflow has that function."""
-    if step.kind != CALL:
+    workflow = state.calls.get(step.uid)
+    if workflow is None or step.spec.kind != CALL:
         return ""
-    return _function_named(state, function_of_job(job).partition("/")[0], step.name)
+    return _function_named(state, workflow.request.function.partition("/")[0], step.spec.name)
 
 
-def _function_of_futures(state: Tables, job: Job, group: str) -> str:
-    """Return the key of the function that a task of an app has called with `submit` or `map`."""
-    spec = state.groups[job.uid, group].spec
-    if spec is None or "TIFLOW_APP" not in spec.env:
-        return ""
-    app = names.key_of(job.spec.project, spec.env["TIFLOW_APP"])
-    return _function_named(state, app, group.rpartition("-")[0])  # such a group is named FUNCTION-NUMBER
-
-
-def _function_named(state: Tables, app_key: str, name: str) -> str:
-    app = state.apps.get(app_key)
-    if app is None:
-        return ""
-    for candidate in (name, f"_{name}"):  # the names of steps and groups have no leading underscore
-        if candidate in app.current.version.functions:
-            return f"{app_key}/{candidate}"
+def _function_named(state: State, app: str, name: str) -> str:
+    for key in (f"{app}/{name}", f"{app}/_{name}"):  # the names of steps have no leading underscore
+        if key in state.index.current:
+            return key
     return ""
 
 
-def function_of(state: Tables, job: Job, group: str) -> str:
-    """Return the key of the function whose calls are the tasks of a group; "" if there is none."""
-    if job.spec.is_pool:
-        return _function_of_futures(state, job, group)
-    if not job.spec.durable:
-        return function_of_job(job)
-    if group == MASTER_GROUP:  # once a workflow has started, its further tasks only continue the same call
-        return "" if job.started_at_ms else function_of_job(job)
-    step = state.steps.of(job.uid).steps.get(state.groups[job.uid, group].steps[0])
-    if step is None:
-        return ""
-    return function_of_step(state, job, step.spec)
-
-
-async def queued_calls(state: Tables) -> Counter[str]:
+def queued_calls(state: State) -> Counter[str]:
     """Count the calls that wait for a slot, a limit or a retry, by the key of their function."""
-    queues: Counter[str] = Counter()
-    if not state.app_jobs:
+    queues = Counter[str]()
+    if not state.apps:
         return queues
-    async for job, jobs in in_slices(list(state.deferred.due_counts(state.wall_ms))):
-        queues[function_of_job(job)] += jobs * job.spec.groups[0].count
-    uids = {*state.waiting, *(uid for uid, _ in state.limit_index.queued)}
-    async for uid in in_slices(uids):
-        for name in set(state.queued_groups(uid)):
-            function = function_of(state, state.jobs[state.job_ids[uid]], name)
-            queues[function] += state.groups[uid, name].queued
+
+    functions = {}  #: by the name of a template that is not deployed, the function that its calls run
+    for lane, lane_queues in islice(state.index.lanes.items(), LANES_MAX):
+        if lane.function not in functions:
+            functions[lane.function] = function_of(state, state.calls[next(iter(lane_queues.values())).head])
+    for (template, phase), count in state.index.counts.items():
+        if phase is Phase.QUEUED or phase is Phase.BACKING_OFF:
+            queues[template if "/" in template else functions.get(template, "")] += count
     del queues[""]
     return queues
 
 
 class FailedCall(NamedTuple):
-    row: ResultRow
+    row: Ended
     is_repeated: bool  #: whether a retry of its job runs it again
 
 
@@ -109,36 +100,43 @@ class JobFailures(NamedTuple):
     parent_uid: int  #: 0 if the job is not a step
     continued: set[int]  #: uids of the children that a retry continues
     at_ms: Millis  #: the time of the schedule that the job runs for; 0 if there is none
+    schedule: str  #: the schedule that the job is a run of; "" if there is none
 
 
-def job_failures(state: Tables, job: Job, info: JobInfo, name: str, most: int) -> JobFailures:
+def job_failures(state: State, job: Call, info: JobInfo, name: str, most: int) -> JobFailures:
     """Read up to `most` failed calls of the function APP/FUNCTION from a failed job of the same app."""
-    repeated = list(repeated_steps(state, job.uid)) if job.spec.durable else []
-    calls = list(islice(_failed_calls(state, job, name, {step.spec.number for step in repeated}), most))
-    continued = {step.child_uid for step in repeated if step.child_uid}
-    return JobFailures(info, calls, job.parent[0] if job.parent else 0, continued, time_of(job))
+    repeated: list[Step] = []
+    continued: set[int] = set()
+    if job.kind is Kind.WORKFLOW:
+        preview = selection.preview(state.workflows[job.uid], steps.rows_of(state, job.uid), Rewind())
+        repeated, continued = preview.repeated, {step.call for step in preview.continued}
+
+    if names.bare(job.request.function) == name:
+        calls = _own_failures(state, job)
+    else:
+        calls = _failed_steps(state, job, name.partition("/")[2].lstrip("_"), {step.number for step in repeated})
+    request = job.request
+    at_ms = request.scheduled.at_ms if request.scheduled is not None and request.schedule else 0
+    return JobFailures(info, list(islice(calls, most)), job.owner, continued, at_ms, request.schedule)
 
 
-def _failed_calls(state: Tables, job: Job, name: str, repeated: set[int]) -> Iterator[FailedCall]:
-    work = deployed_work(job.spec)
-    if work is None or work.deployed != name:
-        step_name = name.partition("/")[2].lstrip("_")
-        for number, step in state.steps.of(job.uid).steps.items():
-            outcome = step.outcome
-            is_call = step.spec.kind == CALL and step.spec.name == step_name
-            if is_call and outcome and outcome.error and not (outcome.is_canceled or outcome.cause):
-                yield _failure(outcome.error, is_repeated=number in repeated)
-        return
-    group = state.groups_of(job)[0]
-    if job.spec.durable or not group.failed:
-        yield _failure(job.failure)
-        return
-    for _, row in state.results.of_group(job.uid, group.name, failed_only=True):
-        yield _failure(row.error, row.stop - row.start)
+def _own_failures(state: State, job: Call) -> Iterator[FailedCall]:
+    rows = [] if job.kind is Kind.WORKFLOW else list(chain.from_iterable(failed_rows(state, job, PAGES_MAX)))
+    for row in rows or [_failure(full_error(state, job))]:
+        yield FailedCall(replace(row, exception=b""), is_repeated=True)
 
 
-def _failure(error: str, calls: int = 1, *, is_repeated: bool = True) -> FailedCall:
-    return FailedCall(ResultRow("", 0, calls, 1, "", 0, "failed", error=error), is_repeated)
+def _failed_steps(state: State, job: Call, name: str, repeated: set[int]) -> Iterator[FailedCall]:
+    for step in steps.rows_of(state, job.uid):
+        outcome = step.outcome
+        if outcome is None or step.spec.kind != CALL or step.spec.name != name:
+            continue
+        if outcome.code not in (Code.SUCCEEDED, Code.INPUT_FAILED, *CANCELLATIONS):
+            yield FailedCall(_failure(code_text(outcome)), step.number in repeated)
+
+
+def _failure(error: str) -> Ended:
+    return Ended("", 0, 1, 1, "failed", error=error)
 
 
 class Retried(NamedTuple):
@@ -149,29 +147,29 @@ class Retried(NamedTuple):
     is_blocked: bool = False  #: whether that schedule has a run now
 
 
-def retried_for(state: Tables, failed: JobFailures, by_uid: Mapping[int, JobFailures]) -> Retried | None:
+def retried_for(state: State, failed: JobFailures, by_uid: Mapping[int, JobFailures]) -> Retried | None:
     """Return None if no retry of a job in `by_uid` continues this job, or if another run has done its work."""
     while failed.parent_uid:
         parent = by_uid.get(failed.parent_uid)
         if parent is None or failed.job.uid not in parent.continued:
             return None
         failed = parent
-    schedule = state.schedules.get(schedule_of(failed.job.id))
+    schedule = state.schedules.get(failed.schedule)
     if schedule is None:
         return Retried(failed)
-    if other_run_for(state, schedule, failed.at_ms):
+    if failed.at_ms and history.state_at(schedule, failed.at_ms) in ("unfinished", "succeeded"):
         return None
-    if schedule.overlap == "allow":
+    if schedule.timing.overlap == "allow":
         return Retried(failed)
-    return Retried(failed, schedule.name, bool(active_runs(state, schedule)))
+    return Retried(failed, schedule.name, first_active(state, schedule.name) is not None)
 
 
-def function_errors(jobs: list[tuple[JobFailures, Retried | None]], cut_chars: int) -> tuple[FunctionError, ...]:
+def function_errors(jobs: list[tuple[JobFailures, Retried | None]]) -> tuple[FunctionError, ...]:
     """Group the failed calls of jobs by their errors."""
     failures = [(failed.job, call, retried) for failed, retried in jobs for call in failed.calls]
     errors = []
-    for similar in similar_rows((call.row for _, call, _ in failures), {}, cut_chars):
-        firsts: dict[str, tuple[JobInfo, ResultRow]] = {}
+    for similar in similar_rows((call.row for _, call, _ in failures), {}):
+        firsts: dict[str, tuple[JobInfo, Ended]] = {}
         retries: dict[str, Retried] = {}
         for job, call, retried in map(failures.__getitem__, similar.positions):
             firsts.setdefault(job.id, (job, call.row))

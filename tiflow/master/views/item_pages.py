@@ -9,8 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import TiflowError
-from tiflow.master.views.values import shown_item
-from tiflow.sched.state.model import Job
+from tiflow.master.views.values import TaskValues
 from tiflow.spec.data.blobs import PART_BYTES, Key
 from tiflow.spec.data.items import decode_page
 from tiflow.spec.model import Attachment
@@ -27,26 +26,24 @@ class Pages:
         self._read = read
         self._cache: dict[tuple[Key, int], list[Raw]] = {}
 
-    async def with_items(self, job: Job, tasks: Sequence[TaskInfo]) -> list[TaskInfo]:
-        """Add the items to tasks, as far as they can be read in time."""
-        pages = {group.name: group for group in job.spec.groups if group.has_pages}
+    async def with_items(self, project: str, values: TaskValues, tasks: Sequence[TaskInfo]) -> list[TaskInfo]:
+        """Add the items to the tasks of one job, as far as they can be read in time."""
+        pages = [one for one in values.arguments.attachments if one.role == "items"]
         found: dict[int, Raw] = {}  #: by position in `tasks`
-        page, group, items = None, "", list[Raw]()
+        page, items = None, list[Raw]()
         with suppress(TimeoutError, TiflowError, ValueError):
             async with asyncio.timeout(READ_S_MAX):
-                for at, task in enumerate(tasks):
-                    if task.group not in pages or task.item:
-                        continue
-                    if page is None or task.group != group or not page.start <= task.index < page.stop:
-                        page, group = _page_of(pages[task.group].attachments, task.index), task.group
-                        items = await self._items(job.spec.project, page) if page else []
+                for at, task in enumerate(tasks if pages else ()):
+                    if page is None or not page.start <= task.index < page.stop:
+                        page = next((one for one in pages if one.start <= task.index < one.stop), None)
+                        items = await self._items(project, page) if page else []
                     if page and items:
                         found[at] = items[task.index - page.start]
 
         def described() -> list[TaskInfo]:
             shown = list(tasks)
             for at, item in found.items():
-                shown[at] = replace(shown[at], item=shown_item(job.spec, pages[shown[at].group], item))
+                shown[at] = replace(shown[at], item=values.shown(item))
             return shown
 
         return await offload(described) if found else list(tasks)
@@ -62,7 +59,3 @@ class Pages:
             if len(self._cache) > CACHED:
                 del self._cache[next(iter(self._cache))]
         return items
-
-
-def _page_of(attachments: Sequence[Attachment], index: int) -> Attachment | None:
-    return next((one for one in attachments if one.start <= index < one.stop and one.role == "items"), None)

@@ -23,7 +23,7 @@ from tiflow.python import texts
 from tiflow.spec.model import MASTER_GROUP, NOTIFICATION, WEBHOOK, Command, GroupSpec
 from tiflow.views.records import GroupProgress, JobInfo, Placed
 
-_ENDED_STATES = {
+ENDED_STATES = {
     Phase.SUCCEEDED: "succeeded",
     Phase.FAILED: "failed",
     Phase.SKIPPED: "failed",
@@ -72,7 +72,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         submitted_at_ms=job.submitted_at_ms,
         started_at_ms=job.started_at_ms or None,
         ended_at_ms=job.ended_at_ms or None,
-        error=early_error(state, job) if job.stop or job.failed_revision or job.phase is Phase.SKIPPED else "",
+        error=early_error(state, job) if job.stop or job.failed_revision else "",
         revision=hash((of_row, of_counts, changes)) & _REVISION_MASK,
         result_rows=next_row(state, job),
         labels=labels,
@@ -97,7 +97,7 @@ def with_arguments(state: State, job: Call, info: JobInfo) -> JobInfo:
 def job_state(state: State, job: Call) -> str:
     """Return `JobInfo.state`."""
     if job.outcome is not None:
-        return _ENDED_STATES[job.phase]
+        return ENDED_STATES[job.phase]
     if job.cleanup_from or (job.stop is not None and job.stop.code is not Code.SUCCEEDED):
         return "canceling"
     if job.is_paused and (job.lease is not None or job.uid in state.index.owned_running):
@@ -137,6 +137,13 @@ def group_name(job: Call) -> str:
 
 
 # ---- counts
+
+
+def task_counts(state: State, job: Call) -> GroupProgress:
+    """Return the only entry of `JobInfo.groups`."""
+    if job.uid in state.maps:
+        return _counts_of_map(state, job, state.maps[job.uid])
+    return _counts_of_call(job)
 
 
 def _counts_of_call(job: Call) -> GroupProgress:
@@ -290,6 +297,13 @@ def follow_up_of(job: Call) -> tuple[str, bool] | None:
     return None
 
 
+def restore_note(job: Call) -> str:
+    """Return why a restore from the metadata database has paused a job; "" if it has not."""
+    if not (job.is_paused and job.notes and job.notes[-1].event is Event.RESTORED):
+        return ""
+    return job.notes[-1].text
+
+
 def data_bytes(state: State, job: Call) -> int:
     """Return the size of the large values, items and files that a job was started with."""
     blobs = {attachment.blob for attachment in payloads.group_of(state, job).attachments}
@@ -316,9 +330,9 @@ def check_task(state: State, job: Call, group: str, index: int) -> None:
 # ---- archived jobs
 
 
-def pack_info(state: State, job: Call) -> bytes:
-    """Return `JobRow.info`. Empty fields are left out, which halves its size."""
-    info = with_arguments(state, job, job_info(state, job))
+def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
+    """Return `JobRow.info`, given the result of `job_info`. Empty fields are left out, which halves its size."""
+    info = with_arguments(state, job, info)
     return msgpack.encode(_filled(info) | {"groups": list(map(_filled, info.groups)), "dropped": {}})
 
 

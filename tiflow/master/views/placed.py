@@ -4,12 +4,15 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from tiflow.base import bitsets
+from tiflow.core.actions.lookup import call_with_fence
+from tiflow.core.plan.reservations import Reservations
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.state import State
 from tiflow.master.sessions.session import Session
+from tiflow.master.views.usage import measured
 from tiflow.master.views.values import work_text
-from tiflow.sched.plan.reservations import Reservations
-from tiflow.sched.state.model import Placement
-from tiflow.sched.state.room import UNLIMITED
-from tiflow.sched.state.tables import Tables
+from tiflow.master.work import payloads
+from tiflow.master.work.locations import location_of
 from tiflow.security.principal import Principal
 from tiflow.spec.model import Millis
 from tiflow.views.attempts import PlacedTask
@@ -17,55 +20,52 @@ from tiflow.views.records import ReservedRoom
 
 
 def placed_tasks(
-    state: Tables, session: Session | None, ids: list[int], principal: Principal, start: tuple[int, int]
+    state: State, session: Session | None, executor_uid: str, principal: Principal, start: tuple[int, int]
 ) -> Iterator[PlacedTask]:
-    """Yield the visible tasks of these placements, from (placement, index) on. The state may change in between."""
-    for id in ids:
-        placement = state.placements.get(id)
-        if placement and id >= start[0] and principal.sees(state.jobs[placement.job_id].spec.project):
-            yield from _tasks_of(state, session, placement, start)
+    """Yield the visible tasks on an executor, from (placement, index) on. The state may change in between."""
+    leases = [state.calls[uid].lease for _, uid in state.index.leased.with_prefix((executor_uid,))]
+    for fence in sorted(lease.fence for lease in leases if lease is not None and lease.fence >= start[0]):
+        call = call_with_fence(state, fence)
+        if call is not None and principal.sees(call.request.project):
+            yield from [task for task in _tasks_of(state, session, call) if (fence, task.index) >= start]
 
 
-def _tasks_of(
-    state: Tables, session: Session | None, placement: Placement, start: tuple[int, int]
-) -> Iterator[PlacedTask]:
-    spec = state.placed_spec(placement)
+def _tasks_of(state: State, session: Session | None, call: Call) -> Iterator[PlacedTask]:
+    lease, location, spec = call.lease, location_of(state, call), payloads.group_of(state, call)
+    assert lease is not None
     work = work_text(spec.work)
-    for index in (index for run in bitsets.runs(placement.left, placement.start) for index in range(*run)):
-        if (placement.id, index) < start:
-            continue
-        usage = None
-        if session is not None:
-            usage = next(session.usage.of_tasks(placement, spec.resources, range(index, index + 1)), None)
-        yield PlacedTask(
-            job_id=placement.job_id,
-            group=placement.group,
-            index=index,
-            attempt=placement.attempt,
-            state="running" if bitsets.has_bit(placement.started, index - placement.start) else "placed",
-            placed_at_ms=placement.placed_at_ms,
-            placement=placement.id,
-            work=work,
-            requested=spec.resources,
-            usage=usage,
-            image=spec.image,
-            gang_size=spec.count if spec.gang else 0,
-            preemptible=spec.preemptible,
-        )
+    gang_size = state.maps[call.owner].count if spec.gang and call.kind is Kind.ITEMS else int(spec.gang)
+    for start, stop in bitsets.runs(lease.left, location.index):
+        for index in range(start, stop):
+            yield PlacedTask(
+                job_id=location.job.request.id,
+                group=location.group,
+                index=index,
+                attempt=call.attempt,
+                state="running" if bitsets.has_bit(lease.begun, index - location.index) else "placed",
+                placed_at_ms=lease.granted_at_ms,
+                placement=lease.fence,
+                work=work,
+                requested=dict(lease.seat.resources),
+                usage=next(measured(session, call, location.index, range(index, index + 1)), None),
+                image=spec.image,
+                gang_size=gang_size,
+                preemptible=lease.seat.is_preemptible,
+            )
 
 
 def reserved_rooms(
-    state: Tables, reservations: Reservations, principal: Principal, now_ms: Millis
+    state: State, reservations: Reservations, principal: Principal, wall_ms: Millis
 ) -> dict[str, list[ReservedRoom]]:
-    """Return the reservations by the uid of their executor. `now_ms` is log time."""
+    """Return the reservations by the uid of their executor."""
     rooms = defaultdict(list)
-    for reservation in reservations.held:
-        job = next(filter(None, (state.job_of(uid) for uid, _ in reservation.groups)), None)
-        if job is None:
+    for reservation in reservations.by_lane.values():
+        call = state.calls.get(reservation.uid)
+        if call is None or call.outcome is not None:
             continue
-        job_id = job.id if principal.sees(job.spec.project) else ""
-        for uid, share in reservation.shares.items():
-            resources = {name: need * share.tasks for name, need in reservation.shape.needs}
-            free_in_ms = max(0, share.start_ms - now_ms) if share.start_ms < UNLIMITED else None
-            rooms[uid].append(ReservedRoom(job_id, share.tasks, resources, free_in_ms))
+        job_id = location_of(state, call).job.request.id if principal.sees(call.request.project) else ""
+        free_in_ms = None if reservation.free_by_ms is None else max(0, reservation.free_by_ms - wall_ms)
+        for uid, seats in reservation.seats.items():
+            resources = {name: amount * len(seats) for name, amount in reservation.options.resources}
+            rooms[uid].append(ReservedRoom(job_id, len(seats), resources, free_in_ms))
     return rooms

@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
+from tiflow.core.state.cluster import Subject
+from tiflow.core.state.state import State
 from tiflow.master.views.jobs import last_failure
-from tiflow.sched.state.model import Subject
-from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import NOTIFICATION
@@ -29,9 +29,9 @@ def failure_of(job: JobInfo) -> Problem | None:
     return None
 
 
-def failing_delivery(state: Tables, info: JobInfo) -> Problem | None:
+def failing_delivery(state: State, info: JobInfo) -> Problem | None:
     """Return the problem of a notification that is still being tried after a failed attempt."""
-    job = state.job_of(info.uid)
+    job = state.calls.get(info.uid)
     if job is None or info.type != NOTIFICATION or info.ended or not info.failed_revision:
         return None
     reason = f"the notification is still being tried: {last_failure(state, job)}".removesuffix(": ")
@@ -61,7 +61,7 @@ def subject_of(problem: Problem) -> Subject:
     return problem.kind, problem.name, problem.state
 
 
-def with_acknowledgement(state: Tables, problem: Problem) -> Problem:
+def with_acknowledgement(state: State, problem: Problem) -> Problem:
     """Add the earliest acknowledgement that covers a problem, if there is one."""
     subjects = [subject_of(problem), ALL_EXECUTORS]
     if problem.kind != "executor":

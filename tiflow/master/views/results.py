@@ -1,8 +1,8 @@
 """The result rows of a job, which clients read in the order of their arrival.
 
 A reader's position is one number. For a map or a client's submissions, that number names a result within a `Page`,
-so the numbers have gaps. Any other job has at most the row 0, which is its own outcome. Canceled tasks have no rows,
-and neither do tasks that have succeeded without a result.
+so the numbers have gaps. Any other job has at most one row, whose number is that of its last attempt. Canceled tasks
+have no rows, and neither do tasks that have succeeded without a result.
 """
 
 from collections.abc import Iterator
@@ -30,7 +30,8 @@ def next_row(state: State, job: Call) -> int:
         outcome = job.outcome
         if outcome is None:
             return 0
-        return int(outcome.code in TASK_FAILURES or (outcome.code is Code.SUCCEEDED and bool(outcome.values)))
+        has_row = outcome.code in TASK_FAILURES or (outcome.code is Code.SUCCEEDED and outcome.values)
+        return job.attempt + 1 if has_row else 0
     page = state.pages.get((job.uid, progress.pages - 1))
     if page is None:
         return 0
@@ -44,7 +45,7 @@ def rows_from(state: State, job: Call, row: int) -> tuple[tuple[Ended, ...], int
         return (), row
     if job.uid not in state.maps:
         assert job.outcome is not None
-        return (_ended(state, job, Result(0, 1, job.outcome, job.attempts), 0, 0, 1),), stop_row
+        return (_ended(state, job, Result(0, 1, job.outcome, job.attempts), job.attempt, 0, 1),), stop_row
 
     rows: list[Ended] = []
     size_bytes = 0

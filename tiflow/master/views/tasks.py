@@ -1,127 +1,121 @@
-"""Pages of the list of tasks of a job."""
+"""Pages of the list of tasks of a job, and the grid of the dashboard."""
 
 import gzip
-from itertools import islice
+from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
+from tiflow.core.state.calls import Call, Kind, Phase
+from tiflow.core.state.parts import CHUNK_ITEMS
+from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
+from tiflow.daemon.pacing import in_slices
 from tiflow.errors import InvalidArgument
-from tiflow.master.views.jobs import check_task
+from tiflow.master.views import task_states
+from tiflow.master.views.jobs import check_task, group_name
+from tiflow.master.views.results import task_error
+from tiflow.master.views.task_states import STATE_NAMES, Cell, Task
 from tiflow.master.views.values import TaskValues
-from tiflow.rpc import api
-from tiflow.sched.query.grid import chunks_of, grid, ranges_in
-from tiflow.sched.query.tasks import ROWS_SEARCHED_MAX, Tasks, newest_rows, task_states, tasks
-from tiflow.sched.state.attempt_log import last_steps
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import AttemptLog, Executor, Job, TaskState
+from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.views.records import TaskInfo
 
 LIST_MAX = 1_000  #: entries of one page of a list
-TASK_ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED)
+
+
+def task_infos(
+    state: State, job: Call, group: str = "", start: int = 0, limit: int = 0, states: Collection[str] = ()
+) -> Iterator[TaskInfo | None]:
+    """Yield a page of tasks; see `api.ListTasks`. The state may change between two values. None is yielded after each
+    chunk, so that the caller can also pause during a long search.
+
+    Raises:
+        InvalidArgument, NotFound: A state, the group or the first task does not exist.
+        Unavailable: The job has left the state in the meantime.
+    """
+    unknown = set(states) - set(STATE_NAMES)
+    if unknown:
+        names = ", ".join(dict.fromkeys(STATE_NAMES))
+        raise InvalidArgument(f"state = {min(unknown)[:40]!r}: must be one of {names}")
+    job = task_states.present_job(state, job)
+    groups = [group or group_name(job)]
+    is_of_steps = job.kind is Kind.WORKFLOW and group == MAIN_GROUP  # not every number is a task there
+    check_task(state, job, groups[0], -1 if is_of_steps or not (group or start) else start)
+    if job.kind is Kind.WORKFLOW and not (group or start):
+        groups.append(MAIN_GROUP)
+
+    values, left = TaskValues(state, job), min(limit or 100, LIST_MAX)
+    for name in groups:
+        for chunk in range(start // CHUNK_ITEMS, task_states.chunk_count(state, job, name)):
+            job = task_states.present_job(state, job)
+            for task in task_states.tasks_of_chunk(state, job, name, max(start, chunk * CHUNK_ITEMS), left, states):
+                left -= 1
+                yield task_info(state, job, task, values)
+            if not left:
+                return
+            yield None
 
 
 async def list_tasks(
-    state: State, job: Job, request: api.ListTasks, executors: dict[str, Executor]
+    state: State, job: Call, group: str = "", start: int = 0, limit: int = 0, states: Collection[str] = ()
 ) -> list[TaskInfo]:
-    """Return a page. A thread computes it from a copy of the job. Raises InvalidArgument, NotFound."""
-    copy = state.copy_of(job, from_row=max(0, job.result_rows - ROWS_SEARCHED_MAX))
-    copy.executors = executors.copy()  # the state of an archived job contains no executors
-    return await offload(lambda: _page(copy, job, request))
+    """Return the page that `task_infos` yields."""
+    return [info async for info in in_slices(task_infos(state, job, group, start, limit, states)) if info is not None]
 
 
-def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
-    groups = state.groups_of(job)
-    reasons = {row.name: "suspended until a step ends" for row in groups[:1] if row.awaits and row.waiting}
-    group = request.group or (groups[0].name if len(groups) == 1 else "")
-    if unknown := set(request.states) - set(TaskState):
-        raise InvalidArgument(f"state = {min(unknown)[:40]!r}: must be one of {', '.join(TaskState)}")
-    if (request.start or request.states) and not group:
-        names = ", ".join(one.name for one in groups[:20])
-        given = f"start = {request.start}" if request.start else f"state = {request.states[0]}"
-        raise InvalidArgument(f"{given}: requires a group; job {job.id} has {names}")
-    if group and (job.uid, group) not in state.groups and _ran_steps(state, job, group):
-        return []  # a long workflow forgets the tasks of early steps, but executors keep their logs
-    limit = min(request.limit or 100, LIST_MAX)
-    if request.states:
-        check_task(state, job, group, request.start)
-        whole = state.groups[job.uid, group]
-        matching = ranges_in(state, whole, request.states, request.start)
-        found = list(islice((task for run in matching for task in task_states(state, whole, *run)), limit))
+def task_info(state: State, job: Call, task: Task, values: TaskValues) -> TaskInfo:
+    info = TaskInfo(task.group, task.index, STATE_NAMES[task.cell], item=values.item(task.group, task.index))
+    if task.call is not None:
+        return _with_call(state, info, task.call)
+    if task.result is None:
+        return info
+
+    result = task.result
+    reason = ""
+    if task.cell is Cell.FAILED:
+        reason = task_error(state, job, result, task.index)
+    elif task.cell is Cell.SKIPPED:
+        reason = "a step that it depends on has failed"
+    info = replace(info, reason=reason, result=values.result(task.group, task.index, result))
+    if not result.attempts:
+        return info
+
+    attempt = result.attempts[-1]
+    info = replace(info, attempt=attempt.number, executor=executor_name(state, attempt.executor))
+    if attempt.cpu_us or attempt.memory_bytes:
+        info = replace(info, cpu_s=attempt.cpu_us / result.count / 1e6, memory_bytes=attempt.memory_bytes or None)
+    return info
+
+
+def _with_call(state: State, info: TaskInfo, call: Call) -> TaskInfo:
+    if call.phase is Phase.AWAITING_PEERS and call.attempts:
+        uid = call.attempts[-1].executor
+    elif call.lease is not None:
+        uid = call.lease.seat.executor
+    elif call.phase is Phase.SUSPENDED:
+        return replace(info, attempt=call.attempt + 1, reason="suspended until a step ends")
     else:
-        found = task_ranges(state, job, group, request.start, limit)
-    values = {row.name: TaskValues(state, job, row) for row in groups}
-    ended = {(r.group, i): None for r in found if r.state in TASK_ENDED for i in range(r.start, r.stop)}
-    rows = newest_rows(state, job, ended)
-    steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), ended)
-    page = []
-    for ranges in found:
-        items = values[ranges.group].items(ranges.start, ranges.stop)
-        executor = state.executors.get(ranges.executor or "")
-        for index in range(ranges.start, ranges.stop):
-            key = (ranges.group, index)
-            step, row = steps.get(key), rows.get(key)
-            attempt, name, error = ranges.attempt, executor.name if executor else "", ""
-            if step is not None:
-                attempt, name, error = step.attempt, step.executor, step.reason
-            elif row is not None and row.outcome == ranges.state:
-                ran_on = state.executors.get(row.executor)
-                attempt, name, error = row.attempt, ran_on.name if ran_on else "", row.error
-            result = values[ranges.group].result(index, row) if ranges.state == TaskState.SUCCEEDED else ""
-            if row is not None and not (row.cpu_us or row.memory_bytes):
-                row = None  # there are no measurements
-            reason = reasons.get(ranges.group, "")
-            if ranges.state == TaskState.SKIPPED and not reason:
-                reason = "a step that it depends on has failed"
-            cpu_s = memory_bytes = None
-            if row is not None:
-                cpu_s = row.cpu_us / (row.stop - row.start) / 1e6
-                memory_bytes = row.memory_bytes or None
-            page.append(
-                TaskInfo(
-                    group=ranges.group,
-                    index=index,
-                    state=ranges.state,
-                    attempt=attempt,
-                    executor=name,
-                    address=executor.address if executor else "",
-                    reason=reason or error,
-                    cpu_s=cpu_s,
-                    memory_bytes=memory_bytes,
-                    item=items[index - ranges.start],
-                    result=result,
-                )
-            )
-    return page
+        return replace(info, attempt=call.attempt + 1)
+    executor = state.executors.get(uid)
+    address = "" if executor is None else executor.address
+    return replace(info, attempt=call.attempt, executor=executor_name(state, uid), address=address)
 
 
-def _ran_steps(state: State, job: Job, group: str) -> bool:
-    return any(step.group == group for step in state.steps.of(job.uid).steps.values())
+def executor_name(state: State, uid: str) -> str:
+    """Return the name of an executor, or its uid if the state has forgotten it."""
+    executor = state.executors.get(uid)
+    return uid if executor is None else executor.name
 
 
-async def get_grid(state: State, job: Job, name: str) -> tuple[int, bytes]:
-    """See `api.GetGrid`. Raises InvalidArgument, NotFound."""
-    names = list(state.group_names.get(job.uid, ()))
-    if not name and len(names) != 1:
-        raise InvalidArgument(f"group: is required; job {job.id} has {', '.join(names[:20]) or 'none'}")
-    check_task(state, job, name := name or names[0], -1)
-    copy, group = state.copy_of(job, from_row=job.result_rows), state.groups[job.uid, name]
-    chunks = grid(copy, group, chunks_of(0, group.count))
-    return group.count, await offload(lambda: gzip.compress(b"".join(chunks), 6, mtime=0))
+async def get_grid(state: State, job: Call, name: str) -> tuple[int, bytes]:
+    """See `api.GetGrid`. Raises NotFound, Unavailable."""
+    name = name or group_name(job)
+    check_task(state, job, name, -1)
+    if name != group_name(job):
+        raise InvalidArgument(f"group = {name}: has the steps of a workflow, which have no grid; list the steps")
 
-
-def task_ranges(state: State, job: Job, group: str, start: int, limit: int) -> list[Tasks]:
-    """Return tasks of one group from `start` on, in order. Without a group, return running tasks of the whole job and
-    tasks that wait for a retry first, group by group."""
-    if not group:
-        found: list[Tasks] = []
-        for item in tasks(state, job, limit):
-            stop = min(item.stop, item.start + limit)
-            found.append(replace(item, stop=stop))
-            limit -= stop - item.start
-            if limit <= 0:
-                break
-        return found
-    check_task(state, job, group, start)
-    count = state.groups[job.uid, group].count
-    return list(task_states(state, state.groups[job.uid, group], start, min(count, start + limit)))
+    count, chunks = task_states.task_count(state, job), []
+    async for first in in_slices(range(0, count, CHUNK_ITEMS)):
+        cells = task_states.cells_of_chunk(state, task_states.present_job(state, job), name, first)
+        size = min(CHUNK_ITEMS, count - first)
+        chunks.append(task_states.packed_cells(cells, size))
+    return count, await offload(lambda: gzip.compress(b"".join(chunks), 6, mtime=0))

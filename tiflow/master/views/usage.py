@@ -1,60 +1,62 @@
 """The live usage of tasks, jobs and projects, from the samples in the sessions of their executors."""
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 
 from msgspec.structs import replace
 
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.sessions.session import Session
-from tiflow.sched.state.model import Job, Placement
-from tiflow.sched.state.tables import Tables
+from tiflow.master.work.locations import Location, location_of, running_call
 from tiflow.views.records import TaskInfo
 from tiflow.views.usage import Usage
 
 
-async def of_job(state: Tables, sessions: Mapping[str, Session], job: Job) -> Usage | None:
+async def of_job(state: State, sessions: Mapping[str, Session], job: Call) -> Usage | None:
     """Return the total usage of a job's measured tasks, or None if no task was measured."""
+    uids = [job.uid] if job.kind is Kind.CALL else list(state.index.fences.values())
     total = Usage()
-    async for placement in _current(state, state.of_job.get(job.uid, ())):
-        total = sum(_measured(state, sessions, placement), total)
+    async for location, usage in _usages(state, sessions, uids):
+        if location.job.uid == job.uid:
+            total += usage
     return total if total.tasks else None
 
 
-async def by_project(state: Tables, sessions: Mapping[str, Session]) -> dict[str, Usage]:
+async def by_project(state: State, sessions: Mapping[str, Session]) -> dict[str, Usage]:
     totals: dict[str, Usage] = {}
-    async for placement in _current(state, state.placements):
-        project = state.jobs[placement.job_id].spec.project
-        totals[project] = sum(_measured(state, sessions, placement), totals.get(project, Usage()))
+    async for location, usage in _usages(state, sessions, list(state.index.fences.values())):
+        project = location.job.request.project
+        totals[project] = totals.get(project, Usage()) + usage
     return totals
 
 
-async def added_to(state: Tables, sessions: Mapping[str, Session], job: Job, page: list[TaskInfo]) -> list[TaskInfo]:
-    """Return a page of tasks, with the usage added to the running tasks."""
-    running = {(task.group, task.index, task.attempt) for task in page if task.state == "running"}
-    if not running:
-        return page
-    first, last = min(task.index for task in page), max(task.index for task in page)
-    found = {}
-    async for placement in _current(state, state.of_job.get(job.uid, ())):
-        for index in range(max(placement.start, first), min(placement.stop, last + 1)):
-            task = placement.group, index, placement.attempt
-            if task in running:
-                found[task] = next(_measured(state, sessions, placement, range(index, index + 1)), None)
-    return [replace(task, usage=found.get((task.group, task.index, task.attempt))) for task in page]
+def added_to(state: State, sessions: Mapping[str, Session], job: Call, task: TaskInfo) -> TaskInfo:
+    """Return a task with its usage, if it is running."""
+    call = running_call(state, job.uid, task.group, task.index) if task.state == "running" else None
+    if call is None or call.lease is None or call.attempt != task.attempt:
+        return task
+    session, indexes = sessions.get(call.lease.seat.executor), range(task.index, task.index + 1)
+    return replace(task, usage=next(measured(session, call, location_of(state, call).index, indexes), None))
 
 
-async def _current(state: Tables, ids: Iterable[int]) -> AsyncIterator[Placement]:
-    """Yield the placements that still exist, and let the leader work in between."""
-    async for id in in_slices(list(ids)):
-        if id in state.placements:
-            yield state.placements[id]
+def measured(session: Session | None, call: Call, start: int, indexes: range) -> Iterator[Usage]:
+    """Yield the usage of some tasks of a lease whose first task is `start`. `session` must belong to the lease's
+    executor, because only that executor can report on the lease."""
+    lease = call.lease
+    if session is not None and lease is not None:
+        yield from session.usage.of_tasks(lease.fence, start, lease.left, dict(lease.seat.resources), indexes)
 
 
-def _measured(
-    state: Tables, sessions: Mapping[str, Session], placement: Placement, indexes: range | None = None
-) -> Iterator[Usage]:
-    """Only the session of the placement's own executor can report on it."""
-    session = sessions.get(placement.executor)
-    if session is not None:
-        resources = state.placed_spec(placement).resources
-        yield from session.usage.of_tasks(placement, resources, indexes or range(placement.start, placement.stop))
+async def _usages(
+    state: State, sessions: Mapping[str, Session], uids: list[int]
+) -> AsyncIterator[tuple[Location, Usage]]:
+    """Yield the usage of those calls that are still running, and let the leader work in between."""
+    async for uid in in_slices(uids):
+        call = state.calls.get(uid)
+        if call is None or call.lease is None:
+            continue
+        location = location_of(state, call)
+        indexes = range(location.index, location.index + call.count)
+        for usage in measured(sessions.get(call.lease.seat.executor), call, location.index, indexes):
+            yield location, usage

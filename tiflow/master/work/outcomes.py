@@ -11,7 +11,7 @@ from msgspec import Raw, msgpack
 
 from tiflow.core.actions.lookup import options_of
 from tiflow.core.state.calls import CANCELLATIONS, Attempt, Call, Cause, Code, Outcome
-from tiflow.core.state.cluster import Limit
+from tiflow.core.state.cluster import Ending, Limit
 from tiflow.core.state.state import State
 from tiflow.spec.model import ERROR_CHARS_MAX, Blob, KeptResult, Result, decode_exception, decode_results
 from tiflow.spec.names import bare
@@ -72,6 +72,13 @@ _SENTENCES = {
     Code.ITEMS_UNREADABLE: "its items cannot be read",
 }
 
+ENDINGS = {
+    Ending.LEASE_EXPIRED: "its lease expired",
+    Ending.AGENT_DIED: "its agent died and its tasks were killed",
+    Ending.SHUT_DOWN: "it was shut down",
+    Ending.REPLACED: "its process was replaced by another one",
+}
+
 encode_result = msgpack.Encoder().encode
 decode_result = decode_exception  #: decodes one of `Outcome.values` to a `model.Result`; raises ValueError
 
@@ -94,11 +101,10 @@ def values_of_exception(data: bytes) -> Values:
 
 
 def _values_of(results: Sequence[Result]) -> Values:
-    blobs = []
-    for result in results:
-        if type(result) is KeptResult and result.is_blob:
-            blobs.append(result.blob)
-    return tuple(map(encode_result, results)), tuple(blobs)
+    values = tuple(map(encode_result, results))
+    if KeptResult not in map(type, results):
+        return values, ()
+    return values, tuple(result.blob for result in results if isinstance(result, KeptResult) and result.is_blob)
 
 
 def results_of(outcome: Outcome) -> bytes:
@@ -130,6 +136,8 @@ def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[At
             return _losses_text(state, call.lost_on)
         case Code.LOST if attempts:
             return _losses_text(state, [attempt.executor for attempt in attempts if attempt.code is Code.LOST])
+        case Code.CLIENT_GONE if call.request.client_ttl_ms:
+            return f"its client is gone: no request for {call.request.client_ttl_ms} ms"
         case Code.DEADLOCK:
             return _deadlock_text(state.limits.get(outcome.message), outcome)
         case Code.CANNOT_RUN if not outcome.message and attempts is None:
@@ -153,6 +161,18 @@ def code_text(outcome: Outcome | Attempt) -> str:
     if code is Code.RAISED or (code is Code.CRASHED and outcome.exit_code):
         return f"exit code {outcome.exit_code}"
     return _SENTENCES[code]
+
+
+def attempt_text(attempt: Attempt) -> str:
+    """Return why an attempt has not succeeded; "" if there is nothing to add to its code."""
+    if attempt.code is Code.LOST:
+        return ENDINGS[Ending(attempt.exit_code)]
+    if attempt.code is Code.PREEMPTED:
+        job = f"job {attempt.message}" if attempt.message else "a job of another project"
+        return f"to make room for {job} (priority {attempt.exit_code})"
+    if attempt.code is Code.GIVEN_BACK or attempt.code in CANCELLATIONS:
+        return attempt.message
+    return code_text(attempt)
 
 
 def cause_text(cause: Cause) -> str:
@@ -182,7 +202,9 @@ def _text_with_options(state: State, call: Call, outcome: Outcome) -> str:
         return f"timed out after {options.expires_ms} ms without a placed task (expires)"
     if code is Code.TOO_MANY_FAILURES and call.uid in state.maps:
         progress = state.maps[call.uid]
-        return f"{tasks_text(progress.failed - progress.failed_before)} failed (max-failures = {options.max_failures})"
+        return (
+            f"{tasks_text(progress.failed - progress.failed_before)} failed (max-failures = {options.max_failures})"
+        )
     if code is Code.TOO_MANY_STEPS and call.uid in state.workflows:
         return _steps_text(state, call)
     return ""
@@ -223,6 +245,9 @@ def _deadlock_text(limit: Limit | None, outcome: Outcome | Attempt) -> str:
 def _cannot_run_text(state: State, call: Call) -> str:
     """The state does not record which deploy has ended the call, so this describes the app as it is now."""
     name = bare(call.request.function)
-    if state.apps and call.request.function.rpartition("/")[0] in state.apps:
+    app = call.request.function.partition("/")[0]
+    if call.request.function in state.index.current:
         return f"{name}: {_SENTENCES[Code.CANNOT_RUN]}"
+    if app in state.apps:
+        return f"{name}: the app {bare(app)} has no such function; deploy a fix, and retry the job"
     return f"{name}: the app is not deployed anymore, or no longer has this function; deploy it, and retry the job"

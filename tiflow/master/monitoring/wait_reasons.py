@@ -1,16 +1,36 @@
 """Explains why listed jobs are waiting. An explanation examines every executor, so it is cached for a few seconds."""
 
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from time import monotonic, thread_time
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.core.state.calls import Call
+from tiflow.core.state.state import Clock
 from tiflow.daemon.pacing import next_turn
+from tiflow.master.leader.leader import Leader
+from tiflow.master.views.explanations import explain_job, explain_no_room
 from tiflow.views.records import Explanation, JobInfo
 
 FRESH_S, KEPT_S = 2.0, 60.0
 LIST_S_MAX = 0.005  #: CPU time per list; the next list continues with the jobs that are left
+
+
+def explanations(leader: Leader, job: Call) -> list[Explanation]:
+    """Return why the tasks of a job wait; nothing if the job has ended."""
+    return list(_explanations(leader, job.uid))
+
+
+def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
+    state, proposer = leader.term.state, leader.term.proposer
+    job = state.calls.get(uid)
+    if job is None:
+        return
+    reason = leader.waits.stall_reason(uid)
+    if reason:
+        yield explain_no_room(job, reason)
+    yield from explain_job(state, leader.conditions, job, Clock(proposer.now_ms(), proposer.wall_ms()))
 
 
 class Reason(Struct, frozen=True):
@@ -34,10 +54,9 @@ class WaitReasons:
     def __init__(self) -> None:
         self._known: dict[int, Reason] = {}  #: by job uid, the oldest first
 
-    async def of(
-        self, jobs: Sequence[JobInfo], explain: Callable[[int], Iterator[Explanation]], stalled: Container[int]
-    ) -> dict[int, Reason]:
-        """Return reasons by uid, for jobs without running tasks, and for `stalled` ones."""
+    async def of(self, leader: Leader, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
+        """Return reasons by uid, for jobs without running tasks, and for jobs whose tasks wait for room."""
+        stalled = leader.waits.stalled_jobs()
         active = (job for job in jobs if job.state in ("waiting", "running"))
         waiting = [job for job in active if not job.running or job.uid in stalled]
         while self._known:
@@ -51,7 +70,7 @@ class WaitReasons:
                 await next_turn()
                 began_s = thread_time()
                 self._known.pop(job.uid, None)
-                self._known[job.uid] = _reason(job, next(explain(job.uid), None))
+                self._known[job.uid] = _reason(job, next(_explanations(leader, job.uid), None))
                 used_s += thread_time() - began_s
         reasons = {job.uid: self._get(job) for job in waiting}
         return {uid: reason for uid, reason in reasons.items() if reason.text}

@@ -1,0 +1,73 @@
+"""The index from which jobs are listed and counted."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from tests.unit.master.views.support import Viewed
+from tiflow.core.actions import archive, jobs, retries
+from tiflow.core.state.calls import Code
+from tiflow.core.state.cluster import Template
+from tiflow.master.views import job_index
+from tiflow.master.views.job_index import JobIndex, Shape
+from tiflow.spec.arguments import Arguments, encode_arguments
+from tiflow.views.job_filter import STATES
+
+
+async def test_the_index_equals_a_scan_of_the_jobs(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(job_index, "SLICE_JOBS", 3)
+    cluster, random = Viewed(ended_kept_ms=5_000), Random(1)
+    index = JobIndex(cluster.machine)
+    cluster.function()
+    cluster.join(slots=3)
+    for number in range(150):
+        cluster.start(items=random.choice((None, 2)), delay_ms=random.choice((0, 0, 3_000)))
+        job_id = random.choice(list(cluster.state.index.jobs))
+        if random.random() < 0.4:
+            cluster.run(jobs.set_paused, job_id, is_paused=random.random() < 0.5)
+        elif random.random() < 0.3:
+            cluster.run(jobs.cancel, job_id)
+        for call in cluster.running()[:2]:
+            cluster.report(call, random.choice((Code.SUCCEEDED, Code.RAISED, None)))
+        cluster.advance(500)
+        if number == 100:
+            cluster.elect()
+            await index.catch_up()
+        if random.random() < 0.7:
+            continue
+
+        infos = [cluster.info(uid) for uid in sorted(cluster.state.index.jobs.values(), reverse=True)]
+        assert index.counts() == Counter(info.state for info in infos)
+        assert index.newest((), STATES, infos[0].uid, 5) == [info.uid for info in infos[1:6]]
+        assert index.newest(["default"], ["failed"], 0, 99) == [info.uid for info in infos if info.state == "failed"]
+        due = [info for info in infos if not cluster[info.uid].start_at_ms]
+        assert index.tasks_due()["default"] == sum(info.groups[0].waiting for info in due)
+
+
+def test_the_waiting_calls_of_an_app_are_counted_by_their_arguments():
+    cluster = Viewed()
+    index = JobIndex(cluster.machine)
+    cluster.deploy("v1", Template("app/f"))
+    arguments = encode_arguments(Arguments((b"\x91\x00",), positional=1, keywords=("to",)))
+    uids = [cluster.start("app/f", arguments=arguments, items=items) for items in (None, None, 5)]
+    assert index.waiting_calls("app") == {Shape("app/f", 1, ("to",)): 7}
+
+    cluster.join()
+    cluster.run(jobs.cancel, cluster.id_of(uids[2]))
+    assert index.waiting_calls("app") == {Shape("app/f", 1, ("to",)): 1}
+    assert index.jobs_of_app("app") == {"": 1, "v1": 1}
+
+
+def test_a_failed_job_is_remembered_until_it_is_retried_or_deleted():
+    cluster = Viewed()
+    failed = JobIndex(cluster.machine).failed
+    cluster.join()
+    for job_id in ("retried", "deleted", "kept"):
+        cluster.report(cluster.start(cluster.function(), id=job_id), Code.RAISED, message="KeyError")
+    cluster.run(retries.retry, "retried", 0, "token")
+    cluster.run(archive.delete_job, "deleted")
+    cluster.advance(600_000)
+
+    assert "kept" not in cluster.state.index.jobs
+    assert [(info.id, info.error) for info in failed.jobs()] == [("kept", "KeyError")]

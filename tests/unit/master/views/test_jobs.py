@@ -1,0 +1,201 @@
+"""The state, the result rows, the errors and the history of jobs."""
+
+import pytest
+from msgspec import msgpack
+
+from tests.unit.master.views.support import Viewed, value
+from tiflow.core.actions import jobs, retries, workflows
+from tiflow.core.actions.executors import expire
+from tiflow.core.state.calls import CANCELLATIONS, Code, Outcome
+from tiflow.errors import NotFound
+from tiflow.master.views import history, results
+from tiflow.master.views.error_groups import job_errors
+from tiflow.master.views.jobs import full_error, newly_placed
+from tiflow.master.views.values import with_outcome
+from tiflow.master.work import outcomes
+from tiflow.spec.model import KeptResult, decode_results
+
+
+@pytest.fixture
+def cluster() -> Viewed:
+    cluster = Viewed()
+    cluster.function()
+    return cluster
+
+
+def all_rows(cluster: Viewed, uid: int, row: int = 0) -> list:
+    found = []
+    while row < cluster.info(uid).result_rows:
+        rows, row = results.rows_from(cluster.state, cluster[uid], row)
+        found += rows
+    return found
+
+
+def kinds(cluster: Viewed, uid: int) -> str:
+    return " ".join(event.kind for event in history.job_events(cluster.state, cluster[uid]))
+
+
+def test_results_are_converted_in_both_directions():
+    kept = KeptResult(5_000, "a" * 64, is_blob=True)
+    data = msgpack.encode([b"\x01", kept])
+    values, blobs = outcomes.values_of_results(data)
+
+    assert blobs == (kept.blob,)
+    assert outcomes.results_of(Outcome(values=values)) == data
+    with pytest.raises(ValueError, match="Expected"):
+        outcomes.values_of_results(msgpack.encode([1]))
+
+
+def test_every_code_and_every_event_has_words():
+    assert all(outcomes.code_text(Outcome(code)) for code in Code if code is not Code.SUCCEEDED)
+    assert not CANCELLATIONS & outcomes.TASK_FAILURES
+    assert set(history._KINDS_OF_NOTES) == set(history.Event)
+
+
+def test_a_call_from_its_start_to_its_result(cluster: Viewed):
+    uid = cluster.start()
+    seen = [cluster.info(uid)]
+    cluster.join()
+    seen.append(cluster.info(uid))
+    cluster.report(uid, values=(value(7),), cpu_us=500_000)
+    seen.append(cluster.info(uid))
+
+    assert [(info.state, info.running, info.succeeded) for info in seen] == [
+        ("waiting", 0, 0),
+        ("running", 1, 0),
+        ("succeeded", 0, 1),
+    ]
+    assert len({info.revision for info in seen}) == 3
+    (row,) = all_rows(cluster, uid)
+    assert (decode_results(row.results), row.address, row.cpu_s) == ((msgpack.encode(7),), "e0:1", 0.5)
+    assert with_outcome(cluster.state, cluster[uid], seen[-1]).result == "7"
+    assert kinds(cluster, uid) == "submitted started ended"
+
+
+def test_a_deadline_fails_the_job_and_cancels_its_task(cluster: Viewed):
+    uid = cluster.start(cluster.function("late", deadline_ms=500))
+    cluster.advance(1_000)
+
+    info = cluster.info(uid)
+    assert (info.state, info.error, info.canceled) == ("failed", "timed out after 500 ms (deadline)", 1)
+    assert (all_rows(cluster, uid), kinds(cluster, uid)) == ([], "submitted failing ended")
+
+
+def test_a_retry_replaces_only_the_failures_that_it_repeats(cluster: Viewed):
+    cluster.join()
+    uid = cluster.start(items=3)
+    for number in range(3):
+        cluster.report(cluster.running()[0], Code.RAISED, message=f"ValueError: {number}")
+    assert (cluster.info(uid).error, full_error(cluster.state, cluster[uid])) == ("", "ValueError: 0")
+    before = history.job_events(cluster.state, cluster[uid])
+
+    cluster.advance(10)
+    cluster.run(retries.retry, cluster.id_of(uid), uid, "token", [(0, 2)], by="ada")
+    assert [row.start for row in all_rows(cluster, uid)] == [2]
+    cluster.report(cluster.running()[0], values=(value(1),))
+    cluster.report(cluster.running()[0], Code.RAISED, message="again")
+
+    assert [(row.start, row.error) for row in all_rows(cluster, uid)] == [(2, "ValueError: 2"), (0, ""), (1, "again")]
+    assert full_error(cluster.state, cluster[uid]) == "again"
+    assert kinds(cluster, uid) == "submitted started ended retried ended"
+    after = history.job_events(cluster.state, cluster[uid])
+    assert [(event.revision, event.seq) for event in before] == [(event.revision, event.seq) for event in after[:3]]
+    story = history.job_story(cluster.state, cluster[uid], "main", 0)
+    assert [(step.kind, step.again) for step in story.steps if step.kind != "placed"] == [
+        ("failed", True),
+        ("succeeded", False),
+    ]
+
+
+async def test_the_rows_and_the_errors_of_a_large_map(cluster: Viewed, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(results, "ROWS_PER_UPDATE", 7)
+    cluster.join()
+    uid = cluster.start(items=90)
+    for index in range(90):
+        if index == 10:
+            assert [one.cursor for one in newly_placed(cluster.state, cluster[uid], {})] == [11]
+        if index % 3:
+            cluster.report(cluster.running()[0], values=(value(index),))
+        else:
+            cluster.report(cluster.running()[0], Code.RAISED, message=f"no file /data/{index}")
+
+    assert cluster.state.maps[uid].pages > 1
+    assert [row.start for row in all_rows(cluster, uid)] == list(range(90))
+    found = await job_errors(cluster.state, cluster[uid])
+    assert [(one.message, one.count, one.executors) for one in found.errors] == [("no file …", 30, {"e0": 30})]
+
+
+async def test_the_member_that_has_broken_a_gang_comes_first(cluster: Viewed):
+    cluster.join(slots=3)
+    uid = cluster.start(cluster.function("ranks", gang=True), items=3)
+    cluster.report(cluster.running()[1], Code.RAISED, message="no data")
+    for member in cluster.running():
+        cluster.report(member, Code.STOPPED)
+
+    peer = "rank 1 of its gang failed: no data"
+    assert [(row.start, row.error) for row in all_rows(cluster, uid)] == [(1, "no data"), (0, peer), (2, peer)]
+    assert [one.example for one in (await job_errors(cluster.state, cluster[uid])).errors] == ["no data", peer]
+
+
+def test_a_lost_result_is_computed_again_only_once(cluster: Viewed):
+    cluster.join()
+    uid = cluster.start(items=4)
+    kept = outcomes.encode_result(KeptResult(5_000, "a" * 64))
+    for encoded in (kept, value(1), kept):
+        cluster.report(cluster.running()[0], values=(encoded,))
+
+    ranges = results.lost_ranges(cluster.state, cluster[uid], 0, 0, others_from=0)
+    assert ranges == [(0, 1), (2, 3)]
+    cluster.run(retries.recompute, uid, ranges)
+    cluster.drain_work(values=(kept,))
+    assert results.lost_ranges(cluster.state, cluster[uid], 0, 0, others_from=0) == []
+
+
+def test_the_history_says_why_an_attempt_was_lost_or_preempted(cluster: Viewed):
+    executor = cluster.join("sick")
+    uid = cluster.start(cluster.function("batch", preemptible=True, priority=10))
+    cluster.run(expire, "sick", executor.incarnation, has_agent_died=True)
+    cluster.join()
+    cluster.start(id="urgent")
+    cluster.report(uid, Code.STOPPED)
+
+    steps = history.job_story(cluster.state, cluster[uid]).steps
+    assert [(step.kind, step.executor, step.reason) for step in steps if step.again] == [
+        ("lost", "sick", "its agent died and its tasks were killed"),
+        ("preempted", "e0", "to make room for job urgent (priority 50)"),
+    ]
+    with pytest.raises(NotFound, match="the group has 1 tasks, numbered from 0"):
+        history.job_story(cluster.state, cluster[uid], "main", 7)
+
+
+def test_a_paused_map_is_pausing_until_its_tasks_have_ended(cluster: Viewed):
+    cluster.join()
+    uid = cluster.start(items=3)
+    cluster.report(cluster.running()[0], None)
+    cluster.run(jobs.set_paused, cluster.id_of(uid), is_paused=True)
+    assert cluster.info(uid).state == "pausing"
+
+    cluster.report(cluster.running()[0])
+    assert cluster.info(uid).state == "paused"
+    assert [one.summary for one in cluster.reasons(uid)] == ["main: 2 of 3 tasks wait: the job is paused"]
+
+
+async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
+    cluster.join()
+    uid = cluster.start(cluster.function("flow", is_workflow=True))
+    cluster.begin_step(cluster[uid], 1)
+    cluster.begin_step(cluster[uid], 2)
+    assert [one.summary for one in cluster.reasons(uid)] == ["f: 2 of 2 tasks wait: 1 of 1 have no free slot"]
+    cluster.run(workflows.suspend, workflows.Holder(uid, cluster[uid].lease.fence), 2)
+    cluster.report(cluster.running()[0], Code.RAISED, message="KeyError")
+
+    assert [one.summary for one in cluster.reasons(uid)] == ["waits for step 2: call f, at a.py:1"]
+    assert [(task.group, task.index, task.state, task.reason) for task in cluster.tasks(uid)] == [
+        ("master", 0, "waiting", "suspended until a step ends"),
+        ("main", 1, "failed", "KeyError"),
+        ("main", 2, "placed", ""),
+    ]
+    assert [(one.group, one.index) for one in (await job_errors(cluster.state, cluster[uid])).errors] == [("main", 1)]
+    story = history.job_story(cluster.state, cluster[uid])
+    of_steps = [(step.start, step.stop, step.kind) for step in story.steps if step.group == "main"]
+    assert of_steps == [(1, 3, "placed"), (1, 2, "failed")], "equal events of adjacent tasks are merged"

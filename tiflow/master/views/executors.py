@@ -1,0 +1,113 @@
+"""The state of an executor, as clients see it."""
+
+from msgspec.structs import replace
+
+from tiflow.core.actions.faults import UNSTARTED_FUNCTIONS
+from tiflow.core.state.cluster import Executor, Faults
+from tiflow.core.state.state import State
+from tiflow.master.sessions.session import Session
+from tiflow.master.work.outcomes import ENDINGS
+from tiflow.spec.model import Millis
+from tiflow.views.records import ExecutorInfo
+
+
+def executor_info(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> ExecutorInfo:
+    """Return the view of an executor. `now_ms` is log time."""
+    drain = state.drains.get(executor.name)
+    drain_left_ms = None
+    if drain is not None and (drain.deadline_at_ms or drain.is_overdue):
+        drain_left_ms = max(0, drain.deadline_at_ms - now_ms)
+
+    requested = requested_of(state, executor.uid)
+    info = ExecutorInfo(
+        uid=executor.uid,
+        name=executor.name,
+        address=executor.address,
+        state=executor_state(state, executor, session),
+        connected=session is not None,
+        slots=executor.slots,
+        running=placed_count(state, executor.uid),
+        labels=dict(sorted(executor.labels.items())),
+        incarnation=executor.incarnation,
+        registered_at_ms=executor.registered_at_ms,
+        version=executor.version,
+        capacity=dict(sorted(executor.capacity.items())),
+        drain=drain is not None,
+        drain_left_ms=drain_left_ms,
+        excluded_ms=_excluded_ms(state, executor, now_ms),
+        requested=requested,
+        trouble=trouble_of(state, executor, session, now_ms),
+        gone_at_ms=None if executor.is_alive else executor.ended_at_ms,
+    )
+    faults = state.faults.get(executor.name)
+    if faults is not None and (faults.count or faults.excluded_until_ms):
+        info = replace(info, failures=max(1, faults.count), failure=_fault_text(faults))
+    if session is None:
+        return info
+
+    return replace(
+        info,
+        unhealthy=session.unhealthy,
+        stuck=session.stuck,
+        clock_offset_ms=session.clock_offset_ms,
+        relay=session.relay,
+        usage=session.usage.of_executor(requested, info.running),
+        gpus=session.usage.gpus(),
+    )
+
+
+def placed_count(state: State, uid: str) -> int:
+    """Return the number of tasks that are placed on an executor."""
+    load = state.index.loads.get(uid)
+    if load is None or not load.seats:
+        return 0
+    return sum([use.items for use in load.seats.values()])
+
+
+def requested_of(state: State, uid: str) -> dict[str, int]:
+    """See `ExecutorInfo.requested`."""
+    load = state.index.loads.get(uid)
+    if load is None:
+        return {}
+    requested = dict(load.resources)
+    if load.devices:
+        requested["gpu"] = load.devices.total()
+    return requested
+
+
+def trouble_of(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> str:
+    """See `ExecutorInfo.trouble`."""
+    if not executor.is_alive:
+        return ""
+    if session is None:
+        return "has no session with the leader"
+    left_ms = _excluded_ms(state, executor, now_ms)
+    if left_ms:
+        return f"gets no tasks for {left_ms // 1_000} s: {_fault_text(state.faults[executor.name])}"
+    return session.unhealthy or session.stuck
+
+
+def executor_state(state: State, executor: Executor, session: Session | None) -> str:
+    """See `ExecutorInfo.state`."""
+    if not executor.is_alive:
+        return "gone"
+    is_drained = executor.name in state.drains
+    if is_drained and not placed_count(state, executor.uid):
+        return "drained"
+    if is_drained or (session is not None and session.draining):
+        return "draining"
+    return "alive"
+
+
+def _excluded_ms(state: State, executor: Executor, now_ms: Millis) -> Millis:
+    faults = state.faults.get(executor.name)
+    if faults is None or not executor.is_alive:
+        return 0
+    return max(0, faults.excluded_until_ms - now_ms)
+
+
+def _fault_text(faults: Faults) -> str:
+    if faults.ending is not None and len(faults.unstarted) < UNSTARTED_FUNCTIONS:
+        return ENDINGS[faults.ending]
+    count = len(faults.unstarted)
+    return f"tasks of {count} jobs could not start on it, and others of them succeeded elsewhere: {faults.message}"

@@ -1,0 +1,493 @@
+"""Puts into words why the tasks of a job wait.
+
+The phase of a call says why it is in no queue. For a queued call, `core.plan.explain` makes the same checks as the
+planner, so an explanation never disagrees with what the planner does.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from tiflow.base.terminal import size, span
+from tiflow.base.values import show_duration
+from tiflow.core.actions.lookup import find_project, options_of, template_of
+from tiflow.core.actions.quotas import memory_quota
+from tiflow.core.actions.schedules.runs import first_active
+from tiflow.core.plan import explain, fit, gpus
+from tiflow.core.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.core.state.calls import Call, Code, Kind, Phase
+from tiflow.core.state.cluster import Executor
+from tiflow.core.state.loads import Load
+from tiflow.core.state.options import Options
+from tiflow.core.state.parts import Step
+from tiflow.core.state.queues import lane_of
+from tiflow.core.state.state import Clock, State
+from tiflow.master.views.jobs import group_name, task_counts
+from tiflow.master.work.locations import MAIN_GROUP, location_of
+from tiflow.master.work.outcomes import limit_text
+from tiflow.spec.names import bare
+from tiflow.spec.selectors import selects, show
+from tiflow.spec.steps import ANY, SIGNAL
+from tiflow.views.records import Explanation, Filter
+
+NAMES_MAX = 5  #: reserved executors that an explanation lists by name
+ROWS_MAX = 200  #: calls or steps of a job that are searched for one that waits
+STEP_CALLS_MAX = 10  #: steps of a workflow that are explained
+
+_HELD_PHASES = (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN)
+_STUCK_PHASES = (Phase.QUEUED, Phase.BACKING_OFF)
+_NOT_RESERVED = "room that is not reserved for "
+
+
+class _Held(NamedTuple):
+    """A reason for waiting that does not depend on executors. See `Explanation`."""
+
+    cause: str
+    text: str
+    waits_for: str = ""  #: "" if the text is short enough
+    limit: str = ""
+
+
+class _Subject(NamedTuple):
+    """The tasks that an explanation is about."""
+
+    group: str
+    waiting: int
+    total: int
+    text: str  #: what the summary begins with
+
+
+def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -> Iterator[Explanation]:
+    """Yield why a job waits, the most important reason first. Each explanation examines every executor, and the
+    state must not change in between."""
+    counts = task_counts(state, job)
+    if job.outcome is not None or job.stop is not None:
+        return
+    text = f"{counts.name}: {counts.waiting} of {counts.total} tasks wait: "
+    subject = _Subject(counts.name, counts.waiting, counts.total, text)
+
+    if job.is_paused:
+        if counts.waiting:
+            yield _held_explanation(subject, _Held("paused", "the job is paused"))
+    elif job.phase in _HELD_PHASES:
+        yield _held_explanation(subject._replace(text=""), _held_by_phase(state, job, clock))
+    elif job.kind is Kind.WORKFLOW:
+        yield from _explain_workflow(state, conditions, job, subject, clock)
+    elif counts.waiting:
+        call = _waiting_call(state, job)
+        if call is not None:
+            yield from _explain_call(state, conditions, call, subject, clock)
+
+
+def explain_no_room(job: Call, reason: str) -> Explanation:
+    """Explain that a job or a running task is waiting for room in its project's quota."""
+    return _held_explanation(_Subject(group_name(job), 0, job.count, "no room: "), _Held("room", reason, "room"))
+
+
+def _held_explanation(subject: _Subject, held: _Held) -> Explanation:
+    return Explanation(
+        subject.group,
+        subject.waiting,
+        subject.total,
+        held=held.text,
+        executors=0,
+        filters=(),
+        candidates=0,
+        summary=subject.text + held.text,
+        cause=held.cause,
+        reason=held.text,
+        waits_for=held.waits_for or held.text,
+        limit=held.limit,
+    )
+
+
+def _waiting_call(state: State, call: Call) -> Call | None:
+    """Return a call that stands for the waiting tasks of a job. A queued call is preferred, as it may be stuck."""
+    if call.uid not in state.maps:
+        return call
+    keys = state.index.owned.with_prefix((call.uid,), ROWS_MAX)
+    last = state.index.owned.last_below((call.uid + 1, 0, 0))  # the items that were never placed
+    if last is not None and last[0] == call.uid:
+        keys.append(last)
+
+    found = None
+    for _, _, uid in keys:
+        row: Call | None = state.calls[uid]
+        if row is not None and row.phase is Phase.OPEN:
+            row = _waiting_call(state, row)
+        if row is None or row.lease is not None or row.outcome is not None or row.phase is Phase.AWAITING_PEERS:
+            continue
+        if row.phase is Phase.QUEUED:
+            return row
+        if found is None or row.retry_at_ms < found.retry_at_ms:
+            found = row
+    return found
+
+
+def _explain_call(
+    state: State, conditions: Conditions, call: Call, subject: _Subject, clock: Clock
+) -> Iterator[Explanation]:
+    if call.phase is Phase.QUEUED:
+        found = explain.explain(state, conditions, call)
+        if found is not None:
+            yield _explain_queued(state, call, found, subject, clock)
+    elif call.phase is Phase.BACKING_OFF:
+        yield _held_explanation(subject, _held_by_backoff(state, call, clock))
+    elif call.phase in _HELD_PHASES:
+        yield _held_explanation(subject, _held_by_phase(state, call, clock))
+
+
+# ---- calls that are in no queue
+
+
+def _held_by_phase(state: State, call: Call, clock: Clock) -> _Held:
+    if call.phase is Phase.DELAYED:
+        left = span(max(0, call.start_at_ms - clock.wall_ms) / 1_000)
+        return _Held("delay", f"the job is delayed, and starts in {left}", f"its delay (starts in {left})")
+    if call.phase is Phase.AWAITING_INPUTS:
+        text = f"it waits for {call.missing_inputs} of the futures or jobs among its arguments"
+        return _Held("inputs", text, "its inputs")
+
+    active = first_active(state, call.request.schedule)
+    if active is not None and (active.stop is not None or active.cleanup_from):
+        text = "the run starts when the previous run, which it replaces, has stopped"
+        return _Held("delay", text, "the previous run to stop")
+    text = f"the run starts when the earlier runs of schedule {bare(call.request.schedule)} have ended"
+    return _Held("delay", text, "the earlier runs of its schedule")
+
+
+def _held_by_backoff(state: State, call: Call, clock: Clock) -> _Held:
+    newest = call.attempts[-1] if call.attempts else None
+    if newest is None:
+        return _memory_is_full(state, call.request.project)
+    if newest.code is Code.GIVEN_BACK:  # a workflow that has met a quota
+        return _Held("room", newest.message or _memory_is_full(state, call.request.project).text, "room")
+    left = span(max(0, call.retry_at_ms - clock.now_ms) / 1_000)
+    return _Held("backoff", f"they failed before; the next retry is due in {left}", "the next retry")
+
+
+def _memory_is_full(state: State, name: str) -> _Held:
+    used_bytes = state.index.usage[name].memory_bytes
+    quota_bytes = memory_quota(state, find_project(state, name))
+    text = (
+        f"project {name} uses {size(used_bytes)} of the masters' memory, and its quota is {size(quota_bytes)}; "
+        "cancel some of its jobs or wait for them to end, or raise the quota with "
+        f"`tiflow project set {name} --memory-max SIZE`"
+    )
+    return _Held("room", text, "room")
+
+
+# ---- workflows
+
+
+def _explain_workflow(
+    state: State, conditions: Conditions, job: Call, subject: _Subject, clock: Clock
+) -> Iterator[Explanation]:
+    """The calls of steps come first, because they may be stuck."""
+    owned = (state.calls[uid] for _, _, uid in state.index.owned.with_prefix((job.uid,), ROWS_MAX))
+    by_function: dict[str, list[Call]] = {}
+    for call in owned:
+        if call.phase in _STUCK_PHASES and not call.request.id:
+            by_function.setdefault(call.request.function, []).append(call)
+    for call, *others in islice(by_function.values(), STEP_CALLS_MAX):
+        step, count = state.steps.get((job.uid, call.position)), 1 + len(others)
+        name = MAIN_GROUP if step is None else step.spec.name
+        of_steps = _Subject(MAIN_GROUP, count, count, f"{name}: {count} of {count} tasks wait: ")
+        yield from _explain_call(state, conditions, call, of_steps, clock)
+
+    if job.phase is Phase.SUSPENDED:
+        yield _explain_step(state, job, subject)
+        return
+    for explanation in _explain_call(state, conditions, job, subject, clock):
+        yield explain_no_room(job, explanation.reason) if explanation.cause == "room" else explanation
+
+
+def _explain_step(state: State, job: Call, subject: _Subject) -> Explanation:
+    """Describe the step for which a suspended workflow waits."""
+    open_keys = state.index.open_steps.with_prefix((job.uid,))
+    newest_open = [state.steps[key] for key in open_keys[-ROWS_MAX:]]
+    awaits, others = state.workflows[job.uid].awaits, 0
+    step: Step | None = state.steps.get((job.uid, awaits))
+    if awaits == ANY:
+        awaited = [one for one in newest_open if not one.spec.is_timeout]  # such timers stay open until they are due
+        step = awaited[-1] if awaited else None
+        others = len(open_keys) - len(newest_open) + len(awaited) - 1
+
+    what, held, signal = "other steps", "for other steps", ""
+    if step is not None:
+        what = f"{step.spec.kind} {step.job_id or step.spec.name}".rstrip()
+        if step.spec.wait_ms:
+            what += f" ({show_duration(step.spec.wait_ms)})"
+        held = f"for step {step.number}: {what}, at {step.spec.line}"
+        if others:
+            held += f" (one of {others + 1} open steps)"
+        if step.spec.kind == SIGNAL:
+            signal = step.spec.name
+    explanation = _held_explanation(subject._replace(text="waits "), _Held("step", held, what))
+    return replace(explanation, reason=what, signal=signal, has_timer=any(one.spec.wait_ms for one in newest_open))
+
+
+# ---- queued calls
+
+
+def _explain_queued(
+    state: State, call: Call, found: explain.Explanation, subject: _Subject, clock: Clock
+) -> Explanation:
+    alive = [state.executors[uid] for uid in state.index.executors.values()]
+    filters = _filters(state, call, found, alive)
+    candidates = filters[-1].leaves
+    if found.obstacle is not None:
+        explanation = _held_explanation(subject, _held_by_obstacle(state, found.obstacle, found.seats, clock))
+        return replace(explanation, executors=len(alive), filters=filters, candidates=candidates)
+
+    if candidates:
+        cause, waits_for = "placement", "an executor to start it"
+        text = f"{candidates} of {len(alive)} executors have room; the tasks are about to be placed"
+    else:
+        cause, waits_for = "executors", _missing(filters, len(alive))
+        text = _refusals(filters, len(alive))
+        if Obstacle(Reason.RESOURCE, "gpu") in found.executors and gpus.is_fraction(
+            options_of(state, call).resources
+        ):
+            text += "; it waits until a GPU has room, because a fraction must fit on a single device"
+    unmet = _unmet_need(filters, len(alive))
+    reason = text if unmet is None else _sentence(unmet, len(alive))
+
+    explanation = Explanation(
+        subject.group,
+        subject.waiting,
+        subject.total,
+        held="",
+        executors=len(alive),
+        filters=filters,
+        candidates=candidates,
+        summary=subject.text + text,
+        cause=cause,
+        reason=reason,
+        waits_for=waits_for or text,
+    )
+    return _with_reservation(state, explanation, found, clock)
+
+
+def _held_by_obstacle(state: State, obstacle: Obstacle, seats: int, clock: Clock) -> _Held:
+    subject = obstacle.subject
+    if obstacle.reason is Reason.PROJECT_MEMORY:
+        return _memory_is_full(state, subject)
+    if obstacle.reason is Reason.SECRET:
+        return _Held("secret", _secret_text(state, subject))
+    if obstacle.reason is not Reason.PROJECT_SLOTS:
+        return _held_by_limit(state, obstacle, clock)
+
+    most, free = state.projects[subject].slots_max, fit.free_quota(state, subject)
+    if free <= 0:
+        text = f"project {subject} has reached its quota of {most} slots"
+    elif free < seats:
+        text = f"the gang needs {seats} slots at once, and project {subject} has a quota of {most} slots"
+    else:
+        text = f"project {subject} keeps the rest of its quota of slots for a job that has waited longer"
+    return _Held("quota", text, f"project quota ({most} slots)")
+
+
+def _secret_text(state: State, name: str) -> str:
+    secret = state.secrets.get(name)
+    if secret is None:
+        return f"secret {name} not found; an administrator can store it with `tiflow secret put {name}`"
+    return (
+        f"secret {name}: no running master has its key; start the master that has it, copy "
+        f"secret-keys/{secret.key_id} into a master's data directory, or run `tiflow secret put {name}` again"
+    )
+
+
+def _held_by_limit(state: State, obstacle: Obstacle, clock: Clock) -> _Held:
+    bucket = obstacle.subject
+    limit = state.limits[bucket[0]]
+    name, described = bare(limit.id), limit_text(limit)
+    if obstacle.reason is Reason.LIMIT_PAUSED:
+        return _Held("limit", f"limit {name} is paused", f"limit {name} (paused)", name)
+    if obstacle.reason is Reason.CONCURRENCY:
+        text = f"{described}: {state.index.held[bucket]} running, and its concurrency is {limit.concurrency}"
+    elif obstacle.reason is Reason.LIMIT_RESERVED:
+        text = f"{described}: its free places are reserved for a call that has waited longer"
+    else:
+        text = f"{described}: its rate of {limit.rate} is used up"
+        if obstacle.until_ms:
+            text += f"; the next start is allowed in {span(max(0, obstacle.until_ms - clock.now_ms) / 1_000)}"
+    return _Held("limit", text, described, name)
+
+
+def _with_reservation(
+    state: State, explanation: Explanation, found: explain.Explanation, clock: Clock
+) -> Explanation:
+    """Add the executors that are reserved for the call."""
+    reservation = found.reservation
+    if explanation.cause != "executors" or reservation is None:
+        return explanation
+    names = sorted(state.executors[uid].name for uid in reservation.seats if uid in state.executors)
+    text = f"room is reserved on {', '.join(names[:NAMES_MAX])}"
+    if len(names) > NAMES_MAX:
+        text += f" and {len(names) - NAMES_MAX} other executors"
+    if reservation.free_by_ms == 0:
+        text += ", where other tasks are stopping"
+    elif reservation.free_by_ms is not None:
+        text += f", and is free in at most {span(max(0, reservation.free_by_ms - clock.wall_ms) / 1_000)}"
+    summary, reason = f"{explanation.summary}; {text}", f"{explanation.reason}; {text}"
+    return replace(explanation, summary=summary, reason=reason, reserved=tuple(names))
+
+
+# ---- the conditions that an executor must meet
+
+
+def _filters(state: State, call: Call, found: explain.Explanation, alive: list[Executor]) -> tuple[Filter, ...]:
+    """Return the conditions in the order of the planner's checks. An executor counts only against the first condition
+    that it does not meet, except that labels and capacities are compared for all executors."""
+    options, stopped = options_of(state, call), Counter[tuple[Reason, object]]()
+    for obstacle, count in found.executors.items():
+        has_subject = obstacle.reason in (Reason.SELECTOR, Reason.CAPACITY, Reason.RESOURCE)
+        stopped[obstacle.reason, obstacle.subject if has_subject else None] += count
+
+    filters, leaves = [], len(alive)
+    for name, wants, reason, subject in _conditions(state, call, options, found):
+        removes = stopped.pop((reason, subject), 0)
+        leaves -= removes
+        if reason is Reason.SELECTOR:
+            removes = sum(not selects(subject, executor.labels.get(subject.key)) for executor in alive)
+        elif reason is Reason.CAPACITY:
+            amount = dict(options.resources)[subject]
+            removes = sum(fit.capacity_of(executor.capacity, subject) < amount for executor in alive)
+        filters.append(Filter(name, wants, removes, leaves))
+    if found.seats > 1:
+        filters += _gang_filters(state, call, options, found, alive, leaves)
+    return tuple(filters)
+
+
+def _conditions(
+    state: State, call: Call, options: Options, found: explain.Explanation
+) -> Iterator[tuple[str, str, Reason, Any]]:
+    """Yield the name of each condition and what it requires, with the obstacle of an executor that lacks it."""
+    obstacles = {obstacle.reason: obstacle for obstacle in found.executors}
+    yield "connected", "a session with the leader", Reason.OFFLINE, None
+    yield "drain", "not drained", Reason.DRAINED, None
+    for selector in options.selectors:
+        yield "selector", show(selector), Reason.SELECTOR, selector
+    for name, amount in options.resources:
+        yield "capacity", f"{name}={amount_text(name, amount)}", Reason.CAPACITY, name
+    if Reason.DISK in obstacles:
+        wants = f"room for more results, output files and logs of project {call.request.project}"
+        yield "disk", wants, Reason.DISK, None
+    if Reason.SHUNNED in obstacles:
+        yield "lost", "no task was lost on it", Reason.SHUNNED, None
+    yield "slots", "a free slot", Reason.SLOTS, None
+    for name, amount in options.resources:
+        yield "resource", f"{name}={amount_text(name, amount)} free", Reason.RESOURCE, name
+    if options.max_per_executor:
+        yield (
+            "max-per-executor",
+            f"fewer than {options.max_per_executor} tasks of the group",
+            Reason.MAX_PER_EXECUTOR,
+            None,
+        )
+    if Reason.RESERVED in obstacles:
+        owner = _job_name(state, obstacles[Reason.RESERVED].subject, call.request.project)
+        yield "reserved", _NOT_RESERVED + owner, Reason.RESERVED, None
+
+
+def _gang_filters(
+    state: State, call: Call, options: Options, found: explain.Explanation, alive: list[Executor], leaves: int
+) -> list[Filter]:
+    template = template_of(state, call)
+    assert template is not None
+    demand = Demand(lane_of(call), call, template, options)
+    at_best = 0
+    for executor in alive:
+        if fit.unsuitable(executor.labels, executor.capacity, options) is None:
+            room = fit.free_room(Load(executor, executor.slots), demand)
+            at_best += room if isinstance(room, int) else 0
+
+    wants = f"room for {found.seats} tasks at once"
+    if not at_best:
+        return []
+    if at_best < found.seats:
+        return [Filter("gang-size", f"{wants} (at most {at_best} fit, even when idle)", len(alive), 0)]
+    if found.room < found.seats:
+        return [Filter("gang", f"{wants} ({found.room} fit now)", len(alive), 0)]
+    return [Filter("gang", f"{wants} ({found.seats} fit now)", 0, leaves)]
+
+
+def _job_name(state: State, uid: int, project: str) -> str:
+    """Name the job of a call, unless the users of this project may not see it."""
+    call = state.calls.get(uid)
+    if call is None or call.request.project != project:
+        return "a job of another project"
+    return f"job {location_of(state, call).job.request.id}"
+
+
+def amount_text(resource: str, amount: int) -> str:
+    """Format an amount: cpu in cores, gpu in devices, and memory in the largest exact unit."""
+    if resource in ("cpu", "gpu"):
+        return f"{amount / 1_000:g}"
+    if resource == "memory":
+        for unit, unit_bytes in (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+            if amount % unit_bytes == 0:
+                return f"{amount // unit_bytes}{unit}"
+    return str(amount)
+
+
+def _unmet_need(filters: tuple[Filter, ...], alive: int) -> Filter | None:
+    """Return a requirement that no executor meets. It makes all other reasons irrelevant."""
+    needs = (one for one in filters if one.name in ("selector", "capacity", "gang-size"))
+    return next((one for one in needs if one.removes == alive > 0), None)
+
+
+def _missing(filters: tuple[Filter, ...], alive: int) -> str:
+    """Return in a few words what tasks without a candidate wait for; "" if there is no short form."""
+    if not alive:
+        return "an executor"
+    unmet = _unmet_need(filters, alive)
+    if unmet is not None and unmet.name == "gang-size":
+        return "more executors for its gang"
+    if unmet is not None:
+        return f"an executor with {unmet.wants}"
+    if any(one.removes and one.name == "gang" for one in filters):
+        return "room for its gang"
+    for one in filters:
+        if one.removes and one.name in ("slots", "resource", "reserved"):
+            return one.wants
+    return ""
+
+
+def _refusals(filters: tuple[Filter, ...], alive: int) -> str:
+    if not alive:
+        return "no executor is alive"
+    lasting = [one for one in filters if one.name == "gang-size"]
+    return "; ".join(_sentence(one, alive) for one in lasting or filters if one.removes)
+
+
+def _sentence(one: Filter, alive: int) -> str:
+    """Describe the effect of a filter, for example "needs gpu=1: 0 of 12 executors have it"."""
+    match one.name:
+        case "connected":
+            return f"{one.removes} of {alive} have no session with the leader, are stopping, or keep failing"
+        case "drain":
+            return f"{one.removes} of {alive} are draining"
+        case "disk":
+            return (
+                f"{one.removes} of {alive} have no {one.wants}; delete ended jobs of this project, or add disk space"
+            )
+        case "slots":
+            return f"{one.removes} of {alive} have no free slot"
+        case "max-per-executor":
+            return f"{alive - one.removes} of {alive} have {one.wants}"
+        case "lost":
+            return f"{one.removes} of {alive} are avoided for now, because tasks were lost there or they keep failing"
+        case "reserved":
+            owner = one.wants.removeprefix(_NOT_RESERVED)
+            return f"{one.removes} of {alive} executors have reserved their room for {owner}"
+        case "gang" | "gang-size":
+            return f"the gang needs {one.wants}"
+        case "resource":
+            return f"{one.removes} of {alive} have no {one.wants}"
+        case _:
+            return f"needs {one.wants}: {alive - one.removes} of {alive} executors have it"

@@ -1,0 +1,320 @@
+"""The history of a job and the attempts of its tasks, which are derived from its rows whenever somebody asks.
+
+The rows do not say at which revision something has happened. The `revision` of an event is therefore its time, which
+puts the events and the attempts of a job into one order.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from tiflow.base import bitsets
+from tiflow.core.actions import results
+from tiflow.core.state import calls
+from tiflow.core.state.calls import Call, Code, Event, Kind, Note, Phase
+from tiflow.core.state.state import State
+from tiflow.master.views import task_states
+from tiflow.master.views.jobs import ENDED_STATES, check_task, early_error, group_name, task_counts
+from tiflow.master.views.schedules import no_items_warning
+from tiflow.master.views.tasks import executor_name
+from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, error_text, tasks_text
+from tiflow.master.work.steps import rows_of, warnings_of
+from tiflow.spec.model import Millis
+from tiflow.spec.steps import workflow_warnings
+from tiflow.views.attempts import Attempt
+from tiflow.views.records import EventPage, JobEvent, JobStory, TaskStep
+
+#: Bounds of what one request reads about all tasks of a job. The attempts of a single task are always complete.
+PAGES_MAX, ROWS_MAX, STEPS_MAX = 30, 500, 500
+MERGED_MS = 1_000  #: equal events of adjacent tasks become one event if they are no further apart than this
+
+#: The order of events within one millisecond. Each kind counts on its own, so that `seq` stays the same when a later
+#: request finds more events.
+_RANKS = {"submitted": 0, "started": 2, "warning": 3, "failing": 4, "ended": 5, "follow-up": 6}
+_OTHER_RANK = 1
+_KINDS_OF_NOTES = {
+    Event.PAUSED: "paused",
+    Event.RESUMED: "resumed",
+    Event.CANCELED: "canceling",
+    Event.RETRIED: "retried",
+    Event.UPGRADED: "updated",
+    Event.RESTORED: "restored",
+    Event.FOLLOWED_UP: "follow-up",
+    Event.FOLLOW_UP_REFUSED: "follow-up",
+    Event.STARTED: "started",
+    Event.ENDED: "ended",
+    Event.BUILDING: "building",
+}
+FOLLOW_UP_REFUSED = "its project has no memory left, or its function no longer exists"
+
+
+# ---- the events of the whole job
+
+
+def job_events(state: State, job: Call) -> list[JobEvent]:
+    """Return the events of a job, oldest first."""
+    counts = Counter[tuple[Millis, int]]()
+    events = []
+    for event in _events_of(state, job):
+        revision = max(event.at_ms, job.submitted_at_ms)  # the clock may have been set back
+        rank = _RANKS.get(event.kind, _OTHER_RANK)
+        counts[revision, rank] += 1
+        events.append(replace(event, revision=revision, seq=100 * rank + counts[revision, rank]))
+    return sorted(events, key=attrgetter("revision", "seq"))
+
+
+def event_page(state: State, job: Call, after: tuple[int, int], limit: int) -> EventPage:
+    """Return the first events of a job whose revision and `seq` come after these values."""
+    later = [event for event in job_events(state, job) if (event.revision, event.seq) > after]
+    return EventPage(tuple(later[:limit]))
+
+
+def _events_of(state: State, job: Call) -> Iterator[JobEvent]:
+    yield JobEvent(0, job.submitted_at_ms, "submitted", submitted_text(job), submitter_of(job))
+    if job.request.schedule and job.request.items == 0:
+        yield JobEvent(0, job.submitted_at_ms, "warning", no_items_warning(state, job))
+    for note in job.notes:
+        yield JobEvent(0, note.at_ms, *note_text(note), note.by)
+    if job.started_at_ms:
+        yield JobEvent(0, job.started_at_ms, "started", "")
+    if job.kind is Kind.WORKFLOW:
+        yield from _warnings_of_workflow(state, job)
+
+    outcome = job.outcome
+    if outcome is None:
+        return
+    if job.cleanup_from and outcome.caused_by is not None:
+        error = error_text(state, job, replace(outcome, code=outcome.caused_by))
+        yield JobEvent(0, job.ended_at_ms, "warning", f"the workflow has not finished cleaning up: {error}")
+    error = early_error(state, job)
+    if error:
+        yield JobEvent(0, job.ended_at_ms, "failing", error)
+    yield JobEvent(0, job.ended_at_ms, "ended", f"{ENDED_STATES[job.phase]}: {outcomes_text(state, job)}")
+
+
+def _warnings_of_workflow(state: State, job: Call) -> Iterator[JobEvent]:
+    """Warn at the first step of each class that a replay cannot compare, and of signals that were left at the end."""
+    classes = set(state.workflows[job.uid].uncompared)
+    for warning in warnings_of(state, job)[bool(classes) :]:
+        yield JobEvent(0, job.ended_at_ms, "warning", warning)
+
+    if not classes:
+        return
+    for step in rows_of(state, job.uid):
+        spec = step.spec
+        new = [name for name in spec.uncompared if name in classes]
+        if new:
+            classes.difference_update(new)
+            warning = f"step {spec.number}, {spec.name} at {spec.line}: {workflow_warnings(new)[0]}"
+            yield JobEvent(0, step.began_at_ms, "warning", warning)
+
+
+def submitted_text(job: Call) -> str:
+    return "" if job.kind is Kind.SUBMISSIONS else tasks_text(job.count)
+
+
+def submitter_of(job: Call) -> str:
+    """Return who has started a job."""
+    request = job.request
+    if not request.schedule or request.scheduled is None:
+        return request.by
+    if request.scheduled.at_ms or not request.by:
+        return f"schedule {request.schedule}"
+    return f"schedule {request.schedule}, by {request.by}"
+
+
+def note_text(note: Note) -> tuple[str, str]:
+    """Return the kind and the message of the event that a note stands for."""
+    message = note.text
+    match note.event:
+        case Event.RETRIED if note.text:
+            message = f"from step {note.text}"
+        case Event.UPGRADED:
+            message = f"to version {note.text}"
+        case Event.FOLLOWED_UP:
+            message = f"started job {note.text}"
+        case Event.FOLLOW_UP_REFUSED:
+            message = FOLLOW_UP_REFUSED
+        case Event.ENDED:
+            message = ENDED_STATES[Phase[note.text]]
+        case Event.BUILDING:
+            message = f"executor {note.text} builds the environment"
+    return _KINDS_OF_NOTES[note.event], message
+
+
+def outcomes_text(state: State, job: Call) -> str:
+    """Return the numbers of tasks of an ended job as text."""
+    counts = task_counts(state, job)
+    return f"{counts.succeeded} succeeded, {counts.failed} failed, {counts.canceled} canceled"
+
+
+# ---- the attempts of tasks
+
+
+class AttemptLog(NamedTuple):
+    attempts: list[Attempt]
+    retried: set[tuple[str, int, int]]  #: group, index and number of the attempts after which another one follows
+    omitted: int  #: about how many older attempts are left out
+
+
+def attempt_log(state: State, job: Call, group: str = "", index: int | None = None) -> AttemptLog:
+    """Return the newest attempts of all tasks of a job, or the attempts of one task. Raises NotFound."""
+    log = AttemptLog([], set(), 0)
+    if index is not None:
+        group = group or group_name(job)
+        check_task(state, job, group, index)
+        task = task_states.task_at(state, job, group, index)
+        if task is None:
+            return log
+        _add_ended(state, log, group, index, 1, task.attempts, is_unfinished=task.call is not None)
+        if task.call is not None:
+            _add_lease(state, log, group, task.call, index - _offset_in_row(state, job, task.call, index), index)
+        return log
+
+    if job.uid in state.maps:
+        return log._replace(omitted=_add_map(state, log, job, 0))
+    _add_call(state, log, group_name(job), job, 0)
+    if job.kind is Kind.WORKFLOW:
+        return log._replace(omitted=_add_steps(state, log, job))
+    return log
+
+
+def _offset_in_row(state: State, job: Call, row: Call, index: int) -> int:
+    if row.kind is not Kind.ITEMS:
+        return 0
+    if row.owner != job.uid:
+        index -= state.calls[row.owner].position
+    return index - row.position
+
+
+def _add_map(state: State, log: AttemptLog, owner: Call, offset: int) -> int:
+    """Add the newest results and the first rows of a map or of submissions. Return how many tasks are left out."""
+    progress = state.maps[owner.uid]
+    omitted = progress.count - progress.unfinished
+    for page in task_states.last_pages(state, owner.uid, PAGES_MAX):
+        for result in map(results.decode_result, page.results):
+            omitted -= result.count
+            _add_ended(state, log, MAIN_GROUP, offset + result.position, result.count, result.attempts)
+
+    for _, position, uid in state.index.owned.with_prefix((owner.uid,), ROWS_MAX):
+        row = state.calls[uid]
+        if len(log.attempts) >= 4 * ROWS_MAX + 100 * PAGES_MAX:
+            break
+        if row.kind is Kind.MAP:
+            _add_map(state, log, row, position)
+        elif row.phase is not Phase.FAILED or owner.kind is Kind.MAP:  # a page has the failure of a submitted call
+            _add_call(state, log, MAIN_GROUP, row, offset + position)
+    return max(0, omitted)
+
+
+def _add_steps(state: State, log: AttemptLog, job: Call) -> int:
+    """Add the steps that have changed last. Return how many steps are left out."""
+    progress = state.workflows[job.uid]
+    keys = state.index.step_order.with_prefix((job.uid,), STEPS_MAX, (progress.order + 1 - STEPS_MAX,))
+    for _, _, number in keys:
+        step = state.steps[job.uid, number]
+        if not task_states.is_task(step):
+            continue
+        call = state.calls.get(step.call)
+        if call is None:
+            _add_ended(state, log, MAIN_GROUP, number, 1, step.attempts)
+        else:
+            _add_call(state, log, MAIN_GROUP, call, number)
+    return progress.steps - len(keys)
+
+
+def _add_call(state: State, log: AttemptLog, group: str, call: Call, start: int) -> None:
+    is_unfinished = call.outcome is None and call.stop is None
+    left = bitsets.runs(call.lease.left, start) if call.lease is not None else [(start, start + call.count)]
+    for first, stop in left:
+        _add_ended(state, log, group, first, stop - first, call.attempts, is_unfinished=is_unfinished)
+    _add_lease(state, log, group, call, start)
+
+
+def _add_ended(
+    state: State,
+    log: AttemptLog,
+    group: str,
+    start: int,
+    count: int,
+    attempts: tuple[calls.Attempt, ...],
+    *,
+    is_unfinished: bool = False,
+) -> None:
+    for attempt in attempts:
+        # Executors do not report the start of a short task, so it is computed from the end.
+        started_at_ms = None
+        if attempt.run_us:
+            started_at_ms = max(attempt.granted_at_ms, attempt.ended_at_ms - attempt.run_us // 1_000)
+        name, times_ms = executor_name(state, attempt.executor), (attempt.granted_at_ms, started_at_ms)
+        outcome, reason = outcome_name(attempt.code), attempt_text(attempt)
+        log.attempts.append(
+            Attempt(name, group, start, count, attempt.number, outcome, *times_ms, attempt.ended_at_ms, reason=reason)
+        )
+        if attempt.code is not Code.SUCCEEDED and (is_unfinished or attempt is not attempts[-1]):
+            log.retried.add((group, start, attempt.number))
+
+
+def _add_lease(state: State, log: AttemptLog, group: str, call: Call, start: int, only: int | None = None) -> None:
+    """Add the running attempt of a call whose first task is `start`, or of `only` one of its tasks."""
+    lease = call.lease
+    if lease is None:
+        return
+    wanted = lease.left if only is None else 1 << only - start
+    name = executor_name(state, lease.seat.executor)
+    for tasks, outcome, started_at_ms in (
+        (lease.begun, "running", lease.begun_at_ms),
+        (~lease.begun, "placed", None),
+    ):
+        for first, stop in bitsets.runs(tasks & wanted, start):
+            log.attempts.append(
+                Attempt(name, group, first, stop - first, call.attempt, outcome, lease.granted_at_ms, started_at_ms)
+            )
+
+
+def outcome_name(code: Code) -> str:
+    """Return `Attempt.outcome` for an attempt that has ended with this code."""
+    match code:
+        case Code.SUCCEEDED:
+            return "succeeded"
+        case Code.LOST:
+            return "lost"
+        case Code.GIVEN_BACK | Code.RUN_ALONE:
+            return "released"
+        case Code.PREEMPTED:
+            return "preempted"
+    return "failed" if code in TASK_FAILURES else "canceled"
+
+
+def job_story(state: State, job: Call, group: str = "", index: int | None = None) -> JobStory:
+    """Return the placements, starts and ends of all tasks of a job, or of one task. Raises NotFound."""
+    log = attempt_log(state, job, group, index)
+    steps = [step for attempt in log.attempts for step in _steps_of(attempt, log)]
+    merged: list[TaskStep] = []
+    for step in sorted(steps, key=lambda step: (_details_of(step), step.start)):
+        last = merged[-1] if merged else None
+        is_adjacent = last is not None and last.stop == step.start and _details_of(last) == _details_of(step)
+        if last is not None and is_adjacent and abs(step.at_ms - last.at_ms) <= MERGED_MS:
+            merged[-1] = replace(last, stop=step.stop)
+        else:
+            merged.append(step)
+    merged.sort(key=lambda step: (step.revision, step.attempt, step.kind != "placed", step.kind != "started"))
+    return JobStory(tuple(merged), log.omitted)
+
+
+def _steps_of(attempt: Attempt, log: AttemptLog) -> Iterator[TaskStep]:
+    tasks = (attempt.group, attempt.index, attempt.index + attempt.tasks, attempt.attempt, attempt.executor)
+    for kind, at_ms in (("placed", attempt.placed_at_ms), ("started", attempt.started_at_ms)):
+        if at_ms:
+            yield TaskStep(at_ms, at_ms, kind, *tasks, "", again=False)
+    if attempt.ended_at_ms:
+        again = (attempt.group, attempt.index, attempt.attempt) in log.retried
+        yield TaskStep(attempt.ended_at_ms, attempt.ended_at_ms, attempt.outcome, *tasks, attempt.reason, again)
+
+
+def _details_of(step: TaskStep) -> tuple[str, str, int, str, str, bool]:
+    return step.kind, step.group, step.attempt, step.executor, step.reason, step.again

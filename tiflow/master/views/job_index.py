@@ -1,0 +1,225 @@
+"""Finds and counts the jobs in the state by their projects and states, without looking at each job."""
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from heapq import merge
+from itertools import islice
+from typing import NamedTuple
+
+from msgspec import Struct, msgpack
+
+from tiflow.core.machine import Applied
+from tiflow.core.state.calls import Call, Kind, Phase
+from tiflow.core.state.loads import add_to
+from tiflow.core.state.sorted_set import SortedSet
+from tiflow.daemon.pacing import next_turn
+from tiflow.master.replica.machine import Machine
+from tiflow.master.views.failed_jobs import FailedJobs
+from tiflow.master.views.jobs import job_state, job_type
+from tiflow.master.work import payloads
+from tiflow.spec.model import NOTIFICATION
+from tiflow.spec.names import project_in
+
+SLICE_JOBS = 256  #: changed jobs that are indexed at once
+PAUSED_SEARCHED_MAX = 2_000  #: paused jobs of a project that are searched for those with running tasks
+
+
+class Shape(NamedTuple):
+    """How a deployed function was called."""
+
+    function: str
+    positional: int
+    keywords: tuple[str, ...]
+
+
+class _Envelope(Struct):
+    """The part of `Arguments` that can be decoded without copying the items."""
+
+    positional: int = 0
+    keywords: tuple[str, ...] = ()
+
+
+_decode_envelope = msgpack.Decoder(_Envelope).decode
+
+
+class JobIndex:
+    """Follows a state machine.
+
+    A change is only noted when its entry is applied, and is indexed when somebody asks or when many changes have been
+    noted. A short job is thus indexed once, instead of in each of its states. After a snapshot, all jobs count as
+    changed, so a caller that may wait should await `catch_up` first.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self.failed = FailedJobs()
+        self._reset()
+        machine.listeners.append(self._note)
+        machine.on_restored.append(self._reset)
+
+    def _reset(self) -> None:
+        state = self._machine.state
+        self.failed.reset(state)
+        #: by uid, the row as it is indexed; None if the job is not indexed
+        self._changed: dict[int, Call | None] = dict.fromkeys(state.index.jobs.values())
+        #: By project, state, and whether the jobs sleep. "pausing" counts as "paused", because it depends on other
+        #: rows. No set is empty.
+        self._uids: dict[tuple[str, str, bool], SortedSet[int]] = {}
+        self._notifications: set[int] = set()
+        self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
+        self._delayed_items = Counter[str]()  #: by project
+        self._app_jobs: dict[str, Counter[str]] = {}
+        self._shapes = Counter[Shape]()
+        self._map_shapes: dict[int, Shape] = {}
+
+    def _note(self, applied: Applied) -> None:
+        changed, changes = self._changed, applied.changes.get("calls", ())
+        for uid, old, new in changes:
+            row = old if new is None else new
+            if row.request.id:
+                changed.setdefault(uid, old)
+                if row.failed_revision and new is not None:
+                    self.failed.note(self._machine.state, new)
+        if applied.archive:
+            self.failed.forget_deleted(applied.archive)
+        if len(changed) >= SLICE_JOBS:
+            self._index(SLICE_JOBS + len(changes))
+
+    async def catch_up(self) -> None:
+        """Index the changed jobs in slices, until only a few are left."""
+        while len(self._changed) > SLICE_JOBS:
+            self._index(SLICE_JOBS)
+            await next_turn()
+
+    def _index(self, most: int = 1 << 62) -> None:
+        calls = self._machine.state.calls
+        for _ in range(min(most, len(self._changed))):
+            uid, old = self._changed.popitem()
+            new = calls.get(uid)
+            if old is not None:
+                self._count(old, -1)
+            if new is not None:
+                self._count(new, 1)
+
+    def _count(self, job: Call, sign: int) -> None:
+        """Add or remove a job. What is counted must depend only on its row, so that the same is removed later."""
+        state, request = self._machine.state, job.request
+        name = job_state(state, job)
+        if name == "pausing":
+            name = "paused"
+        key = (request.project, name, job.phase is Phase.DELAYED or job.phase is Phase.SUSPENDED)
+        uids = self._uids.get(key)
+        if uids is None:
+            uids = self._uids[key] = SortedSet()
+        uids.update(job.uid, sign)
+        if not uids.size:
+            del self._uids[key]
+
+        if request.cause is not None:
+            self._count_follow_up(job, name, sign)
+        if job.outcome is not None:
+            return
+        if job.kind is Kind.MAP and job.phase is Phase.DELAYED:
+            add_to(self._delayed_items, request.project, sign * job.count)
+        if payloads.is_deployed(request.function) and job.kind is not Kind.SUBMISSIONS:
+            self._count_deployed(job, sign)
+
+    def _count_follow_up(self, job: Call, name: str, sign: int) -> None:
+        if sign > 0 and job_type(job, payloads.group_of(self._machine.state, job)) == NOTIFICATION:
+            self._notifications.add(job.uid)
+        if job.uid in self._notifications:
+            add_to(self._notification_counts, (job.request.project, name), sign)
+        if sign < 0:
+            self._notifications.discard(job.uid)
+
+    def _count_deployed(self, job: Call, sign: int) -> None:
+        request = job.request
+        app = request.function.partition("/")[0]
+        add_to(self._app_jobs.setdefault(app, Counter()), job.version, sign)
+        if not self._app_jobs[app]:
+            del self._app_jobs[app]
+        if job.version or job.owner or request.cause is not None:
+            return  # it keeps its version, or its arguments are not checked
+
+        envelope = _decode_envelope(request.arguments) if request.arguments else _Envelope()
+        shape = Shape(request.function, envelope.positional, envelope.keywords)
+        if job.kind is not Kind.MAP:
+            add_to(self._shapes, shape, sign)
+        elif sign > 0:
+            self._map_shapes[job.uid] = shape
+        else:
+            del self._map_shapes[job.uid]
+
+    # ---- questions
+
+    def counts(self, projects: Collection[str] = ()) -> Counter[str]:
+        """Return the number of jobs in each state, without notifications. By default, all projects count."""
+        self._index()
+        state, counts = self._machine.state, Counter[str]()
+        for (project, name, _), uids in self._uids.items():
+            if projects and project not in projects:
+                continue
+            counts[name] += uids.size
+            if name == "paused":
+                pausing = sum(
+                    uid in state.index.owned_running or state.calls[uid].lease is not None
+                    for uid in islice(uids, PAUSED_SEARCHED_MAX)
+                )
+                counts.update(paused=-pausing, pausing=pausing)
+        for (project, name), count in self._notification_counts.items():
+            if not projects or project in projects:
+                counts[name] -= count
+        return +counts
+
+    def newest(self, projects: Collection[str], states: Collection[str], before_uid: int, most: int) -> list[int]:
+        """Return the highest uids below `before_uid`, or of all jobs if that is 0. The result may include paused jobs
+        although `states` has only "pausing", and the other way round."""
+        sets = self._sets(projects, {"paused" if name == "pausing" else name for name in states})
+        descending = [_descending(uids, before_uid or 1 << 63) for _, uids in sets]
+        return list(islice(merge(*descending, reverse=True), most))
+
+    def oldest(self, projects: Collection[str], name: str, most: int, *, is_awake: bool = False) -> list[int]:
+        """Return the lowest uids of the jobs in a state. `is_awake` leaves out delayed and suspended jobs."""
+        sets = [uids for is_asleep, uids in self._sets(projects, {name}) if not (is_awake and is_asleep)]
+        return list(islice(merge(*sets), most))
+
+    def _sets(self, projects: Collection[str], states: Collection[str]) -> list[tuple[bool, SortedSet[int]]]:
+        self._index()
+        return [
+            (is_asleep, uids)
+            for (project, name, is_asleep), uids in self._uids.items()
+            if name in states and (not projects or project in projects)
+        ]
+
+    def tasks_due(self) -> Counter[str]:
+        """Return the number of waiting tasks by project, without those that wait for the delay of their job."""
+        self._index()
+        index = self._machine.state.index
+        due = Counter({name: usage.waiting for name, usage in index.usage.items()})
+        due.subtract(self._delayed_items)
+        for (function, phase), count in index.counts.items():
+            if phase is Phase.DELAYED:
+                due[project_in(function)] -= count
+        return +due
+
+    def jobs_of_app(self, app: str) -> Counter[str]:
+        """Return the number of unfinished jobs by version. The jobs under "" will get the current version."""
+        self._index()
+        return self._app_jobs.get(app, Counter()).copy()
+
+    def waiting_calls(self, app: str) -> Counter[Shape]:
+        """Return the number of calls that wait for the current version of an app, by how they were called."""
+        self._index()
+        state, prefix = self._machine.state, f"{app}/"
+        calls = Counter({shape: count for shape, count in self._shapes.items() if shape.function.startswith(prefix)})
+        for uid, shape in self._map_shapes.items():
+            if shape.function.startswith(prefix):
+                calls[shape] += state.maps[uid].unfinished - state.index.owned_running[uid]
+        return +calls
+
+
+def _descending(uids: SortedSet[int], bound: int) -> Iterator[int]:
+    uid = uids.last_below(bound)
+    while uid is not None:
+        yield uid
+        uid = uids.last_below(uid)
