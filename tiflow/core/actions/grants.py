@@ -103,6 +103,8 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
     is_first_holder = bool(options.limits) and not holds
     if is_first_holder:
         holds = limits.buckets_of(options, call.keys)
+        if call.keys:
+            limits.note_hidden_keys(state, options)
     if call.owner in state.maps:
         _mark_started(state, call.owner)
     lease = Lease(state.new_uid(), seat, wall_ms, left=(1 << count) - 1, is_first_holder=is_first_holder)

@@ -128,6 +128,9 @@ class Limit(Record, frozen=True):
     set_concurrency: int | None = None  #: overrides the declared value; 0 means unlimited
     set_rate: Rate | None = None  #: overrides the declared value; `NO_RATE` means unlimited
     is_paused: bool = False
+    #: Whether a key has ever come from an argument that users must not see. The starts within a rate's window outlive
+    #: their calls, so this is never reset.
+    hides_keys: bool = False
     project: str = DEFAULT_PROJECT
     check_at_ms: Millis = 0
 

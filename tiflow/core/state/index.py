@@ -103,6 +103,7 @@ class Index:
         self.grown_bytes = 0  #: only increases; the leader estimates the size of a log entry from it
 
         self.lanes: dict[Lane, dict[tuple[str, ...], Queue]] = {}  #: no lane and no queue is empty
+        self.lane_items: defaultdict[Lane, int] = defaultdict(int)  #: the sum of `Queue.items` of each lane
         self.timers: SortedSet[Alarm] = SortedSet()  #: in log time
         self.wall_timers: SortedSet[Alarm] = SortedSet()
         self.receipts: SortedSet[Alarm] = SortedSet()  #: in log time; also tells which receipt is the oldest
@@ -254,6 +255,7 @@ class Index:
         queue = queues.get(call.keys)
         if queue is None:
             queue = queues[call.keys] = Queue()
+        self.lane_items[lane] += sign * call.count
         if sign > 0:
             queue.add(call)
             return
@@ -261,7 +263,7 @@ class Index:
         if not queue.head:
             del queues[call.keys]
         if not queues:
-            del self.lanes[lane]
+            del self.lanes[lane], self.lane_items[lane]
 
     def _count_lease(self, call: Call, lease: Lease, sign: int) -> None:
         seat = lease.seat

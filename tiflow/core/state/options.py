@@ -39,6 +39,7 @@ class Options(Record, frozen=True):
     gang: bool = False
     preemptible: bool = False
     secrets: tuple[str, ...] = ()  #: the stored secrets without which no attempt can start
+    show_values: bool = True  #: whether users may see the arguments, and thus the keys of the limits
 
     retries: int = 0
     backoff_ms: Millis = 1_000
