@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tiflow.core.actions import calls, jobs
 from tiflow.core.actions.lookup import find_job, template_of
 from tiflow.core.actions.quotas import is_short_of_memory
+from tiflow.core.actions.schedules import runs
 from tiflow.core.state.calls import Call, Phase
 from tiflow.core.state.cluster import ArchiveChange, TakenId
 from tiflow.core.state.parts import Chore, Work
@@ -82,6 +83,7 @@ def delete_job(state: State, job_id: str, uid: int = 0) -> None:
     job = find_job(state, job_id, uid)
     jobs.check_settled(state, job, "delete")
     calls.discard(state, job)
+    runs.forget(state, job_id, job.uid)
     _add_changes(state, [job.uid], "delete")
 
 
@@ -95,6 +97,7 @@ def remove_archived(state: State, job_id: str, uid: int, action: Literal["expire
         return
     if uid in state.unarchivings:
         abandon_unarchiving(state, uid)
+    runs.forget(state, job_id, uid)
     _add_changes(state, [uid], action)
     if name:
         count_archived(state, name, -1)
