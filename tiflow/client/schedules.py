@@ -73,8 +73,9 @@ class Schedules:
             args: Positional arguments for the function, as JSON values. They are converted using its type hints.
             kwargs: Keyword arguments for the function, converted in the same way.
             timezone: Name of the time zone in which `cron` is evaluated.
-            overlap: What to do if the previous run has not ended: "skip" the new run, "allow" both, or "replace" the
-                previous run, which is canceled.
+            overlap: What to do if the previous regular run has not ended: "skip" the new run, "allow" both, or
+                "replace" the previous run, which is canceled. Triggered, retried and backfilled runs are never
+                skipped or canceled; they wait for their turn, except with "allow".
             missed: What to do about runs that were missed by more than a minute because there was no leader: "skip"
                 them, or "run-once" to start a single run for all of them.
             paused: Whether the schedule is paused. By default, replacing a paused schedule leaves it paused.
@@ -157,15 +158,17 @@ class Schedules:
         return self._masters.call(api.ResumeSchedule(name=name))
 
     def delete(self, name: str) -> None:
-        """Delete a schedule. Its runs continue, except for a run that is waiting to replace another run."""
+        """Delete a schedule. Its runs continue, including those that wait for their turn."""
         self._masters.call(api.DeleteSchedule(name=name), done_if=NotFound)
 
     def trigger(self, name: str) -> Job[Any]:
-        """Start a run now, even if the schedule is paused. The schedule's `overlap` rule still applies.
+        """Start a run, even if the schedule is paused.
+
+        Unless the schedule's `overlap` is "allow", the run waits until the earlier runs have ended.
 
         Raises:
             NotFound: There is no such schedule.
-            FailedPrecondition: `overlap` is "skip", and another run has not ended.
+            FailedPrecondition: The items of the run cannot be read.
         """
         with ids.submission_token() as token:
             job = self._masters.call(api.TriggerSchedule(name, token, self._client._clock.now_ms()))
@@ -190,14 +193,14 @@ class Schedules:
             name: Name of the schedule.
             start: The first date or time. Without an offset, it is in the time zone of the schedule.
             end: The last date or time, inclusive.
-            concurrency: Number of runs at a time. More than 1 requires a schedule whose `overlap` is "allow".
+            concurrency: Number of runs at a time, regardless of the schedule's `overlap`.
             only: Only start runs for times whose state is "failed", "missing", or either if you pass both. By
                 default, successful runs are repeated too.
             dry_run: Only check the request, and return the times.
 
         Raises:
             InvalidArgument: The range contains no past run time, or more than 10,000.
-            FailedPrecondition: Another backfill still has runs to start, or `concurrency` conflicts with `overlap`.
+            FailedPrecondition: Another backfill still has runs to start.
         """
         if isinstance(only, str):
             only = only.split(",")

@@ -3,30 +3,33 @@
 import asyncio
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
+from tests.support.leader import WITHIN_S, FixedClocks, LoneRaft
 from tests.support.replica import lone_replica
-from tests.unit.master.test_proposer import FixedClock, LoneRaft
+from tests.unit.master.scheduled import MINUTE_MS, put_schedule
+from tiflow.core.actions import executors
+from tiflow.core.actions.admin.projects import set_project
+from tiflow.core.plan.fit import Conditions
+from tiflow.core.state.cluster import Executor, Project
 from tiflow.master.leader.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
-from tiflow.master.leader.schedules import ScheduleRunner
+from tiflow.master.leader.schedules import ItemSupplier
 from tiflow.master.leader.term import Term
+from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.views.schedules import firing_note
+from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import PutSchedule, RegisterExecutor, SetProject
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
-
-RETRY = RetryPolicy(1, 1.0, 1.0, 1.0)
+from tiflow.spec.deployed.apps import Timing
 
 
 class Stage:
-    """A leader, and an executor whose files each have one line."""
+    """A leader, and an executor whose files all have the same lines."""
 
-    def __init__(self, line: str) -> None:
+    def __init__(self, *lines: str) -> None:
         self.machine = Machine()
-        self.proposer = Proposer(LoneRaft(self.machine), self.machine, FixedClock())  # type: ignore[arg-type]
-        self.proposer.begin_term()
-        self.reply = pb.ReadItemsReply(items=items_encode([line]))
+        self.reply = pb.ReadItemsReply(items=items_encode(lines))
         self.active: Counter[str] = Counter()
         self.peak = self.peak_of_project = 0
 
@@ -41,49 +44,66 @@ class Stage:
         self.active[request.file] -= 1
         return self.reply
 
-    async def add(self, project: str, schedules: int) -> None:
-        await self.proposer.propose(SetProject(project))
-        work, file = Command(("true",)), f"/{project}"
-        group = GroupSpec("g", work, 0, items_file=file, retry=RETRY)
-        spec, now_ms = JobSpec("", (group,), project=project), self.proposer.wall_ms()
-        for name in (f"{project}{n}" for n in range(schedules)):
-            await self.proposer.propose(PutSchedule(name, spec, "* * * * *", "UTC", name, "allow", "skip", now_ms))
+    async def fire(self, schedules: dict[Project, int]) -> dict[str, str]:
+        """Give each project this many schedules, let them fire, and return their notes."""
+        state, clocks = self.machine.state, FixedClocks()
+        proposer = Proposer(LoneRaft(self.machine), self.machine, clocks)  # type: ignore[arg-type]
+        term = Term(1, lone_replica(self.machine, proposer=proposer))
+        term.clocks, term.sessions["u1"] = clocks, Mock()  # type: ignore[assignment]
+        supplier = ItemSupplier(term, ItemReader(term, self))  # type: ignore[arg-type]
+        self.machine.listeners.append(supplier.follow)
+        async with asyncio.timeout(WITHIN_S), proposer.leading(), term.tasks:
+            await proposer.propose(executors.register, Executor("u1", "e1", "e1:1", 1, "b1"))
+            for project, count in schedules.items():
+                await proposer.propose(set_project, project)
+                for number in range(count):
+                    name = f"{project.name}:s{number}"
+                    await proposer.propose(put_schedule, name, Timing("* * * * *"), f"/{project.name}")
+            clocks.wall_ms += MINUTE_MS
+            term.spawn(supplier.run())
+            proposer.start_scheduling(Conditions(()))
+            while not all(schedule.last_firing.at_ms for schedule in state.schedules.values()):  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+        return {name: firing_note(state, schedule) for name, schedule in state.schedules.items()}
 
-    async def fire(self) -> dict[str, str]:
-        """Fire all schedules, and return their outcomes."""
-        await self.proposer.propose(RegisterExecutor("u1", "b1", "e1", "e1:1", 1))
-        items = ItemReader(self.machine, ["u1"], self)  # type: ignore[arg-type]
-        term = Term(1, lone_replica(self.machine, proposer=self.proposer))
-        async with asyncio.TaskGroup() as tasks:
-            term.spawn = tasks.create_task  # type: ignore[method-assign]
-            await ScheduleRunner(term, items).fire_due()
-        return {name: schedule.note for name, schedule in self.machine.state.schedules.items()}
+
+async def test_a_run_has_the_items_that_were_read():
+    stage = Stage("a", "b")
+
+    await stage.fire({Project("red"): 1})
+
+    state = stage.machine.state
+    (uid,) = state.index.jobs.values()
+    arguments = payloads.arguments_of(state, state.calls[uid])
+    assert (state.maps[uid].count, arguments.items, arguments.keys_by_item) == (2, items_encode("ab"), True)
+
+
+async def test_a_run_without_items_has_a_warning():
+    notes = await Stage().fire({Project("red"): 1})
+
+    assert notes["red:s0"].endswith("(the job has no tasks: /red is empty)")
 
 
 async def test_a_run_fails_when_the_items_are_too_large_for_a_job():
-    stage = Stage("x" * (5 << 20))
-    await stage.add("red", schedules=1)
+    notes = await Stage("x" * (5 << 20)).fire({Project("red"): 1})
 
-    assert "failed: items: must have at most 4194304 bytes" in (await stage.fire())["red0"]
+    assert "failed: items: must have at most 4194304 bytes" in notes["red:s0"]
 
 
 async def test_few_runs_read_their_items_at_once_and_all_start():
     stage = Stage("x")
-    for project in "abcde":
-        await stage.add(project, schedules=15)
 
-    assert all(note.startswith("started") for note in (await stage.fire()).values())
+    notes = await stage.fire({Project(name): 15 for name in "abcde"})
+
+    assert all(note.startswith("started") for note in notes.values())
     assert (stage.peak, stage.peak_of_project) == (RUNS_MAX, PROJECT_RUNS_MAX)
 
 
 async def test_runs_stop_at_the_quota_of_their_project():
-    stage = Stage("x" * 10_000)
-    await stage.add("red", schedules=20)
-    await stage.add("blue", schedules=1)
-    await stage.proposer.propose(SetProject("red", memory_bytes_max=400_000))
+    stage = Stage("x" * 20_000)
 
-    notes = await stage.fire()
+    notes = await stage.fire({Project("red", memory_bytes_max=400_000): 20, Project("blue"): 1})
 
-    assert 270_000 <= stage.machine.state.usage["red"].memory_bytes <= 301_000
-    assert notes["red19"].startswith("rejected: project red uses")
-    assert notes["blue0"].startswith("started")
+    assert 270_000 <= stage.machine.state.index.usage["red"].memory_bytes <= 302_000
+    assert any(note.startswith("rejected: project red has reached a quota") for note in notes.values())
+    assert notes["blue:s0"].startswith("started")

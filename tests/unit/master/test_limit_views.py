@@ -1,43 +1,55 @@
 """The view of the queues of limits."""
 
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec.structs import replace
 
-from tests.unit.sched.support import Cluster
+from tests.unit.core.support import Cluster
+from tiflow.core.actions import jobs
 from tiflow.errors import MASK
 from tiflow.master.api.limits import LimitService
-from tiflow.master.views.limits import CALLS_PER_READ, READS_MAX, LimitViews
+from tiflow.master.views.explanations import explain_job
+from tiflow.master.views.limits import READS_MAX, LimitViews
+from tiflow.master.work import admission
 from tiflow.rpc.api import ListLimits
-from tiflow.sched.plan.explain import explain
-from tiflow.sched.state.commands import PauseJob, SetBounds, SubmitJob
 from tiflow.security.principal import Principal
-from tiflow.spec.limits import LimitSpec, LimitUse
+from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.views.records import LimitInfo
 
+EACH = LimitSpec("each", 1, key="customer")
 
-def submit(cluster: Cluster, id: str, keys: list[str]) -> None:
-    use = LimitUse(LimitSpec("each", 1, key="customer"), tuple(keys))
-    group = GroupSpec("main", Command(("send",)), len(keys), limits=(use,))
-    cluster.apply(SubmitJob(JobSpec(id, (group,)), f"token of {id}", cluster.now_ms))
+
+def start(cluster: Cluster, job_id: str, keys: list[str], limit: LimitSpec = EACH, **fields: Any) -> int:
+    """Start a command with one task for each key."""
+    use = LimitUse(limit, tuple(keys) if limit.key else ())
+    group = GroupSpec("main", Command(("send",)), len(keys), limits=(use,), **fields)
+    token = jobs.Token(job_id, 1, cluster.now_ms)
+    return cluster.run(admission.start, admission.admit(JobSpec(job_id, (group,)), "ada"), token).uid
 
 
 async def view(cluster: Cluster) -> LimitInfo:
-    state = cluster.state
-    (info,) = await LimitViews(state, cluster.now_ms, state.wall_ms).of(list(state.limits.values()))
+    (info,) = await LimitViews(cluster.state, cluster.clock).of(list(cluster.state.limits.values()))
     return info
 
 
-async def test_deferred_calls_are_in_the_queue_and_paused_jobs_are_not():
+async def list_limits(cluster: Cluster, role: str = "admin") -> list[LimitInfo]:
+    state = cluster.state
+    context = Mock(state=state, read=AsyncMock(return_value=state), proposer=Mock(clock=lambda: cluster.clock))
+    return await LimitService(context).list_limits(ListLimits(), Mock(principal=Principal("user", "bob", role)))
+
+
+def explained(cluster: Cluster, uid: int) -> str:
+    return repr(list(explain_job(cluster.state, cluster.conditions, cluster[uid], cluster.clock)))
+
+
+async def test_paused_jobs_wait_but_are_not_in_the_queue():
     cluster = Cluster()
-    cluster.apply(SetBounds(replace(cluster.state.bounds, front_jobs_max=2)))
     for number, key in enumerate("abbbbcc"):
-        submit(cluster, f"call-{number}", [key])
-    submit(cluster, "paused", ["c"] * 9)
-    cluster.apply(PauseJob("paused"))
-    assert cluster.state.deferred
+        start(cluster, f"call-{number}", [key])
+    start(cluster, "paused", ["c"] * 9)
+    cluster.run(jobs.set_paused, "paused", is_paused=True)
 
     info = await view(cluster)
 
@@ -47,8 +59,9 @@ async def test_deferred_calls_are_in_the_queue_and_paused_jobs_are_not():
 
 
 async def test_only_the_front_of_a_long_queue_is_read():
-    cluster, most = Cluster(), READS_MAX * CALLS_PER_READ
-    submit(cluster, "map", [*map(str, range(most - 3)), *["hot"] * 10])
+    cluster, most = Cluster(checks=False), READS_MAX // 2
+    cluster.leader.set_granting(False)  # the planner would move the items to the queues of their keys
+    start(cluster, "map", [*map(str, range(most - 3)), *["hot"] * 10])
 
     info = await view(cluster)
 
@@ -56,34 +69,53 @@ async def test_only_the_front_of_a_long_queue_is_read():
     assert (info.keys[0].key, info.keys[0].queued) == ("hot", 3)
 
 
-@pytest.mark.parametrize(("parameter", "show_values"), [("api_key", True), ("patient", False)])
-async def test_keys_are_masked_like_their_arguments(parameter: str, show_values: bool):
+async def test_a_rate_tells_when_its_queue_will_be_empty():
     cluster = Cluster()
-    executor = cluster.register()
-    use = LimitUse(LimitSpec("each", 1, key=parameter), ("hunter2",))
-    job = cluster.submit(count=2, limits=(use,), show_values=show_values)
-    cluster.place(job, executor, 0, 1)
-    submit(cluster, "open", ["ada"])  # another function with the same limit
+    cluster.join(slots=9)
+    start(cluster, "map", [""] * 7, LimitSpec("api", rate=Rate(2, 10_000)))
+    cluster.drain_work()
+    cluster.advance(4_000)
 
-    reasons = list(explain(cluster.state, job.uid, cluster.now_ms, {executor.uid: 1}, lambda uid, group: 0))
+    info = await view(cluster)
 
+    assert (info.recent_starts, info.queued, info.held_by, info.clears_in_ms) == (2, 5, "rate", 26_000)
+
+
+@pytest.mark.parametrize(("parameter", "show_values"), [("api_key", True), ("patient", False)])
+async def test_keys_are_masked_like_their_arguments_even_after_their_calls(parameter: str, show_values: bool):
+    cluster, rate = Cluster(), Rate(1, 60_000)
+    uid = start(cluster, "j", ["hunter2"] * 2, LimitSpec("each", rate=rate, key=parameter), show_values=show_values)
+    assert [one.key for one in (await view(cluster)).keys] == [MASK]
+
+    cluster.join()
+    cluster.drain_work()
+    assert f"limit each (per {parameter})" in explained(cluster, uid)
+    assert "hunter2" not in explained(cluster, uid)
+
+    cluster.run(jobs.cancel, "j")
+    start(cluster, "open", ["ada"], LimitSpec("each", rate=rate, key="customer"))
     assert [one.key for one in (await view(cluster)).keys] == [MASK, MASK]
-    assert reasons[0].reason.startswith("limit each (per customer): ")
-    assert "hunter2" not in repr(reasons)
 
 
 @pytest.mark.parametrize(("role", "shown"), [("viewer", MASK), ("submitter", "ada")])
 async def test_only_submitters_see_a_key_and_only_in_the_list_of_limits(role: str, shown: str):
     cluster = Cluster()
-    executor = cluster.register()
-    job = cluster.submit(count=2, limits=(LimitUse(LimitSpec("each", 1, key="customer"), ("ada",)),))
-    cluster.place(job, executor, 0, 1)
-    proposer = Mock(now_ms=lambda: cluster.now_ms, wall_ms=lambda: cluster.state.wall_ms)
-    service = LimitService(Mock(state=cluster.state, read=AsyncMock(return_value=cluster.state), proposer=proposer))
+    cluster.join(slots=2)
+    uid = start(cluster, "j", ["ada"] * 2)
 
-    (info,) = await service.list_limits(ListLimits(), Mock(principal=Principal("user", "bob", role)))
-    (explanation,) = explain(cluster.state, job.uid, cluster.now_ms, {executor.uid: 1}, lambda uid, group: 0)
+    (info,) = await list_limits(cluster, role)
 
-    assert [(one.key, one.running, one.queued) for one in info.keys] == [(shown, 1, 1)]
-    assert explanation.cause == "limit"
-    assert "ada" not in repr(explanation)
+    assert [(one.key, one.running, one.queued, one.held_by) for one in info.keys] == [(shown, 1, 1, "concurrency")]
+    assert "limit each" in explained(cluster, uid)
+    assert "ada" not in explained(cluster, uid)
+
+
+async def test_the_limit_of_a_job_is_listed_until_the_job_ends():
+    cluster = Cluster()
+    cluster.join()
+    start(cluster, "j", [""] * 2, LimitSpec("", 1))
+    assert [one.name for one in await list_limits(cluster)] == ["job:j/main"]
+
+    cluster.drain_work()
+
+    assert await list_limits(cluster) == []

@@ -1,33 +1,34 @@
 """The columns of the grid of a schedule. tests/system/dashboard has workflows and archived runs."""
 
-from tests.unit.sched.test_backfills import Scheduled
-from tests.unit.sched.test_schedules import MINUTE_MS, finish
+from tests.unit.master.scheduled import MINUTE_MS, Scheduled
+from tiflow.core.actions import archive, jobs
+from tiflow.core.actions.schedules import definitions
 from tiflow.master.api import schedule_grid
 from tiflow.master.api.schedule_grid import Grids
-from tiflow.sched.state.commands import CancelJob, DeleteJob, PauseSchedule
 
 
 async def states(grids: Grids, cluster: Scheduled, count: int = 30) -> list[str]:
-    return [one.state for one in (await grids.page(cluster.own, None, 0, count)).columns]
+    return [one.state for one in (await grids.page(cluster.schedule, None, 0, count)).columns]
 
 
 async def test_times_without_a_job_keep_their_outcome_and_long_gaps_share_a_column():
-    cluster = Scheduled()
+    cluster = Scheduled(ended_kept_ms=1 << 40)
     grids = Grids(cluster.machine)
     deleted = cluster.tick()
-    finish(cluster, deleted)
-    cluster.apply(DeleteJob(deleted.id))
+    cluster.drain_work()
+    cluster.run(archive.delete_job, deleted)
     slow = cluster.tick()
     cluster.tick()
-    assert await states(grids, cluster) == ["succeeded", "waiting", "missing"]
+    assert await states(grids, cluster) == ["succeeded", "running", "missing"]
 
-    cluster.apply(CancelJob(slow.id))
-    cluster.apply(PauseSchedule("s", True, 0))
+    cluster.run(jobs.cancel, slow)
+    cluster.lose()
+    cluster.run(definitions.set_paused, "s", is_paused=True)
     cluster.now_ms += 100_000 * MINUTE_MS
-    cluster.apply(PauseSchedule("s", False, cluster.own.last_at_ms + 100_001 * MINUTE_MS))
+    cluster.run(definitions.set_paused, "s", is_paused=False)
     cluster.tick()
 
-    grid = await grids.page(cluster.own, None, 0, 30)
+    grid = await grids.page(cluster.schedule, None, 0, 30)
     assert [one.state for one in grid.columns] == ["succeeded", "canceled", "missing", "waiting"]
     assert grid.columns[2].until_ms - grid.columns[2].at_ms == 100_000 * MINUTE_MS
 

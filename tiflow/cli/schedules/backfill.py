@@ -39,9 +39,9 @@ def backfill(
 ) -> int:
     """Run a schedule for past dates.
 
-    Dates are in the time zone of the schedule. The runs follow its overlap rule, so a concurrency above 1 needs
-    overlap = "allow". The backfill continues in the cluster after Ctrl-C, and `tiflow schedule get` shows its
-    progress. The exit code is 0 if the runs for all scheduled times succeeded, and 1 otherwise.
+    Dates are in the time zone of the schedule. Unless its overlap is "allow", the backfill waits for earlier runs,
+    and later runs wait for the backfill. It continues in the cluster after Ctrl-C, and `tiflow schedule get` shows
+    its progress. The exit code is 0 if the runs for all scheduled times succeeded, and 1 otherwise.
 
     Each run is a new job that starts from the beginning, even with --only failed. To keep the steps that succeeded,
     use `tiflow job retry` instead.

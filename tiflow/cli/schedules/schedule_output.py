@@ -110,7 +110,9 @@ def backfill_progress(info: ScheduleInfo) -> str:
     if backfill.running:
         parts.append(f"{backfill.running} active")
     elif backfill.state == "running" and info.overlap != "allow":
-        parts += [f"waiting for {run.id} to end" for run in info.runs if run.ended_at_ms is None]
+        unfinished = [run for run in info.runs if run.ended_at_ms is None]
+        if unfinished:
+            parts.append(f"waiting for {unfinished[-1].id} to end")
     if backfill.next_at_ms:
         parts.append(f"the next is for {in_zone(backfill.next_at_ms, info)}")
     if backfill.error:

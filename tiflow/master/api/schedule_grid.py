@@ -14,27 +14,28 @@ from itertools import islice, takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.base.parts import in_parts
+from tiflow.core.actions.schedules.history import state_at
+from tiflow.core.machine import Machine
+from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.schedules import Period, Schedule
+from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import TiflowError
 from tiflow.master.archive.archive import Archive
-from tiflow.master.views.jobs import first_error, job_info, open_steps
-from tiflow.master.views.step_pages import as_at_end
+from tiflow.master.views.jobs import first_error, job_info
+from tiflow.master.views.schedules import firing_note
+from tiflow.master.views.step_pages import Captured, all_steps, as_at_end, capture
 from tiflow.meta.queries import History
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.schedules import state_at
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, Schedule
 from tiflow.spec.cron import fire_times, iso_local, last_fire_ms, run_id, schedule_of, time_in
 from tiflow.spec.model import Millis
 from tiflow.views.schedule_grid import ROWS_MAX, WORST_FIRST, GridCell, GridColumn, ScheduleGrid, row_of
 from tiflow.views.steps import state_of
 
 CACHED_MAX = 500  #: columns
+QUEUED_RUNS_MAX = 5_000  #: users can trigger any number of runs
 READ_S_MAX = 0.5  #: how long a request waits for runs to be read
-SLICE_STEPS = 500
 GAP_TIMES_MAX = 7  #: a longer stretch of scheduled times without a run shares one column
 END_OF_TIME_MS = 4_102_444_800_000
 
@@ -46,7 +47,15 @@ NOT_STARTED = "no run was started: the schedule was paused, an earlier run had n
 class _Run(Struct, frozen=True):
     id: str
     uid: int
-    revision: int  #: the revision of an archived run, or 0 if the run is in the state
+    change: int  #: the number of the change that has archived the run, or 0 if the run is in the state
+
+
+class _Plan(Struct, frozen=True):
+    """What a thread needs to know about the times of a schedule."""
+
+    schedule: Schedule
+    pending: tuple[Period, ...]  #: the times whose runs its backfill has yet to start
+    note: str  #: what has happened at its last time
 
 
 class Grids:
@@ -59,8 +68,11 @@ class Grids:
     async def page(self, schedule: Schedule, archive: Archive | None, before_ms: Millis, count: int) -> ScheduleGrid:
         """Return the last `count` columns before a time; 0 means the latest columns. Raises Unavailable."""
         before_ms = before_ms or END_OF_TIME_MS
-        runs = await self._runs(schedule.name, archive, before_ms)
-        times = await offload(lambda: list(islice(_times(schedule, sorted(runs), before_ms), count + 1)))
+        state = self._machine.state
+        backfill = state.backfills.get(schedule.name)
+        plan = _Plan(schedule, () if backfill is None else backfill.pending, firing_note(state, schedule))
+        runs = await self._runs(schedule, archive, before_ms)
+        times = await offload(lambda: list(islice(_times(plan, sorted(runs), before_ms), count + 1)))
         until_s = time.monotonic() + READ_S_MAX
         columns = []
         for column in times[:count]:
@@ -79,18 +91,18 @@ class Grids:
             is_partial=any(one.state == "loading" for one in columns),
         )
 
-    async def _runs(self, name: str, archive: Archive | None, before_ms: Millis) -> dict[Millis, list[_Run]]:
+    async def _runs(self, schedule: Schedule, archive: Archive | None, before_ms: Millis) -> dict[Millis, list[_Run]]:
         """Return the runs by their time. The state is read first, because jobs move from there to the archive."""
-        state, prefix = self._machine.state, f"{name}-"
-        current = [state.jobs[id] for id in state.jobs if id.startswith(prefix)]
-        current += filter(None, map(state.job_of, state.schedules[name].runs))  # iteration omits delayed jobs
-        found = {job.uid: _Run(job.id, job.uid, 0) for job in current}
+        state, name = self._machine.state, schedule.name
+        uids = [uid for _, _, uid in state.index.runs.with_prefix((name,), QUEUED_RUNS_MAX)]
+        uids += [uid for _, uid in state.index.ended if state.calls[uid].request.schedule == name]
+        uids += [run.uid for run in schedule.ended_runs if run.uid in state.calls]  # a paused retry is in no queue
+        found = {uid: _Run(state.calls[uid].request.id, uid, 0) for uid in uids}
         if archive is not None and archive.has_jobs:
             # the ids within a second are not in the order of their times
             query = partial(History.runs, schedule=name, before_id=run_id(name, before_ms // 1_000 * 1_000 + 1_000))
-            for id, uid, revision in await archive.read(query):
-                if uid not in state.deleted:
-                    found.setdefault(uid, _Run(id, uid, revision))
+            for id, uid, change in await archive.read(query):
+                found.setdefault(uid, _Run(id, uid, change))
         runs = defaultdict(list)
         async for run in in_slices(found.values()):
             at_ms = time_in(run.id) if schedule_of(run.id) == name else None
@@ -102,9 +114,9 @@ class Grids:
         """Return the column of a run, without its time. A read that takes longer than `until_s` continues for the
         next request; until then, the run keeps its previous column."""
         state = self._machine.state
-        version: object = run.revision
-        if job := state.job_of(run.uid):
-            version = job_info(state, job).revision, state.steps.of(run.uid).order
+        version = run.change, 0
+        if run.uid in state.calls:
+            version = 0, job_info(state, state.calls[run.uid]).revision
         loading = None, GridColumn(0, "", "loading", run.id)
         if self._cached.get(run.uid, loading)[0] != version and time.monotonic() < until_s:
             if self._reading is not None:
@@ -121,9 +133,9 @@ class Grids:
         if run.uid in self._cached and self._cached[run.uid][0] == version:  # another request was faster
             return
         state = self._machine.state
-        if state.job_of(run.uid) is None and archive is not None:
+        if run.uid not in state.calls and archive is not None:
             state = await archive.job(run.id, run.uid) or state
-        job = state.job_of(run.uid)
+        job = state.calls.get(run.uid)
         if job is None:  # it has just been deleted
             return
         column = await _read_column(state, job)
@@ -133,51 +145,54 @@ class Grids:
             del self._cached[next(iter(self._cached))]
 
 
-def _times(schedule: Schedule, run_times: list[Millis], before_ms: Millis) -> Iterator[GridColumn]:
+def _times(plan: _Plan, run_times: list[Millis], before_ms: Millis) -> Iterator[GridColumn]:
     """Yield a column for each scheduled time and each run time, latest first. `run_times` is ascending."""
+    schedule, timing = plan.schedule, plan.schedule.timing
     since_ms = schedule.cron_since_ms  # the earlier times are unknown
     if not since_ms:
         since_ms = min([schedule.created_at_ms + 1, *(start_ms for start_ms, _, _ in schedule.history[:1])])
     # a backfill may have covered later times than the schedule itself, for example while it was paused
-    last_ms = max([schedule.last_at_ms, *(stop_ms - 1 for _, stop_ms, _ in schedule.history[-1:])])
+    last_ms = max([schedule.last_firing.at_ms, *(stop_ms - 1 for _, stop_ms, _ in schedule.history[-1:])])
     while True:
         run_ms = run_times[-1] if run_times else -1
-        at_ms = last_fire_ms(schedule.cron, schedule.timezone, min(before_ms - 1, last_ms))
+        at_ms = last_fire_ms(timing.cron, timing.timezone, min(before_ms - 1, last_ms))
         if at_ms is not None and at_ms >= max(since_ms, run_ms + 1):
-            column = _without_run(schedule, at_ms, max(since_ms, run_ms + 1))
+            column = _without_run(plan, at_ms, max(since_ms, run_ms + 1))
         elif run_times:
             column = GridColumn(run_times.pop(), "", "")
         else:
             return
         before_ms = column.at_ms
-        yield replace(column, local=iso_local(column.at_ms, schedule.timezone))
+        yield replace(column, local=iso_local(column.at_ms, timing.timezone))
 
 
-def _without_run(schedule: Schedule, at_ms: Millis, since_ms: Millis) -> GridColumn:
+def _without_run(plan: _Plan, at_ms: Millis, since_ms: Millis) -> GridColumn:
     """Return the column for a time without a job. No job exists for any time between `since_ms` and `at_ms`."""
-    pending = schedule.backfill.pending if schedule.backfill else ()
+    schedule, pending = plan.schedule, plan.pending
     if any(start_ms <= at_ms < stop_ms for start_ms, stop_ms in pending):
         return GridColumn(at_ms, "", "planned", error=PLANNED)
     state = state_at(schedule, at_ms)
+    if state == "unfinished":  # the run has left the queue, because it is paused
+        return GridColumn(at_ms, "", "paused")
     if state != "missing":
         return GridColumn(at_ms, "", state, error=EXPIRED)
     column = GridColumn(at_ms, "", state, error=NOT_STARTED)
-    if at_ms == schedule.last_at_ms and schedule.note:
-        column = replace(column, error=schedule.note)
+    if at_ms == schedule.last_firing.at_ms:
+        column = replace(column, error=plan.note)
     periods = [*pending, *(period[:2] for period in schedule.history)]
     stops = (stop_ms for _, stop_ms in periods if stop_ms <= at_ms)
-    following = fire_times(schedule.cron, schedule.timezone, max([since_ms, *stops]) - 1)
+    following = fire_times(schedule.timing.cron, schedule.timing.timezone, max([since_ms, *stops]) - 1)
     gap = list(islice(takewhile(lambda one: one <= at_ms, following), GAP_TIMES_MAX + 1))
     if len(gap) > GAP_TIMES_MAX:
         return replace(column, at_ms=gap[0], until_ms=at_ms)
     return column
 
 
-async def _read_column(state: State, job: Job) -> GridColumn:
+async def _read_column(state: State, job: Call) -> GridColumn:
     info = job_info(state, job)
     error = info.error
-    if job.spec.durable:
-        cells = await _step_cells(state, job)
+    if job.kind is Kind.WORKFLOW:
+        cells = await offload(partial(_step_cells, capture(state, job)))
     else:
         error = error or first_error(state, job)
         cells = {one.name: _cell({name: getattr(one, name) for name in WORST_FIRST}) for one in info.groups}
@@ -187,34 +202,34 @@ async def _read_column(state: State, job: Job) -> GridColumn:
         at_ms=0,
         local="",
         state=info.state,
-        id=job.id,
+        id=info.id,
         type=info.type,
         submitted_at_ms=info.submitted_at_ms,
         ended_at_ms=info.ended_at_ms,
         error=error,
         cells=_only(cells, kept),
-        is_triggered=not (job.spec.scheduled and job.spec.scheduled.at_ms),
+        is_triggered=job.request.scheduled is None or not job.request.scheduled.at_ms,
     )
 
 
-async def _step_cells(state: State, job: Job) -> dict[str, GridCell]:
-    steps = state.steps.of(job.uid).steps.copy()
+def _step_cells(captured: Captured) -> dict[str, GridCell]:
+    steps, pending = all_steps(captured)
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     firsts: dict[tuple[str, str], int] = {}  # by row and state
-    async for part in in_slices(in_parts(map(steps.__getitem__, sorted(steps)), lambda _: 1, SLICE_STEPS)):
-        shown = [as_at_end(job, step) for step in part]
-        states = open_steps(state, job, shown)
-        for step in shown:
-            if row := row_of(step.spec):
-                status = state_of(step, states)
-                counts[row][status] += 1
-                firsts.setdefault((row, status), step.spec.number)
-    cells = {row: _cell(counts[row]) async for row in in_slices(counts)}
+    for recorded in steps:
+        row = row_of(recorded.spec)
+        if not row:
+            continue
+        step = as_at_end(captured.job, recorded)
+        status = state_of(step, pending) if step is recorded else "canceled"
+        counts[row][status] += 1
+        firsts.setdefault((row, status), step.spec.number)
+    cells = {row: _cell(counts[row]) for row in counts}
     return {row: replace(cell, step=firsts[row, cell.state]) for row, cell in cells.items()}
 
 
 def _cell(counts: dict[str, int]) -> GridCell:
-    """A group without tasks has succeeded."""
+    """A job without tasks has succeeded."""
     ordered = {status: counts[status] for status in WORST_FIRST if counts.get(status)}
     return GridCell(next(iter(ordered), "succeeded"), ordered)
 

@@ -1,69 +1,71 @@
-"""Reads the items of schedules whose specs only name their source: the leader asks an executor at each run."""
+"""Reads the items of the schedules that name a file or a glob. The leader asks an executor for each run."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
 
 import grpc.aio
+from msgspec.structs import replace
 
+from tiflow.core.actions.schedules.runs import Items
+from tiflow.core.state.schedules import Schedule
+from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.master.leader.term import Term
+from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.model import ItemsRead
-from tiflow.spec.data.items import check_items, items_count
+from tiflow.spec import validate
+from tiflow.spec.arguments import Arguments, encode_arguments
+from tiflow.spec.data.items import are_distinct, check_items, items_count
 from tiflow.spec.model import SPEC_BYTES_MAX, GroupSpec, JobSpec
 from tiflow.spec.selectors import matches
 
 READ_TIMEOUT_S = 10.0
-EXECUTORS_MAX = 3  #: maximum number of executors that are asked for the items of a group
+EXECUTORS_MAX = 3  #: maximum number of executors that are asked for the items of a run
 RUNS_MAX = 12  #: runs whose items are being read or logged; more wait
 PROJECT_RUNS_MAX = 3  #: the limit per project, which is below the number of an executor's reader threads
 
 
 class ItemReader:
-    """Reads items through executors. `sessions` holds the uids of the connected executors."""
+    """Reads items through the executors that have a session."""
 
-    def __init__(self, machine: Machine, sessions: Iterable[str], channels: Channels) -> None:
-        self._machine = machine
-        self._sessions = sessions
+    def __init__(self, term: Term, channels: Channels) -> None:
+        self._term = term
         self._channels = channels
         self._turns = asyncio.Semaphore(RUNS_MAX)
         self._turns_of: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     @asynccontextmanager
-    async def read(self, spec: JobSpec) -> AsyncIterator[ItemsRead]:
-        """Provide the items of a job that names their source. Only a few such blocks run at once, which limits the
-        memory for items.
+    async def turn(self, project: str) -> AsyncIterator[None]:
+        """Read and log items within this block. Only a few such blocks run at once, which limits their memory."""
+        async with self._turns_of.setdefault(project, asyncio.Semaphore(PROJECT_RUNS_MAX)), self._turns:
+            yield
+
+    async def read(self, schedule: Schedule) -> Items:
+        """Return the items for a run that starts now.
 
         Raises:
             Unavailable: No executor can read the items now.
-            InvalidArgument: They are too large or damaged.
+            InvalidArgument: They are too large or damaged, or the job cannot have them.
         """
-        if not spec.groups or not spec.groups[0].items_from:
-            yield {}
-            return
-        async with self._turns_of.setdefault(spec.project, asyncio.Semaphore(PROJECT_RUNS_MAX)), self._turns:
-            yield await self._read(spec.groups[0])
-
-    async def _read(self, group: GroupSpec) -> ItemsRead:
-        reply = await self._ask(group)
+        spec = payloads.spec_of_request(self._term.state, schedule.request)
+        reply = await self._ask(schedule, spec.groups[0])
         size = reply.ByteSize()
         if size > SPEC_BYTES_MAX:
             raise InvalidArgument(
                 f"items: must have at most {SPEC_BYTES_MAX} bytes, got {size}; use directories as items, or split "
                 "the job"
             )
-        blocks = tuple(reply.items)
-        check_items(blocks, "items")
-        return {group.name: (items_count(blocks), blocks)}
+        return await offload(lambda: _checked_items(schedule, spec, tuple(reply.items)))
 
-    async def _ask(self, group: GroupSpec) -> pb.ReadItemsReply:
-        executors = (self._machine.state.executors.get(uid) for uid in self._sessions)
-        fitting = [one for one in executors if one and one.alive and matches(group.selectors, one.labels)]
-        reason = f"cannot read {group.items_from}: no executor that group {group.name} may run on is connected"
-        request = pb.ReadItemsRequest(glob=group.items_glob, file=group.items_file)
+    async def _ask(self, schedule: Schedule, group: GroupSpec) -> pb.ReadItemsReply:
+        executors = (self._term.state.executors.get(uid) for uid in self._term.sessions)
+        fitting = [one for one in executors if one and one.is_alive and matches(group.selectors, one.labels)]
+        source = schedule.items_glob or schedule.items_file
+        reason = f"cannot read {source}: no executor that the job may run on is connected"
+        request = pb.ReadItemsRequest(glob=schedule.items_glob, file=schedule.items_file)
         for executor in fitting[:EXECUTORS_MAX]:
             try:
                 stub = self._channels.executor(executor.address)
@@ -72,3 +74,12 @@ class ItemReader:
             except grpc.aio.AioRpcError as error:
                 reason = f"{error.details() or error.code().name} (executor {executor.name})"
         raise Unavailable(reason)
+
+
+def _checked_items(schedule: Schedule, spec: JobSpec, blocks: tuple[bytes, ...]) -> Items:
+    check_items(blocks, "items")
+    group = replace(spec.groups[0], count=items_count(blocks), items=blocks)
+    validate.check_size(group)
+    validate.check_tasks(group)
+    arguments = Arguments(blocks, parameters=spec.parameters, keys_by_item=are_distinct(blocks))
+    return Items(group.count, encode_arguments(arguments), schedule.request.limit_keys)

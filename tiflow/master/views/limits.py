@@ -1,205 +1,200 @@
 """The view of limits: their use, their queues and their busiest keys.
 
-The state has no counter of waiting calls by key, because only this view would need one. So the keys are read from
-the first calls of each queue, in short slices and up to a fixed number.
+The counts come from the indexes. No index counts calls by their keys, because only this view would need that. So the
+keys are a sample, which is read from the oldest queues of each lane.
 """
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from heapq import nlargest
 from itertools import islice
-from typing import NamedTuple
 
+from msgspec import Struct, field
 from msgspec.structs import replace
 
-from tiflow.base.masking import is_secret_name, masked_text
+from tiflow.base.masking import masked_text
 from tiflow.base.values import show_duration
+from tiflow.core.actions.jobs import end_of_delay
+from tiflow.core.actions.limits import is_key_hidden, keys_of
+from tiflow.core.plan.fit import Demand, demand_of
+from tiflow.core.state.calls import Call, Phase
+from tiflow.core.state.cluster import Limit
+from tiflow.core.state.index import Bucket
+from tiflow.core.state.queues import Lane
+from tiflow.core.state.state import Clock, State
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import MASK
 from tiflow.master.views.values import work_text
-from tiflow.sched.plan.limit_queues import SLICE_TASKS, waiting_runs
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.grants import Grants
-from tiflow.sched.state.limit_index import ids_of
-from tiflow.sched.state.model import Group, Job, Limit, Retry
-from tiflow.spec.limits import LimitUse, Rate
-from tiflow.spec.model import GroupSpec, Millis
+from tiflow.master.work import payloads
+from tiflow.master.work.locations import location_of
+from tiflow.spec.limits import Rate
+from tiflow.spec.model import Millis
 from tiflow.views.records import LimitCaller, LimitInfo, LimitKey
 
-READS_MAX = 2_000  #: ranges of calls and deferred jobs whose keys one answer reads; its limits share them
-READS_MIN = 20  #: for each limit
-CALLS_PER_READ = 10
-RECENT_KEYS_MAX = 1_000  #: keys whose starts are counted
+READS_MAX = 5_000  #: queues and items whose keys one answer reads, besides READS_MIN in each lane
+READS_MIN = 20
+BUCKETS_MAX = 2_000  #: how many of the newest buckets with holders, and with starts, one answer reads
 ROWS_MAX = 10  #: keys and callers of one limit
+_NOT_YET_QUEUED = frozenset(
+    {Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.BACKING_OFF, Phase.PAUSED, Phase.AWAITING_TURN}
+)
 
 
-class _Waiting(NamedTuple):
-    """Calls of one function or command that wait for nothing but limits and executors."""
+class _Use(Struct):
+    """What has been found out about one limit."""
 
-    job: Job  #: the job of the first call
-    spec: GroupSpec
-    calls: int
-    since_ms: Millis | None
-    group: Group | None  #: None: the calls are deferred jobs
-    lane: int = 0
+    queued: Counter[str] = field(default_factory=Counter)  #: the sample of the queued calls, by key
+    callers: dict[str, LimitCaller] = {}
+    not_yet_queued: int = 0
+    active_keys: set[str] = set()  #: those with holders or with recent starts
+    hides_keys: bool = False  #: see `Limit.hides_keys`, which does not know the queued calls
 
-
-class _Queue:
-    """What is known about the queue of one limit."""
-
-    def __init__(self, reads: int) -> None:
-        self.reads = reads  #: how many more reads are allowed
-        self.by_key = Counter[str]()
-        self.callers: dict[str, LimitCaller] = {}
-
-    def add_caller(self, waiting: _Waiting) -> None:
-        name = work_text(waiting.spec.work, words=1)
-        first = new = LimitCaller(name, waiting.calls, waiting.job.id, waiting.since_ms)
-        old = self.callers.get(name)
+    def add_caller(self, new: LimitCaller) -> None:
+        old = self.callers.get(new.name)
         if old is not None:
-            first = min(old, new, key=lambda one: one.since_ms or float("inf"))
-            first = replace(first, queued=old.queued + new.queued)
-        self.callers[name] = first
+            first = min(old, new, key=lambda caller: caller.since_ms or 0)
+            new = replace(first, queued=old.queued + new.queued)
+        self.callers[new.name] = new
 
 
 class LimitViews:
-    """Describes limits at one point in time, which is `now_ms` in log time and `wall_ms` by the wall clock."""
+    """Describes limits at the time of `clock`. Use each object only once."""
 
-    def __init__(self, state: State, now_ms: Millis, wall_ms: Millis) -> None:
+    def __init__(self, state: State, clock: Clock) -> None:
         self._state = state
-        self._now_ms = now_ms
-        self._wall_ms = wall_ms
-        self._grants = Grants(state, now_ms)
+        self._clock = clock
+        self._uses: defaultdict[str, _Use] = defaultdict(_Use)  #: by the id of the limit
+        self._reads_left = READS_MAX
 
     async def of(self, limits: Collection[Limit]) -> list[LimitInfo]:
-        busy = {limit.id for limit in limits if self._state.limit_index.usage_of(limit.id).waiting}
-        reads = max(READS_MIN, READS_MAX // max(1, len(busy)))
-        queues: dict[str, _Queue] = defaultdict(lambda: _Queue(reads))
-        if busy:
-            async for _ in in_slices(self._survey(busy, queues)):
-                pass
-        return [self._info(limit, queues[limit.id]) async for limit in in_slices(limits)]
+        if not limits:
+            return []
+        async for _ in in_slices(self._read({limit.id for limit in limits})):
+            pass
+        return [self._info(limit, self._uses[limit.id]) async for limit in in_slices(limits)]
 
-    # ---- queues. The state may change at each `yield`
+    # ---- reading. The state may change at each `yield`.
 
-    def _survey(self, ids: set[str], queues: dict[str, _Queue]) -> Iterator[None]:
-        for waiting in self._all_waiting(ids):
-            yield
-            if waiting is None:
-                continue
-            for position, id in enumerate(ids_of(waiting.job, waiting.spec)):
-                if id not in ids:
-                    continue
-                queue = queues[id]
-                queue.add_caller(waiting)
-                if not waiting.spec.limits[position].keys:
-                    queue.by_key[""] += waiting.calls
-                    continue
-                for keys in islice(self._keys_of(waiting, position), queue.reads):
-                    queue.reads -= 1
-                    queue.by_key.update(keys)
-                    yield
-
-    def _all_waiting(self, ids: set[str]) -> Iterator[_Waiting | None]:
-        """Yield the calls that may need one of these limits. Yield None for each entry that is skipped."""
+    def _read(self, ids: set[str]) -> Iterator[None]:
         state = self._state
-        for key in list(state.limit_index.queued):
-            limited = state.limit_index.groups.get(key)
-            if limited is None or not limited.waiting or ids.isdisjoint(limited.ids):
-                yield None
-                continue
-            job, group = state.jobs[state.job_ids[key[0]]], state.groups[key]
-            start, _, retry = next(waiting_runs(state, group, 0, group.count), (0, 0, None))
-            yield _Waiting(job, limited.spec, limited.waiting, self._since_ms(job, group, start, retry), group)
-        for lane in list(state.deferred.due_lanes(self._wall_ms)):
-            first = state.deferred.job(next(state.deferred.due_in(lane, self._wall_ms), 0))
-            if first is None or not first.spec.groups[0].limits:
-                yield None
-                continue
-            spec, since_ms = first.spec.groups[0], max(first.submitted_at_ms, first.start_at_ms)
-            calls = spec.count * state.deferred.count_due(lane, self._wall_ms)
-            yield _Waiting(first, spec, calls, since_ms, None, lane)
+        for lane in list(state.index.lanes):
+            yield from self._read_lane(lane, ids)
+            yield
+        for (function, phase), count in list(state.index.counts.items()):
+            if phase in _NOT_YET_QUEUED and function in state.index.current:
+                for spec in state.index.current[function].options.limits:
+                    self._uses[spec.name].not_yet_queued += count
+            yield
+        index = state.index
+        buckets = [*islice(reversed(index.held), BUCKETS_MAX), *islice(reversed(index.starts), BUCKETS_MAX)]
+        for limit_id, key in buckets:
+            self._uses[limit_id].active_keys.add(key)
+            yield
 
-    def _since_ms(self, job: Job, group: Group, index: int, retry: Retry | None) -> Millis | None:
-        """Return when a task has begun to wait, by the wall clock; None if the state does not record that."""
-        steps = self._state.steps.of(job.uid).steps
-        step = steps.get(group.steps[index]) if group.steps else None
-        if retry is not None and retry.attempt > (step.attempt if step else 1):
-            return self._wall_ms - max(0, self._now_ms - retry.due_at_ms)
-        if step is not None:
-            return max([step.began_at_ms, *(steps[one].ended_at_ms for one in step.spec.needs if one in steps)])
-        if group.spec is None:
-            return max(job.submitted_at_ms, job.start_at_ms)
-        return None
+    def _read_lane(self, lane: Lane, ids: set[str]) -> Iterator[None]:
+        state = self._state
+        if lane not in state.index.lanes or lane.has_limits_already:
+            return
+        demand = demand_of(state, lane)
+        if demand is None or ids.isdisjoint(spec.name for spec in demand.options.limits):
+            return
 
-    def _keys_of(self, waiting: _Waiting, position: int) -> Iterator[dict[str, int]]:
-        """Yield the number of calls by key, in parts that take about the same time. `position` selects the limit."""
-        state, use = self._state, waiting.spec.limits[position]
-        if waiting.group is None:
-            for job in map(state.deferred.job, state.deferred.due_in(waiting.lane, self._wall_ms)):
-                if job is not None:
-                    spec = job.spec.groups[0]
-                    yield _count_keys(spec.limits[position], 0, min(spec.count, SLICE_TASKS))
-        elif len(use.keys) == 1:
-            yield {use.keys[0]: waiting.calls}
-        else:
-            key, start = (waiting.group.uid, waiting.group.name), 0
-            while key in state.limit_index.queued:
-                run = next(waiting_runs(state, state.groups[key], start, len(use.keys)), None)
-                if run is None:
-                    return
-                start = min(run[1], run[0] + CALLS_PER_READ)
-                yield _count_keys(use, run[0], start)
+        head, items = demand.call, state.index.lane_items[lane]
+        job = location_of(state, head).job
+        name = work_text(payloads.group_of(state, head).work, words=1)
+        caller = LimitCaller(name, items, job.request.id, _waits_since_ms(head, job))
+        for spec in demand.options.limits:
+            use = self._uses[spec.name]
+            use.add_caller(caller)
+            use.hides_keys = use.hides_keys or is_key_hidden(demand.options, spec)
+            if not spec.key:
+                use.queued[""] += items
+        if not any(spec.key for spec in demand.options.limits):
+            return
+
+        reads = max(READS_MIN, self._reads_left // 2)  # the other half is for the later lanes
+        for keys, count in islice(self._keys_in(demand, reads), reads):
+            self._reads_left -= 1
+            for spec, key in zip(demand.options.limits, keys, strict=True):
+                if spec.key:
+                    self._uses[spec.name].queued[key] += count
+            yield
+
+    def _keys_in(self, demand: Demand, queues_max: int) -> Iterator[tuple[tuple[str, ...], int]]:
+        """Yield the keys of queued calls, each with the number of these calls."""
+        state, template, options = self._state, demand.template, demand.options
+        queues = islice(state.index.lanes[demand.lane].values(), queues_max)
+        for uid, items in [(queue.head, queue.items) for queue in queues]:
+            head = state.calls.get(uid)
+            if head is None or head.phase is not Phase.QUEUED:
+                continue
+            keys = keys_of(state, head, template, options)  # a deploy may have changed them
+            if keys:
+                yield keys, items
+                continue
+            for position in range(head.position, head.position + head.count):  # each item has its own keys
+                if uid not in state.calls:
+                    break
+                keys = keys_of(state, replace(head, position=position, count=1), template, options)
+                if not keys:
+                    break
+                yield keys, 1
 
     # ---- records
 
-    def _info(self, limit: Limit, queue: _Queue) -> LimitInfo:
-        used = self._state.limit_index.usage_of(limit.id)
-        recent = {*islice(reversed(used.recent), RECENT_KEYS_MAX), *used.unstarted}
-        starts = {key: self._starts(limit, key) for key in recent}
-        longest = nlargest(ROWS_MAX, queue.by_key, key=queue.by_key.__getitem__)
-        fullest = nlargest(ROWS_MAX, used.held, key=used.held.__getitem__)
-        fullest += nlargest(ROWS_MAX, starts, key=starts.__getitem__)
-        keys = [self._key(limit, key, queue.by_key[key]) for key in dict.fromkeys([*longest, *fullest])]
+    def _info(self, limit: Limit, use: _Use) -> LimitInfo:
+        index = self._state.index
+        active = use.active_keys | {""}
+        starts = {key: self._starts(limit, key) for key in active}
+        longest = nlargest(ROWS_MAX, use.queued, key=use.queued.__getitem__)
+        fullest = nlargest(ROWS_MAX, active, key=lambda key: (index.held.get((limit.id, key), 0), starts[key]))
+        keys = [self._key(limit, use, key) for key in dict.fromkeys([*longest, *fullest])]
         keys = nlargest(ROWS_MAX, keys, key=lambda one: (one.queued, one.running, one.recent_starts))
-        callers = sorted(queue.callers.values(), key=lambda one: -one.queued)
-        held_by = next((one.held_by for one in keys if one.held_by), "")
+
+        callers = sorted(use.callers.values(), key=lambda caller: -caller.queued)
+        queued = sum(caller.queued for caller in callers)
+        held_by = next((key.held_by for key in keys if key.held_by), "")
         clears_in_ms = None
-        if held_by == "rate" and queue.reads > 0:
-            clears_in_ms = self._clears_in_ms(limit, longest[0], queue.by_key[longest[0]])
-        keys = [one for one in keys if limit.declared.key and (one.queued or one.running or one.recent_starts)]
+        if held_by == "rate" and limit.rate is not None and use.queued.total() == queued:
+            clears_in_ms = self._clears_in_ms((limit.id, longest[0]), limit.rate, use.queued[longest[0]])
+        keys = [key for key in keys if limit.declared.key and (key.queued or key.running or key.recent_starts)]
         return LimitInfo(
-            name=limit.name,
+            name=limit.id.partition(":")[2],
             project=limit.project,
             concurrency=limit.concurrency,
             rate=_rate_text(limit.rate),
             key=limit.declared.key,
-            paused=limit.paused,
+            paused=limit.is_paused,
             declared_concurrency=limit.declared.concurrency,
             declared_rate=_rate_text(limit.declared.rate),
-            running=sum(used.held.values()),
-            waiting=used.waiting,
+            running=index.held_by_limit[limit.id],
+            waiting=queued + use.not_yet_queued,
             recent_starts=sum(starts.values()),
-            queued=sum(one.queued for one in callers),
+            queued=queued,
             held_by=held_by,
-            oldest_at_ms=min((one.since_ms for one in callers if one.since_ms), default=None),
+            oldest_at_ms=min((caller.since_ms for caller in callers if caller.since_ms), default=None),
             clears_in_ms=clears_in_ms,
             callers=tuple(callers[:ROWS_MAX]),
             keys=tuple(keys),
-            keys_read=queue.by_key.total(),
+            keys_read=use.queued.total(),
             is_overridden=limit.set_concurrency is not None or limit.set_rate is not None,
         )
 
     def _starts(self, limit: Limit, key: str) -> int:
+        """Return the number of attempts that count against the rate of a key."""
         if limit.rate is None:
             return 0
-        return self._grants.in_window((limit.id, key), limit.rate.window_ms)
+        index = self._state.index
+        times_ms = index.starts.get((limit.id, key), [])
+        expired = bisect_left(times_ms, self._clock.measured_ms - limit.rate.window_ms)
+        return len(times_ms) - expired + index.unbegun.get((limit.id, key), 0)
 
-    def _key(self, limit: Limit, key: str, queued: int) -> LimitKey:
-        running, starts = self._grants.held((limit.id, key)), self._starts(limit, key)
+    def _key(self, limit: Limit, use: _Use, key: str) -> LimitKey:
+        queued, running, starts = use.queued[key], self._state.index.held[limit.id, key], self._starts(limit, key)
         if not queued:
             held_by = ""
-        elif limit.paused:
+        elif limit.is_paused:
             held_by = "pause"
         elif 0 < limit.concurrency <= running:
             held_by = "concurrency"
@@ -207,26 +202,28 @@ class LimitViews:
             held_by = "rate"
         else:
             held_by = ""
-        return LimitKey(_shown_key(limit, key), running, starts, queued, held_by)
 
-    def _clears_in_ms(self, limit: Limit, key: str, queued: int) -> Millis:
+        # A call may have acquired the limit since the caller has read its row. `shown_limit` masks keys for viewers.
+        current = self._state.limits.get(limit.id, limit)
+        shown = MASK if current.hides_keys or use.hides_keys else masked_text(key)
+        return LimitKey(shown, running, starts, queued, held_by)
+
+    def _clears_in_ms(self, bucket: Bucket, rate: Rate, queued: int) -> Millis:
         """Each window lets `count` calls start, beginning with the next free place."""
-        assert limit.rate is not None
-        next_ms = self._grants.next_start_ms((limit.id, key)) or self._now_ms
-        return next_ms - self._now_ms + (queued - 1) // limit.rate.count * limit.rate.window_ms
+        times_ms = self._state.index.starts.get(bucket, [])
+        places = rate.count - self._state.index.unbegun[bucket]
+        next_in_ms = 0
+        if places <= 0:
+            next_in_ms = rate.window_ms
+        elif places <= len(times_ms):
+            next_in_ms = max(0, times_ms[-places] + rate.window_ms - self._clock.measured_ms)
+        return next_in_ms + (queued - 1) // rate.count * rate.window_ms
 
 
-def _shown_key(limit: Limit, key: str) -> str:
-    """Return a key as submitters may see it. `redaction.shown_limit` hides it from viewers."""
-    if limit.hides_keys or any(map(is_secret_name, limit.key_names)):
-        return MASK
-    return masked_text(key)
-
-
-def _count_keys(use: LimitUse, start: int, stop: int) -> dict[str, int]:
-    if len(use.keys) > 1:
-        return Counter(use.keys[start:stop])
-    return {use.key_of(0): stop - start}
+def _waits_since_ms(call: Call, job: Call) -> Millis:
+    if call.attempts:
+        return call.attempts[-1].ended_at_ms
+    return max(call.submitted_at_ms, end_of_delay(job))
 
 
 def _rate_text(rate: Rate | None) -> str:

@@ -1,73 +1,180 @@
 """Converts schedules to the values that clients see."""
 
-from collections.abc import Iterable
-
-from tiflow.daemon.pacing import in_slices
-from tiflow.sched.apply.schedules import backfill_runs, runs_of, state_of_run
-from tiflow.sched.query.tasks import job_function
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Schedule
-from tiflow.spec.cron import schedule_of
-from tiflow.spec.model import Millis
-from tiflow.spec.notifications import kind_of
+from tiflow.core.actions.schedules import runs
+from tiflow.core.actions.schedules.firing import STUCK_MS
+from tiflow.core.state.calls import Call, Code, Outcome, Role
+from tiflow.core.state.schedules import BackfillStop, Firing, Schedule
+from tiflow.core.state.state import State
+from tiflow.master.views.jobs import ENDED_STATES, job_state
+from tiflow.master.work import payloads
+from tiflow.master.work.outcomes import code_text
+from tiflow.spec.follow_ups import kind_of
+from tiflow.spec.model import Command, Millis
 from tiflow.views.records import BackfillInfo, PeriodInfo, RunInfo, ScheduleInfo
 
+QUEUED_RUNS_MAX = 100  #: how many runs of each role are listed from the queue of a schedule
 
-def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] = ()) -> ScheduleInfo:
-    """Return the view of a schedule, with its newest runs first. `times_ms` are its next run times."""
+#: `ScheduleInfo.outcome` by the code of a refusal; any other refusal is "rejected"
+_OUTCOMES = {
+    Code.MISSED: "missed",
+    Code.OVERLAPPED: "skipped",
+    Code.TOO_MANY_RUNS: "skipped",
+    Code.ITEMS_UNREADABLE: "failed",
+}
+_STOPS = {
+    BackfillStop.TIMES_CHANGED: "the times of the schedule were changed",
+    BackfillStop.RUN_FAILED: "one of its runs has failed",
+}
+
+
+def schedule_info(state: State, schedule: Schedule) -> ScheduleInfo:
+    """Return the view of a schedule, without its next times."""
+    timing, spec = schedule.timing, payloads.spec_of_request(state, schedule.request)
+    work = spec.groups[0].work
     return ScheduleInfo(
-        project=schedule.spec.project,
+        project=schedule.project,
         name=schedule.name,
-        cron=schedule.cron,
-        timezone=schedule.timezone,
-        overlap=schedule.overlap,
-        missed=schedule.missed,
-        paused=schedule.paused,
-        next_at_ms=None if schedule.paused else schedule.next_at_ms or None,
-        last_at_ms=schedule.last_at_ms or None,
-        note=schedule.note,
-        outcome=schedule.outcome.kind if schedule.outcome else "",
+        cron=timing.cron,
+        timezone=timing.timezone,
+        overlap=timing.overlap,
+        missed=timing.missed,
+        paused=schedule.is_paused,
+        next_at_ms=schedule.next_at_ms or None,
+        last_at_ms=schedule.last_firing.at_ms or None,
+        note=firing_note(state, schedule),
+        outcome=firing_outcome(schedule),
         created_at_ms=schedule.created_at_ms,
-        runs=tuple(
-            RunInfo(
-                run.id,
-                state_of_run(state, run),
-                run.submitted_at_ms,
-                run.ended_at_ms or None,
-            )
-            for run in reversed(runs_of(state, schedule))
-        ),
-        times_ms=tuple(times_ms),
-        on_failure=kind_of(schedule.spec.on_failure),
-        on_success=kind_of(schedule.spec.on_success),
-        follow_up=schedule.follow_up.id if schedule.follow_up else "",
+        runs=_run_infos(state, schedule),
+        on_failure=kind_of(spec.on_failure),
+        on_success=kind_of(spec.on_success),
+        follow_up=schedule.follow_up,
         app=schedule.app,
-        function=job_function(schedule.spec),
+        function="" if isinstance(work, Command) else work.deployed or work.function,
         backfill=_backfill_info(state, schedule),
-        history=tuple(PeriodInfo(*period) for period in schedule.history),
+        history=tuple(PeriodInfo(*period) for period in schedule.history if period[2] != "unfinished"),
     )
+
+
+def _run_infos(state: State, schedule: Schedule) -> tuple[RunInfo, ...]:
+    """Return the runs in the queue and the newest runs that have ended, newest first."""
+    infos: dict[int, RunInfo] = {}
+    for ended in schedule.ended_runs:
+        if ended.uid in state.calls:  # it may have been retried
+            infos[ended.uid] = _run_info(state, state.calls[ended.uid])
+        else:
+            infos[ended.uid] = RunInfo(ended.id, ENDED_STATES[ended.phase], ended.submitted_at_ms, ended.ended_at_ms)
+    for role in Role:
+        for run in runs.with_role(state, schedule.name, role, QUEUED_RUNS_MAX):
+            infos[run.uid] = _run_info(state, run)
+    return tuple(infos[uid] for uid in sorted(infos, reverse=True))
+
+
+def _run_info(state: State, run: Call) -> RunInfo:
+    return RunInfo(run.request.id, job_state(state, run), run.submitted_at_ms, run.ended_at_ms or None)
 
 
 def _backfill_info(state: State, schedule: Schedule) -> BackfillInfo | None:
-    backfill = schedule.backfill
+    backfill = state.backfills.get(schedule.name)
     if backfill is None:
         return None
-    running = len(backfill_runs(state, schedule))
-    status = "ended"
-    if backfill.is_stopped:
-        status = "stopped"
+    running = len(state.index.runs.with_prefix((schedule.name, Role.BACKFILL), start=(backfill.uid,)))
+    status, error = "ended", ""
+    if backfill.stop is not None:
+        status, error = "stopped", _STOPS.get(backfill.stop, "")
     elif backfill.pending or running:
         status = "running"
+    if backfill.refusal is not None:
+        error = _refusal_text(schedule, backfill.refusal)
     next_at_ms = backfill.pending[0][0] if backfill.pending else None
-    return BackfillInfo(
-        status, backfill.total, backfill.started, running, backfill.concurrency, next_at_ms, backfill.error
-    )
+    return BackfillInfo(status, backfill.total, backfill.started, running, backfill.concurrency, next_at_ms, error)
 
 
-async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...]:
-    """Return the uids of a deleted schedule's active runs, which count for the `overlap` of its successor."""
-    if name in state.schedules or project not in state.summary_of:
-        return ()
-    jobs = in_slices(list(state.jobs.values()))  # runs are not deferred
-    found = sorted([job.uid async for job in jobs if not job.ended_at_ms and schedule_of(job.id) == name])
-    return tuple(found[-state.bounds.schedule_runs_max :])
+# ---- what has happened at the last scheduled time
+
+
+def firing_outcome(schedule: Schedule) -> str:
+    """Return `ScheduleInfo.outcome`."""
+    firing = schedule.last_firing
+    if firing.refusal is not None:
+        return _OUTCOMES.get(firing.refusal.code, "rejected")
+    if firing.blocker and (firing.is_stuck or schedule.timing.overlap != "replace"):
+        return "postponed"
+    if firing.job_id:
+        return "started"
+    return ""
+
+
+def firing_note(state: State, schedule: Schedule) -> str:
+    """Return `ScheduleInfo.note`."""
+    firing, outcome = schedule.last_firing, firing_outcome(schedule)
+    refusal = firing.refusal
+    is_overlap = refusal is None or refusal.code is Code.OVERLAPPED
+    if is_overlap and firing.is_stuck:
+        return f"{outcome}: {firing.blocker} has not ended and seems stuck; blocked runs: {firing.times_blocked}"
+    if refusal is not None and is_overlap and firing.blocker:
+        return f"skipped: {firing.blocker} has not ended"
+    if refusal is not None:
+        return f"{outcome}: {_refusal_text(schedule, refusal)}"
+    if outcome == "postponed":
+        return f"postponed: {firing.job_id} had to wait for {firing.blocker}"
+    if not outcome:
+        return ""
+
+    run = state.calls.get(state.index.jobs.get(firing.job_id, 0))
+    if run is not None and run.request.items == 0:
+        return f"started {firing.job_id} ({no_items_warning(state, run)})"
+    return f"started {firing.job_id}"
+
+
+def _refusal_text(schedule: Schedule, refusal: Outcome) -> str:
+    if refusal.code is Code.QUOTA_EXCEEDED:
+        return f"project {schedule.project} has reached a quota; `tiflow project list` shows what it uses"
+    if refusal.code is Code.CANNOT_RUN:
+        return "its function is no longer deployed, or does not suit the schedule; deploy a fix"
+    return code_text(refusal)
+
+
+def no_items_warning(state: State, run: Call) -> str:
+    """Return the warning for a run without items. Only its schedule knows their source."""
+    schedule = state.schedules.get(run.request.schedule)
+    if schedule is None or not schedule.reads_items:
+        return "the job has no tasks: its schedule has found no items"
+    if schedule.items_glob:
+        return f"the job has no tasks: no file matches {schedule.items_glob}"
+    return f"the job has no tasks: {schedule.items_file} is empty"
+
+
+# ---- problems
+
+
+def is_blocked(firing: Firing) -> bool:
+    """Whether no run could proceed at a time, for a reason other than the settings `overlap` and `missed`."""
+    if firing.refusal is not None and firing.refusal.code not in (Code.MISSED, Code.OVERLAPPED):
+        return True
+    return firing.is_stuck
+
+
+def problem_of(state: State, schedule: Schedule, wall_ms: Millis) -> str:
+    """Return why a schedule or its backfill cannot start runs; "" if nothing needs attention."""
+    if not schedule.is_paused and is_blocked(schedule.last_firing):
+        return firing_note(state, schedule)
+    backfill = state.backfills.get(schedule.name)
+    if backfill is None or not backfill.pending:
+        return ""
+    if backfill.refusal is not None:
+        return f"backfill: {_refusal_text(schedule, backfill.refusal)}"
+
+    # A paused schedule has no blocked times to count, so the age of the run decides.
+    blocker = runs.first_active(state, schedule.name)
+    if schedule.is_paused and blocker is not None and _seems_stuck(blocker, wall_ms):
+        return f"backfill: {blocker.request.id} has not ended and seems stuck"
+    return ""
+
+
+def _seems_stuck(run: Call, wall_ms: Millis) -> bool:
+    """Whether a run has had no event for an hour, or for its period if that is longer."""
+    quiet_ms, time = STUCK_MS, run.request.scheduled
+    if time is not None:
+        quiet_ms = max(quiet_ms, time.until_ms - time.at_ms)
+    last_event_ms = max(run.submitted_at_ms, run.started_at_ms, *(note.at_ms for note in run.notes))
+    return wall_ms - last_event_ms >= quiet_ms

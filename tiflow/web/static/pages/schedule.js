@@ -45,7 +45,7 @@ function backfill(schedule) {
   const { name, timezone, overlap } = schedule;
   const [start, end] = [7, 0].map((days) => inZone(now.peek() - days * DAY_MS, timezone).slice(0, 10));
   const concurrency = { label: "Runs at a time", name: "concurrency", type: "number", min: 1, defaultValue: 1 };
-  const order = overlap === "allow" ? "" : " The schedule allows only one run at a time.";
+  const order = overlap === "allow" ? "" : " Regular runs wait until the backfill has ended.";
   confirm({
     title: `Backfill ${name}?`,
     text: `This starts a run for each past time in the range, oldest first. Dates are in ${timezone}.${order}`,
@@ -53,7 +53,7 @@ function backfill(schedule) {
     fields: [
       { label: "First day or time", name: "start", defaultValue: start, required: true },
       { label: "Last day or time", name: "end", defaultValue: end, required: true },
-      ...(overlap === "allow" ? [concurrency] : []),
+      concurrency,
       { label: "Only failed or missing runs", name: "gaps", type: "checkbox", defaultChecked: true },
     ],
     form(values) {

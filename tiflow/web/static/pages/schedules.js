@@ -10,7 +10,7 @@ import { Empty, Heading, Name, State, Time, loaded } from "../ui.js";
 const DAY_MS = 86400000;
 const TIMES_MAX = 100;
 const ORDERS = {
-  trigger: "This starts one run now. If another run is still active, the schedule's overlap rule applies.",
+  trigger: "This starts one run. It waits for earlier runs, unless the schedule allows runs to overlap.",
   pause: "No runs will start until the schedule is resumed. Runs in progress continue.",
   resume: "Runs resume at the next scheduled time. Missed times are skipped.",
 };
