@@ -29,6 +29,7 @@ from tiflow.master.leader.executors.session_reader import SessionReader
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.refusals import Refusals
+from tiflow.master.leader.schedules import ItemSupplier
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.waits import Waits
@@ -67,7 +68,9 @@ class Leader:
         self.blobs = BlobReplicator(replica, term.sessions, archive)
         term.listeners.append(self.blobs.rows.follow)
         self.progress = ProgressTracker(replica.machine, self.watchers)
-        self.items = ItemReader(replica.machine, term.sessions, replica.channels)
+        self.items = ItemReader(term, replica.channels)
+        self._item_supplier = ItemSupplier(term, self.items)
+        term.listeners.append(self._item_supplier.follow)
 
         # from the state to the executors
         self.conditions = Conditions(term.available, self._is_secret_usable, self.blobs.local_bytes)
@@ -78,7 +81,7 @@ class Leader:
 
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
-        steps = StepRequests(term, self.watchers, archive, self.waits, self.placer)
+        steps = StepRequests(term, self.watchers, archive, self.waits)
         self.session_reader = SessionReader(term, self.leases, steps, self.progress, archive)
 
     @property
@@ -119,6 +122,7 @@ class Leader:
         yield self.waits.run()
         yield self._review()
         yield self.blobs.run()
+        yield self._item_supplier.run()
 
     def _follow(self, applied: Applied) -> None:
         for listener in self.term.listeners:

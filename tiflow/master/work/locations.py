@@ -15,7 +15,7 @@ class Location(NamedTuple):
     group: str
     #: Of the call's first item. This is 0 for a call that is a job, the index of an item in its map, the position of
     #: a submitted call or item, or the number of a step.
-    index: int
+    index: int  # type: ignore[assignment]  # it hides `tuple.index`
 
 
 def location_of(state: State, call: Call) -> Location:
