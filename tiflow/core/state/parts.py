@@ -129,6 +129,7 @@ class Workflow(Record, frozen=True):
     #: The attempts of a step's call are numbered from above this number. Executors store logs and files under the
     #: numbers of the step and the attempt, and the numbers of steps repeat after a retry and in each round.
     attempt_floor: int = 0
+    uncompared: tuple[str, ...] = ()  #: the first classes in `StepSpec.uncompared` of its steps, for a warning
     renewals: tuple[Renewal, ...] = ()  #: the steps to which retries have given new keys
     #: Set while a chore deletes steps, and the function must not run. In a child that has ended, this is how the
     #: child will continue when its parent adopts it.

@@ -11,6 +11,8 @@ from tiflow.core.state.parts import Step
 from tiflow.core.state.state import State
 from tiflow.spec.steps import ANY, END, StepSpec
 
+UNCOMPARED_MAX = 8  #: classes that the warning of a workflow names
+
 
 def new_step(state: State, workflow: Call, spec: StepSpec) -> Step:
     """Return a row for `add_step`."""
@@ -36,6 +38,9 @@ def _put_step(state: State, step: Step) -> Step:
     old = state.steps.get((step.uid, step.number))
     if old is not None:
         count, size_bytes = count - 1, size_bytes - sizes.step_bytes(old)
+    if step.spec.uncompared:
+        classes = dict.fromkeys((*progress.uncompared, *step.spec.uncompared))
+        progress = replace(progress, uncompared=tuple(classes)[:UNCOMPARED_MAX])
     order = progress.order + 1
     state.workflows.put(replace(progress, order=order, steps=count, size_bytes=size_bytes))
     return state.steps.put(replace(step, order=order))
