@@ -280,7 +280,7 @@ class _Expiry:
         self._cursors = cursors
         self._kept = kept
         self._limit = limit
-        self._sizes = Counter[str](dict(connection.execute(sa.select(PROJECT_SIZES)).tuples().all()))
+        self._sizes = Counter[str](dict(connection.execute(sa.select(PROJECT_SIZES)).all()))
         self._users: dict[str, int] = {}  #: by the digest of some code, how many of its jobs are not chosen
 
     def add_overdue(self, now_ms: Millis, keep: Keep) -> None:

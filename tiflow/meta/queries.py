@@ -118,7 +118,7 @@ class History:
             found: dict[int, int] = {}
             for part in chunks(uids):
                 query = sa.select(JOBS.c.uid, JOBS.c.change).where(JOBS.c.uid.in_(part), self._is_shown)
-                found.update(connection.execute(query).tuples().all())
+                found.update(connection.execute(query).all())
             return found
 
         return self._read(work)

@@ -110,7 +110,7 @@ class Store:
         """Return `JobRow.checksum` by uid, for those of the jobs that the database has."""
         query = sa.select(JOBS.c.uid, JOBS.c.checksum).where(JOBS.c.uid.in_(uids))
         with self._engine.connect() as connection:
-            return dict(connection.execute(query).tuples().all())
+            return dict(connection.execute(query).all())
 
     def unfinished(self) -> list[int]:
         """Return the uids of the jobs that have not ended."""

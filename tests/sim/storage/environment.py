@@ -62,7 +62,10 @@ class ThreadedLoop(Loop):
         """End all tasks. The garbage collector would run their `finally` blocks at any time, in another loop."""
         self.enter()
         while self._tasks:
-            self._tasks.popitem()[0].get_coro().close()
+            coroutine = self._tasks.popitem()[0].get_coro()
+            while coroutine.cr_frame is not None:
+                with suppress(RuntimeError):  # a `Scope` waits for its tasks
+                    coroutine.close()
 
 
 def _resolve(future, result):

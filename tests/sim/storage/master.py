@@ -1,29 +1,31 @@
 """A simulated master: a member of tests.sim.raft with the real state machine, proposer and storage."""
 
+import asyncio
+
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
 from tests.sim.storage.environment import MemoryArchive, SimPeers, ThreadedLoop
+from tiflow.core.entries import cluster_of
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
-from tiflow.master.archive.mirror_source import MirrorSource
+from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_file import Keep
 from tiflow.raft.node import RaftNode
 from tiflow.raft.storage.snapshot import HEAD, MAGIC
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.snapshot import decode_head
 
 
 class WatchedMachine(Machine):
-    def __init__(self, name, model):
-        super().__init__()
-        self._name, self._model = name, model
+    def __init__(self, name, world):
+        super().__init__(world.bounds)
+        self._name, self._model = name, world.model
 
     def apply(self, entry):
-        replies = super().apply(entry)
-        self._model.applied(self._name, entry, self.state)
-        return replies
+        applied = super().apply(entry)
+        if applied is not None:
+            self._model.applied(self._name, entry, self.state.revision)
+        return applied
 
 
 class Master(Member):
@@ -40,14 +42,15 @@ class Master(Member):
     def _new_node(self, config, clock):
         self.loop = ThreadedLoop(clock, self._thread_delay_s)
         self.loop.enter()
-        self.machine = WatchedMachine(self.name, self._world.model)
+        self.machine = WatchedMachine(self.name, self._world)
         peers = SimPeers(self, self._world)
         self.copy = ArchiveCopy(self.archive, self.machine, peers)
         node = RaftNode(config, self.machine, rng=self.rng, external=self.copy)
         self.proposer = Proposer(node, self.machine, self)
-        node.on_applied(self._wake_projector)
+        self.proposer.may_archive = self.copy.has_room
         node.on_role(self._on_role)
-        self.mirror = self._mirroring = None
+        self.jobs = self.mirror = self._leading = None
+        self._one_term = asyncio.Lock()
         return node
 
     def start(self, *arguments):
@@ -60,22 +63,26 @@ class Master(Member):
         self.check_storage()
 
     def _on_role(self, role, term):
-        if self._mirroring is not None:
-            self._mirroring.cancel()
-        if role != "leader":
-            return
-        self.proposer.begin_term()
-        machine, copy, world = self.machine, self.copy, self._world
-        if world.database is not None:
-            self.mirror = Mirror(world.database, "cluster", term, MirrorSource(machine, copy))
-            self._mirroring = self.loop.create_task(self.mirror.run())
-        age_ms, size_bytes = world.archive_limits
-        retention = Retention(0, Keep(age_ms, age_ms), size_bytes, trusts_clock=lambda: True)
-        self.jobs = Archive(machine, self.proposer, copy, self.mirror, retention, term)
+        self.jobs = None
+        if self._leading is not None:
+            self._leading.cancel()
+        if role == "leader":
+            self._leading = self.loop.create_task(self._lead(term))
 
-    def _wake_projector(self):
-        if self.mirror is not None:
-            self.mirror.projector.wake()
+    async def _lead(self, term):
+        async with self._one_term, self.proposer.leading():
+            machine, copy, world = self.machine, self.copy, self._world
+            age_ms, size_bytes = world.archive_limits
+            retention = Retention(Keep(age_ms, age_ms), size_bytes, self.is_trusted)
+            if world.database is None:
+                self.jobs = Archive(machine, self.proposer, copy, None, retention)
+                await asyncio.Event().wait()
+            self.mirror = Mirror(world.database, "cluster", term, machine, copy)
+            self.jobs = Archive(machine, self.proposer, copy, self.mirror, retention)
+            await self.mirror.run()
+
+    def is_trusted(self):
+        return True
 
     def now_ms(self):
         return int(self._world.clock.now * 1000)
@@ -90,6 +97,6 @@ class Master(Member):
         snapshot = self.disk.names.get("snapshot")
         if snapshot not in (None, self._checked_snapshot) and not self.lost_archive:
             self._checked_snapshot = snapshot
-            needed = decode_head(snapshot.data[len(MAGIC) + HEAD.size :]).archived
+            needed = cluster_of(bytes(snapshot.data[len(MAGIC) + HEAD.size :])).archive_changes
             if needed > self.archive.written:
                 raise Violation(f"the snapshot of {self.name} needs change {needed}; it has {self.archive.written}")

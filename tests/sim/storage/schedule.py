@@ -1,16 +1,18 @@
 """Random schedules of the archive and the metadata database, each reproducible by its seed."""
 
+import math
 from random import Random
 from unittest import mock
 
 from tests.sim.raft.schedule import STEPS, simulation
 from tests.sim.raft.weather import draw
 from tests.sim.storage.world import FAULTS, StorageWorld
+from tiflow.core import leader
+from tiflow.core.actions.recovery import unarchiving
+from tiflow.daemon import pacing
 from tiflow.master.archive import copy as archive_copy
-from tiflow.master.replica import proposer
 from tiflow.meta import archive_file, projector, schema
 from tiflow.raft.consensus.library import Limits
-from tiflow.sched.apply.archiving import prune
 
 #: a schedule lasts only seconds
 PROJECTOR_INTERVALS = {
@@ -43,21 +45,24 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         mock.patch.object(archive_file, "PAGE_JOBS", page_jobs),
         mock.patch.object(archive_copy, "PAGE_JOBS", page_jobs),
         mock.patch.object(archive_file, "HORIZON_STEP", horizon_step),
-        mock.patch.object(proposer, "ENTRIES_IN_FLIGHT_MAX", 4),  # entries overlap, as they do on a busy leader
-        mock.patch.object(prune, "DELETIONS_KEPT", 0),
+        mock.patch.multiple(leader, ARCHIVE_EVERY_MS=50, ARCHIVE_PAUSE_MS=50),
+        mock.patch.object(unarchiving, "KEPT_MS_MIN", 30),
+        mock.patch.object(pacing, "SLICE_S", math.inf),  # it reads the real clock
         mock.patch.object(schema, "ensure"),
         mock.patch.multiple(projector, **PROJECTOR_INTERVALS),
     ):
         world = StorageWorld(weather, rng, clock, trace, rates, has_database=has_database)
         try:
-            world.on_leader(world.clients.set_up, "start")
+            world.on_leader(world.clients.write_once, "start")
             for _ in range(steps):
                 world.step()
             world.settle()
         finally:
             for master in world.members.values():
                 master.loop.close()
-    world.counts.update({"archive changes": world.model.state.archived, "terms": len(world.ledger.leaders)})
-    world.counts["unarchived"] = sum(job.was_archived for job in world.model.jobs.values())
-    world.counts["expired with a database" if has_database else "expired"] = world.model.state.expired_total
+    world.counts.update({"archive changes": world.model.archive_changes, "terms": len(world.ledger.leaders)})
+    world.counts["unarchived"] = sum(job.has_returned for job in world.model.jobs.values())
+    world.counts["expired with a database" if has_database else "expired"] = (
+        world.model.state.cluster_row.expired_total
+    )
     return world.counts

@@ -8,6 +8,7 @@ from tests.sim.storage.database import Database
 from tests.sim.storage.environment import CALL_TIMEOUT_S
 from tests.sim.storage.master import Master
 from tests.sim.storage.model import Model
+from tiflow.core.state.cluster import Bounds
 
 FAULTS = ("slow_threads", "damage_archive", "stop_database", "revert_database")
 STEP_S = 0.002  # so that threads end while the network is busy
@@ -18,6 +19,7 @@ class StorageWorld(World):
     def __init__(self, weather, rng, clock, trace, rates, *, has_database):
         self.database = Database(clock) if has_database else None
         self.archive_limits = rng.choice((0, 1_000, 1 << 40)), rng.choice((1, 3_000))  #: age in ms, and bytes
+        self.bounds = Bounds(ended_kept_ms=rng.choice((0, 100)))
         self.model = Model(self.database)
         self.counts = Counter()
         super().__init__(weather, rng, clock, trace)
@@ -42,7 +44,7 @@ class StorageWorld(World):
                 return True
             if task is None or task.done() or master.node is not node:
                 for leader in self.members.values():
-                    if leader.node is not None and leader.node.is_leader:
+                    if leader.node is not None and leader.jobs is not None:
                         task, master, node = leader.loop.create_task(request(leader)), leader, leader.node
             return False
 
@@ -100,7 +102,8 @@ class StorageWorld(World):
 
     def _has_all(self, master):
         return (
-            not master.archive.damaged and master.archive.written == master.copy.position == self.model.state.archived
+            not master.archive.damaged
+            and master.archive.written == master.copy.position == self.model.archive_changes
         )
 
     def settle(self):
@@ -116,6 +119,7 @@ class StorageWorld(World):
         self.on_leader(self.clients.read_all, "answer reads")
         masters = self.members.values()
         self.on_leader(self.clients.write_once, "accept a write")
+        self.run_until(lambda: not self.model.state.index.ended.size, SETTLE_S, "archive the ended jobs")
         self.run_until(lambda: all(map(self._is_current, masters)), SETTLE_S, "apply the log")
         self.run_until(lambda: all(map(self._has_all, masters)), SETTLE_S, "complete their copies")
         self.run_until(lambda: not any(m.copy.behind for m in masters), SETTLE_S, "report that")
@@ -128,5 +132,5 @@ class StorageWorld(World):
             self.model.check_database()
 
     def _is_mirrored(self):
-        mirrors = [master.mirror for master in self.members.values() if master.node.is_leader]
+        mirrors = [master.mirror for master in self.members.values() if master.jobs is not None]
         return bool(mirrors) and not any(mirrors[0].status()[field] for field in ("behind", "refused", "error"))

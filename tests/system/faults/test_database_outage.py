@@ -18,12 +18,13 @@ from tests.support.calls import start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.mysql import Server
 from tiflow.client.client import Client
+from tiflow.core.machine import Machine
 from tiflow.errors import TiflowError
-from tiflow.master.archive.rows import job_row, pack_for_mirror, with_spec
-from tiflow.meta.records import JobRow
-from tiflow.meta.tables import JOB_ARCHIVES, JOB_EVENTS, JOBS, open_engine
+from tiflow.master.archive.rows import job_row, state_of, unpack
+from tiflow.master.views.history import job_events
+from tiflow.meta.queries import History
+from tiflow.meta.tables import JOBS, open_engine
 from tiflow.raft.backup import read_member
-from tiflow.sched.apply.machine import Machine
 
 OUTAGE_S = float(os.environ.get("TIFLOW_OUTAGE_S", "0"))
 
@@ -83,24 +84,20 @@ def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:
         machine = Machine()
         read_member(cluster.data_dir(name) / "raft", machine)
         newest = max(newest, machine, key=lambda one: one.state.revision)
-    state, jobs = newest.state, newest.state.jobs.values()
-    engine = open_engine(url)
+    state, engine = newest.state, open_engine(url)
     with engine.connect() as connection:
-        columns = [JOBS.c[name] for name in JobRow.__struct_fields__]
-        rows = {row["uid"]: JobRow(**row) for row in connection.execute(sa.select(*columns)).mappings()}
-        archives = dict(connection.execute(sa.select(JOB_ARCHIVES.c.uid, JOB_ARCHIVES.c.body)).all())
-        history: dict[int, list[str]] = {}
-        events = sa.select(JOB_EVENTS.c.uid, JOB_EVENTS.c.kind).order_by(JOB_EVENTS.c.revision, JOB_EVENTS.c.seq)
-        for uid, kind in connection.execute(events):
-            history.setdefault(uid, []).append(kind)
+        uids = list(connection.scalars(sa.select(JOBS.c.uid)))
+    records = [History(engine).records([uid])[0] for uid in uids]
     engine.dispose()
-    assert rows == {job.uid: with_spec(job_row(job, state.groups_of(job)), job) for job in jobs}
-    assert archives == {job.uid: pack_for_mirror(state.copy_of(job)) for job in jobs if job.ended_at_ms}
-    assert set(ids) <= {row.id for row in rows.values()}
-    assert set(history) == set(rows)
-    for row in rows.values():
-        if row.id in ids:
-            assert history[row.uid] == ["submitted", "started", "ended"], row.id
+    assert set(uids) == set(state.index.jobs.values())
+    assert set(ids) <= {record.job.id for record in records}
+    for record in records:
+        job, stored = state.calls[record.uid], state_of(unpack(record))
+        assert record.job == job_row(state, job, code=record.code.digest)
+        assert (stored.calls[job.uid].request, stored.maps.get(job.uid)) == (job.request, state.maps.get(job.uid))
+        if record.job.id in ids:
+            kinds = [event.kind for event in job_events(stored, stored.calls[job.uid])]
+            assert kinds == ["submitted", "started", "ended"], record.job.id
 
 
 @pytest.mark.tier(1)

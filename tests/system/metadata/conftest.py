@@ -1,6 +1,6 @@
 """A database of each kind, and a small substitute for the source of the projector."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 from uuid import uuid4
@@ -9,11 +9,11 @@ import pytest
 import sqlalchemy as sa
 
 from tests.support.mysql import Server
+from tiflow.core.state import cluster
 from tiflow.meta import projector
 from tiflow.meta.queries import History
-from tiflow.meta.records import Batch, EventRow, JobRow, JobVersion, Position
-from tiflow.meta.tables import METADATA, TERMINAL, open_engine
-from tiflow.sched.state import model
+from tiflow.meta.records import Batch, JobRecord, JobRow, Position
+from tiflow.meta.tables import METADATA, open_engine
 
 CLUSTER = "c0ffee"
 
@@ -84,7 +84,7 @@ def refusing_large(url: str, server: Callable[[], Server]) -> Iterator[None]:
         for when in ("INSERT", "UPDATE"):
             with engine.begin() as connection:
                 connection.exec_driver_sql(
-                    f"CREATE TRIGGER large_{when} BEFORE {when} ON jobs WHEN length(NEW.spec) > 524288 "
+                    f"CREATE TRIGGER large_{when} BEFORE {when} ON job_archives WHEN length(NEW.body) > 524288 "
                     "BEGIN SELECT RAISE(ABORT, 'too large'); END"
                 )
         yield
@@ -106,24 +106,27 @@ def create_database(mysql: Server) -> str:
 
 
 class State:
-    """The state of the masters: each command is a revision, and each record has the revision of its last write."""
+    """The state of the masters, in which each change is a revision. A new projector finds no changes in it."""
 
     def __init__(self, cluster_id: str = CLUSTER) -> None:
         self.cluster_id = cluster_id
         self.revision = 0
         self.jobs: dict[int, JobRow] = {}
-        self.deleted: dict[int, int] = {}  #: uid -> revision
-        self.restores: tuple[model.History, ...] = ()
-        self.asked: list[int] = []
+        self.bodies: dict[int, bytes] = {}
+        self.deleted: list[int] = []  #: each deletion is a change of the archive
+        self.restores: tuple[cluster.History, ...] = ()
+        self.sent: list[list[int]] = []  #: the uids in each batch
+        self.changed: set[int] = set()
+        self._sent: set[int] = set()
 
-    def put(self, id: str, uid: int = 0, **fields: object) -> int:
+    def put(self, id: str, uid: int = 0, body: bytes = b"\x00body\xff", **fields: object) -> int:
         self.revision += 1
         uid = uid or self.revision
-        values: dict[str, object] = {
+        values: dict[str, Any] = {
+            "project": "default",
             "state": "waiting",
             "type": "command",
             "info": b"info",
-            "spec": b"\x00spec\xff",
             "priority": 50,
             "total": 10,
             "succeeded": 0,
@@ -131,51 +134,58 @@ class State:
             "canceled": 0,
             "submitted_at_ms": 1_700_000_000_000,
         }
-        self.jobs[uid] = JobRow(id=id, uid=uid, mod_revision=self.revision, **(values | fields))  # type: ignore[arg-type]
+        self.jobs[uid], self.bodies[uid] = JobRow(id=id, uid=uid, checksum=self.revision, **(values | fields)), body
+        self.changed.add(uid)
         return uid
 
     def delete(self, uid: int) -> None:
         self.revision += 1
         del self.jobs[uid]
-        self.deleted[uid] = self.revision
+        self.deleted.append(uid)
 
     def tick(self) -> None:
-        """Apply a command that changes no job."""
+        """Apply an entry that changes no job."""
         self.revision += 1
 
+    def everything(self) -> Batch:
+        return self._batch(self.jobs, 0)
+
+    def _batch(self, uids: Iterable[int], archived: int) -> Batch:
+        records = [JobRecord(uid, self.jobs[uid], self.bodies[uid]) for uid in sorted(uids) if uid in self.jobs]
+        records += [JobRecord(uid, is_deleted=True) for uid in self.deleted[archived:] if uid]
+        return Batch(self.revision, len(self.deleted), tuple(records))
+
+    # ---- the methods of `projector.Source`
+
     def position(self) -> Position:
-        return Position(self.revision)
+        return Position(self.revision, len(self.deleted))
 
     def origin(self) -> str:
         return "origin"
 
-    def histories(self) -> tuple[model.History, ...]:
+    def histories(self) -> tuple[cluster.History, ...]:
         return self.restores
 
-    async def unknown(self, uids: Collection[int]) -> list[int]:
-        return [uid for uid in uids if uid not in self.jobs]
-
-    async def version(self, uid: int) -> JobVersion | None:
-        return self._version(self.jobs[uid]) if uid in self.jobs else None
-
     async def batch(self, after: Position) -> Batch:
-        self.asked.append(after.revision)
-        return self.changes(after.revision)
+        self._sent, self.changed = self._sent | self.changed, set()
+        self.sent.append(sorted(self._sent))
+        return self._batch(self._sent, after.archived)
 
-    def changes(self, after: int = 0) -> Batch:
-        written = tuple(self._version(row) for row in self.jobs.values() if row.mod_revision > after)
-        return Batch(self.position(), written, tuple(uid for uid, at in self.deleted.items() if at > after))
+    def note_written(self) -> None:
+        self._sent = set()
 
-    def _version(self, row: JobRow) -> JobVersion:
-        return JobVersion(row.uid, row, (self.event(row),), self.archive(row))
+    def write_again(self, uids: Iterable[int]) -> None:
+        self.changed.update(uids)
 
-    @staticmethod
-    def event(row: JobRow) -> EventRow:
-        return EventRow(row.uid, row.mod_revision, 1, row.submitted_at_ms, "written", "☃", "löwe@home")
+    def begin_comparison(self) -> list[int]:
+        self.changed, self._sent = set(), set()
+        return list(self.jobs)
 
-    @staticmethod
-    def archive(row: JobRow) -> bytes | None:
-        return row.id.encode() if row.state in TERMINAL else None
+    async def checksums(self, uids: Sequence[int]) -> dict[int, int]:
+        return {uid: self.jobs[uid].checksum for uid in uids if uid in self.jobs}
+
+    async def unknown(self, uids: Sequence[int]) -> list[int]:
+        return [uid for uid in uids if uid not in self.jobs]
 
 
 @contextmanager

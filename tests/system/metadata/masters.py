@@ -1,59 +1,93 @@
-"""A master with its real state machine, archive and mirror, but without Raft: a command is applied at once."""
+"""A master with its real state machine, archive and mirror, but without Raft: an action is applied at once."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 from msgspec.structs import replace
 
 from tests.system.metadata.conftest import CLUSTER
 from tests.system.metadata.test_projector import until
-from tests.unit.sched.support import Cluster
+from tests.unit.core.support import Cluster
+from tiflow.core.actions import jobs
+from tiflow.core.leader import ARCHIVE_EVERY_MS, Action, Leader
+from tiflow.core.state.calls import Call
+from tiflow.core.state.cluster import Bounds
 from tiflow.daemon.tasks import Scope
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
-from tiflow.master.archive.mirror_source import MirrorSource
+from tiflow.master.replica.machine import Machine
+from tiflow.master.work import admission
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
-from tiflow.sched.state.commands import AnyCommand
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 
-#: Each ended job is due at once, but the test decides when the leader looks for due jobs.
-AT_ONCE = Retention(0, Keep(0, 0), 1 << 30, lambda: True)
+#: Each archived job is due at once, but the test decides when the leader looks for due jobs.
+AT_ONCE = Retention(Keep(0, 0), 1 << 30, lambda: True)
+GROUP = GroupSpec("main", Command(("true",)))
 
 
 class Master:
+    """It is also its own proposer."""
+
     def __init__(self, directory: Path, cluster_id: str = CLUSTER) -> None:
         directory.mkdir(exist_ok=True)
-        self.cluster = Cluster()
-        self.state = self.cluster.state
+        self.cluster = cluster = Cluster(checks=False)
+        cluster.machine = self.machine = Machine(Bounds(ended_kept_ms=0))
+        self.state = self.machine.state
+        self._may_archive = False
+        cluster.leader = Leader(self.state, cluster.conditions, may_archive=lambda: self._may_archive)
         self._cluster_id = cluster_id
         self._term = 0
-        peers = SimpleNamespace(addresses=[])
-        self._copy = ArchiveCopy(ArchiveFile(directory), self.cluster.machine, peers)
+        self._copy = ArchiveCopy(ArchiveFile(directory), self.machine, SimpleNamespace(addresses=[]))
 
-    async def propose(self, command: AnyCommand, term: int | None = None) -> object:
+    async def propose(self, action: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         await asyncio.sleep(0)
-        return self.cluster.apply(command)
+        return self.cluster.run(action, *args, **kwargs)
+
+    propose_internal = propose
+
+    def enqueue(self, action: Action) -> None:
+        self.cluster.run(action)
 
     def wall_ms(self) -> int:
-        return self.cluster.now_ms + 1
+        return self.cluster.clock.wall_ms + 1
+
+    def start(self, id: str, project: str = "default", **fields: Any) -> Call:
+        """Start a command. `fields` are those of its group."""
+        admitted = admission.admit(JobSpec(id, (replace(GROUP, **fields),), project=project), "")
+        token = jobs.Token(f"client-{self.state.revision}", 1, self.cluster.now_ms)
+        return self.cluster[self.cluster.run(admission.start, admitted, token).uid]
+
+    def ended(self, id: str, project: str = "default", **fields: Any) -> Call:
+        """Start a command, and cancel it."""
+        job = self.start(id, project, **fields)
+        self.cluster.run(jobs.cancel, job.request.id)
+        self.cluster.now_ms += 1
+        return self.cluster[job.uid]
+
+    def archive_ended(self) -> None:
+        self._may_archive = True
+        self.cluster.advance(3 * ARCHIVE_EVERY_MS)
+        self._may_archive = False
 
     @asynccontextmanager
     async def leading(self, url: str = "", *, writes: bool = True, **retention: object) -> AsyncIterator[Archive]:
         """Run a term, in which the projector runs unless `writes` is false."""
         self._term += 1
-        machine, copy = self.cluster.machine, self._copy
+        machine, copy = self.machine, self._copy
         engine = open_engine(url) if url else None
-        mirror = engine and Mirror(engine, self._cluster_id, self._term, MirrorSource(machine, copy))
+        mirror = engine and Mirror(engine, self._cluster_id, self._term, machine, copy)
         async with Scope("term") as scope:
             scope.spawn(copy.run())
             if mirror and writes:
                 scope.spawn(mirror.run())
-            yield Archive(machine, self, copy, mirror, replace(AT_ONCE, **retention), self._term)
-            await until(lambda: copy.require(self.state.archived))
+            yield Archive(machine, self, copy, mirror, replace(AT_ONCE, **retention))
+            await until(lambda: copy.require(self.state.cluster_row.archive_changes))
         if engine:
             engine.dispose()
 

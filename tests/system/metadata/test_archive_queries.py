@@ -8,30 +8,26 @@ from msgspec.structs import replace
 
 from tiflow.meta import archive_file
 from tiflow.meta.archive_file import ArchiveFile, Extent, Keep, Page
-from tiflow.meta.job_records import JobRecord
-from tiflow.meta.records import EventRow, JobRow
-from tiflow.sched.query.blobs import Use
-from tiflow.spec.data.blobs import Key
+from tiflow.meta.records import JobRecord, JobRow, SharedCode
+from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
 
 JOBS = 20_000
 FILL = f"""
 WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {JOBS})
 INSERT INTO jobs
-SELECT n, 'job-' || n, iif(n = 5, 'failed', 'succeeded'), 'command', x'', '', '', 0,
-    0, 1, 1, 0, 0, 1, 1, n, 0, n, 1, x''
+SELECT n, 'job-' || n, 'p', iif(n = 5, 'failed', 'succeeded'), 'command', 0, 1, 1, 0, 0, 1, 1, n, 0, '', 1, n, 1, x''
 FROM numbers
 """
 
 
-def record(uid, state="succeeded", prefix=""):
+def record(uid, state="succeeded", project="p", code=None):
     """Return a job of 100 bytes that has ended at the time `uid`."""
     counts = {"priority": 0, "total": 1, "succeeded": 1, "failed": 0, "canceled": 0}
-    times = {"submitted_at_ms": 0, "ended_at_ms": uid, "mod_revision": uid}
-    row = JobRow(
-        uid=uid, id=f"{prefix}job-{uid}", state=state, type="command", spec=b"", archived_bytes=100, **counts, **times
-    )
-    return JobRecord(uid, row, body=b"body")
+    times = {"submitted_at_ms": 0, "ended_at_ms": uid}
+    stored = {"code": code.digest if code else "", "checksum": 1, "change": uid, "archived_bytes": 100}
+    row = JobRow(uid=uid, id=f"job-{uid}", project=project, state=state, type="command", **counts, **times, **stored)
+    return JobRecord(uid, row, b"body", code)
 
 
 def append(archive, *records):
@@ -53,7 +49,9 @@ def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
         assert expirable(2, 0) == [1, 3, 5, 2, 4]
         assert expirable(0, 400, kept={3}) == [5]
         assert expirable(9, 0, limit=2) == [2, 1]
-        assert append(archive, record(1), JobRecord(2, deleted=True), JobRecord(9, deleted=True)).size_bytes == 400
+        assert (
+            append(archive, record(1), JobRecord(2, is_deleted=True), JobRecord(9, is_deleted=True)).size_bytes == 400
+        )
 
 
 def test_failed_jobs_stay_longer_and_the_keep_of_a_job_wins(tmp_path):
@@ -74,35 +72,47 @@ def test_failed_jobs_stay_longer_and_the_keep_of_a_job_wins(tmp_path):
 
 def test_a_project_does_not_expire_the_history_of_a_smaller_one(tmp_path):
     with closing(ArchiveFile(tmp_path)) as archive:
-        append(archive, record(1), record(2), record(3, prefix="quiet:"))
-        append(archive, *(record(uid, "failed", "busy:") for uid in range(4, 10)))
+        append(archive, record(1), record(2), record(3, project="quiet"))
+        append(archive, *(record(uid, "failed", "busy") for uid in range(4, 10)))
 
         assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, (), 9)] == [4, 5, 6, 7]
         assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, range(4, 10), 9)] == []
-        append(archive, *(JobRecord(uid, deleted=True) for uid in range(4, 10)))
+        append(archive, *(JobRecord(uid, is_deleted=True) for uid in range(4, 10)))
         assert [job.uid for job in archive.expirable(0, Keep(0, 0), 200, (), 9)] == [1]
 
 
 def test_changes_of_removed_jobs_are_dropped_and_a_master_that_needs_them_notices(tmp_path, monkeypatch):
     monkeypatch.setattr(archive_file, "HORIZON_STEP", 4)
+    monkeypatch.setattr(archive_file, "DELETIONS_KEPT", 1)
     with closing(ArchiveFile(tmp_path)) as archive:
         append(archive, record(1))
         for uid in range(2, 8):
-            extent = append(archive, record(uid), JobRecord(uid, deleted=True))
+            extent = append(archive, record(uid), JobRecord(uid, is_deleted=uid < 4))
         page = archive.read(0, extent.position)
+        assert archive.deletions(0, 9) == [3]
 
     assert (extent, page.horizon) == (Extent(13, 8, 100), 8)
-    assert [number for number, _ in page.changes] == [1, 9, 10, 11, 12, 13]
+    assert [number for number, _ in page.changes] == [1, 5, 9, 10, 11, 12, 13]
     assert [Extent(position).can_take(page) for position in (0, 7, 8)] == [True, False, True]
     assert [Extent(2, horizon).can_take(page) for horizon in (4, 8, 12)] == [False, True, False]
 
 
-def test_a_change_that_adds_events_is_read_without_the_other_rows_of_its_job(tmp_path):
-    changes = tuple((at, JobRecord(7, events=(EventRow(7, at, 1, 0, "paused", ""),))) for at in (1, 2, 3))
-    with closing(ArchiveFile(tmp_path)) as archive:
-        archive.write(Page(0, 4, (*changes, (4, JobRecord(7, job=record(7).job, body=b"large")))))
+def test_code_is_stored_counted_and_sent_once_and_leaves_with_its_last_job(tmp_path):
+    key = Key("p", Blob("1" * 64, 1))
+    code = SharedCode("digest", "p", bytes(1_000), (key.blob,))
+    (tmp_path / "copy").mkdir()
+    with closing(ArchiveFile(tmp_path)) as archive, closing(ArchiveFile(tmp_path / "copy")) as copy:
+        append(archive, record(1, code=code))
+        assert append(archive, record(2, "failed", code=code), record(3, "failed")).size_bytes == 1_300
+        page = archive.read(0, 3).for_sending()
 
-        assert archive.read(0, 3) == Page(0, 3, changes)
+        assert [one.code for _, one in page.changes] == [code, None, None]
+        assert copy.write(page) == archive.extent()
+        assert copy.blobs(0) == archive.blobs(0) == [(key, Use.SPARE, 1), (key, Use.RETRY, 2)]
+        assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, (), 9)] == [1, 2]
+        assert append(archive, JobRecord(1)).size_bytes == 1_200
+        assert append(archive, JobRecord(2)).size_bytes == 100
+        assert archive.blobs(0) == []
 
 
 def test_no_query_reads_all_jobs(tmp_path):
@@ -110,7 +120,7 @@ def test_no_query_reads_all_jobs(tmp_path):
         archive.write(Page(0, 1))
         with closing(sqlite3.connect(archive.path)) as connection, connection:
             connection.execute(FILL)
-            connection.execute("INSERT INTO project_sizes VALUES ('', ?)", (JOBS,))
+            connection.execute("INSERT INTO project_sizes VALUES ('p', ?)", (JOBS,))
         instructions: list[None] = []
 
         @sa.event.listens_for(archive._engine, "checkout")
@@ -123,9 +133,9 @@ def test_no_query_reads_all_jobs(tmp_path):
         assert uids() == uids(state="succeeded") == [JOBS, JOBS - 1]
         assert uids(state="failed") == uids(state="failed", before_uid=JOBS, after_uid=1) == [5]
         assert (uids(before_uid=7), uids(state="succeeded", before_uid=7)) == ([6, 5], [6, 4])
-        assert [job.uid for job in archive.history.ended("job-7")] == [7]
-        assert archive.history.archived("job-7") is None
-        assert archive.history.archived_revisions([7]) == {7: 7}
+        assert archive.history.find("job-7").uid == 7
+        assert archive.history.changes([7]) == {7: 7}
+        assert archive.deletions(0, 9) == []
         assert [job.uid for job in archive.expirable(3, Keep(0, 0), JOBS, (), 9)] == [1, 2]
         assert [job.uid for job in archive.expirable(0, Keep(0, 0), JOBS - 2, (), 9)] == [1, 2]
 
@@ -137,13 +147,12 @@ def test_a_copy_of_an_archive_knows_the_blobs_of_its_jobs_and_what_was_lost(tmp_
     (tmp_path / "copy").mkdir()
     with closing(ArchiveFile(tmp_path)) as archive, closing(ArchiveFile(tmp_path / "copy")) as copy:
         archive.write(Page(0, 1, lost_at_ms=77))
-        append(archive, replace(record(1), blobs=((old, Use.RETRY),)))
-        append(archive, *(replace(record(uid), blobs=((shared, Use.SPARE),)) for uid in (2, 3, 4)))
-        append(archive, replace(record(1), blobs=((result, Use.RESULT),)), JobRecord(4, deleted=True))
-        append(archive, JobRecord(3, events=(EventRow(3, 9, 1, 0, "paused", ""),)))
+        append(archive, replace(record(1), blobs=((old.blob, Use.RETRY),)))
+        append(archive, *(replace(record(uid), blobs=((shared.blob, Use.SPARE),)) for uid in (2, 3, 4)))
+        append(archive, replace(record(1), blobs=((result.blob, Use.RESULT),)), JobRecord(4, is_deleted=True))
 
         assert copy.write(archive.read(0, archive.extent().position)).lost_at_ms == 77
         assert copy.blobs(0) == archive.blobs(0) == [(shared, Use.SPARE, 3), (result, Use.RESULT, 1)]
         assert copy.blobs(3) == [(result, Use.RESULT, 1)]
-        append(archive, replace(record(2), blobs=((old, Use.RETRY),)))
+        append(archive, replace(record(2), blobs=((old.blob, Use.RETRY),)))
         assert archive.blobs(3) == [(result, Use.RESULT, 1), (old, Use.RETRY, 2)]

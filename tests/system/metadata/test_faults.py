@@ -192,7 +192,7 @@ async def test_a_full_disk(tmp_path: Path) -> None:
                 filler = disk / "filler"
                 filler.write_bytes(bytes(free))
                 for number in range(40):
-                    state.put(f"large-{number}", spec=os.urandom(1 << 20))
+                    state.put(f"large-{number}", body=os.urandom(1 << 20))
                 projector.wake()
                 # InnoDB either rejects the write or stops the server
                 await until(

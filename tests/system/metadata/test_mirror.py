@@ -2,28 +2,32 @@
 
 import asyncio
 import os
+from functools import partial
 from pathlib import Path
 
 import pytest
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tests.support.mysql import Server
 from tests.system.metadata.conftest import backup, create_database, refusing_large, revert
 from tests.system.metadata.masters import Master, mirrored
 from tests.system.metadata.test_projector import in_database, until
-from tests.unit.sched.test_prune import finished
+from tiflow.core.actions import jobs, retries
+from tiflow.core.actions.admin.projects import set_project
+from tiflow.core.actions.archive import delete_job
+from tiflow.core.state.calls import Code
+from tiflow.core.state.cluster import History, Project
 from tiflow.errors import FailedPrecondition, Unavailable
-from tiflow.master.api.job_list import list_jobs
 from tiflow.master.archive import mirror_source
 from tiflow.master.archive.archive import Archive
+from tiflow.master.views.history import job_events
+from tiflow.master.views.jobs import job_info
+from tiflow.master.views.results import results_from
+from tiflow.master.work.outcomes import encode_result
+from tiflow.meta import queries
 from tiflow.meta.archive_file import Keep
-from tiflow.meta.tables import PROJECTION
-from tiflow.rpc import api
-from tiflow.sched.state.commands import CancelJob, DeleteJob, PauseJob, ResumeJob, SubmitJob
-from tiflow.sched.state.model import History
-from tiflow.spec.model import Command, GroupSpec, JobSpec
-
-GROUPS = (GroupSpec("g", Command(("true",))),)
+from tiflow.meta.tables import PROJECTION, RECEIPTS
 
 
 @pytest.fixture
@@ -31,59 +35,65 @@ def master(tmp_path: Path) -> Master:
     return Master(tmp_path / "master")
 
 
-async def expire_all(archive: Archive) -> None:
-    await archive.prune_once()
+async def expire_all(master: Master, archive: Archive) -> None:
+    master.archive_ended()
     await mirrored(archive)
     assert await archive.expire_once()
 
 
+async def listed(place) -> list[str]:
+    return [row.id for row in await place.read(queries.History.list_jobs)]
+
+
 async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(master: Master, url: str):
     cluster = master.cluster
-    executor, job = cluster.register(), cluster.submit("old", count=2)
-    cluster.replies(*[PauseJob("old"), ResumeJob("old", by="löwe🦊")] * 40)
-    placement = cluster.place(job, executor, 0, 2)
-    cluster.event(placement, "succeeded", 0, 1, results=msgpack.encode([b"a result"]))
-    cluster.event(placement, "failed", 1, 2, error="☃", final=True)
+    uid = master.start("old", count=2).uid
+    cluster.run(jobs.set_paused, "old", is_paused=True)
+    cluster.run(jobs.set_paused, "old", is_paused=False, by="löwe🦊")
+    cluster.join()
+    cluster.report(cluster.running()[0], values=(encode_result(b"a result"),))
+    cluster.report(cluster.running()[0], Code.RAISED, message="☃", is_final=True)
+    before = job_info(master.state, cluster[uid]), job_events(master.state, cluster[uid])
     async with master.leading() as archive:
-        assert await archive.prune_once() == 1
-        events = await archive.events(job, (0, 0), 1_000)
-        listed = (await list_jobs(master.state, archive, api.ListJobs())).jobs
+        master.archive_ended()
+        assert not (await archive.job("old")).is_expired
 
     async with master.leading(url) as archive:
-        await expire_all(archive)
+        await expire_all(master, archive)
 
-        assert master.state.job_counts() == {}
+        assert master.state.cluster_row.archived == {}
         found = await archive.job("old")
-        assert found.jobs["old"].expired
-        assert [(row.error, row.results) for row in found.results.values()] == [("☃", b"")]
-        assert await archive.events(found.jobs["old"], (0, 0), 1_000) == events
-        assert len(events.events) > 80
-        assert (await list_jobs(master.state, archive, api.ListJobs())).jobs == listed
+        assert found.is_expired
+        found.executors = master.state.executors
+        outcomes = [result.outcome for _, result in results_from(found, uid, 0)]
+        assert [(outcome.message, outcome.values) for outcome in outcomes] == [("", ()), ("☃", ())]
+        assert (job_info(found, found.calls[uid]), job_events(found, found.calls[uid])) == before
+        assert await listed(archive.mirror) == ["old"]
         with pytest.raises(FailedPrecondition, match="job old has expired"):
             await archive.unarchive("old")
 
 
 async def test_a_job_expires_only_when_the_database_has_it(master: Master, url: str):
     async with master.leading(url) as archive:
-        job = finished(master.cluster, "j")
+        job = master.ended("j")
         await mirrored(archive)
         before_archiving = backup(url)
     async with master.leading(url, writes=False) as archive:
-        assert await archive.prune_once() == 1
+        master.archive_ended()
         assert await archive.expire_once() == 0, "the database has the job, but not as an archived job"
         assert archive.mirror.status()["behind"]
     async with master.leading(url) as archive:
         await mirrored(archive)
         revert(url, before_archiving | {PROJECTION: backup(url)[PROJECTION]})  # the position does not show it
         assert await archive.expire_once() == 0
-        await until(lambda: in_database(url)[job.uid].archived_bytes > 0)
+        await until(lambda: in_database(url)[job.uid].change > 0)
         assert await archive.expire_once() == 1
 
 
 async def test_no_job_expires_by_an_untrusted_clock_or_during_a_backup(master: Master):
-    finished(master.cluster, "j")
+    master.ended("j")
     async with master.leading(trusts_clock=lambda: False) as archive:
-        await archive.prune_once()
+        master.archive_ended()
         assert await archive.expire_once() == 0
     async with master.leading() as archive:
         async with archive.without_expiry():
@@ -92,122 +102,168 @@ async def test_no_job_expires_by_an_untrusted_clock_or_during_a_backup(master: M
         assert await archive.job("j") is None
 
 
+async def test_a_job_that_has_run_again_does_not_expire_because_of_an_earlier_read(master: Master):
+    uid = master.ended("j").uid
+    async with master.leading() as archive:
+        master.archive_ended()
+        async with archive._expiring:
+            expiry = asyncio.create_task(archive.expire_once())
+            await until(lambda: bool(archive._expiring._waiters))
+            await archive.unarchive("j", uid, partial(retries.retry, job_id="j", uid=uid, token="again"))
+            master.cluster.run(jobs.cancel, "j")
+            master.archive_ended()
+
+        assert await expiry == 0
+        assert (await archive.with_id("j")).retry_token == "again"
+
+
+async def test_a_job_stays_in_the_archive_if_the_request_that_needs_it_is_rejected(master: Master):
+    uid = master.ended("j").uid
+    async with master.leading() as archive:
+        master.archive_ended()
+
+        def refuse(state):
+            assert uid in state.calls
+            raise FailedPrecondition("no")
+
+        with pytest.raises(FailedPrecondition):
+            await archive.unarchive("j", 0, refuse)
+
+        assert master.state.calls == master.state.unarchivings == {}
+        assert master.state.cluster_row.archived == {"canceled": 1}
+
+
 async def test_the_size_limit_counts_large_specs(master: Master):
     async with master.leading(in_archive=Keep(1 << 40, 1 << 40), archive_bytes_max=100_000) as archive:
-        groups = (GroupSpec("g", Command(("true",)), env={"LARGE": os.urandom(120_000).hex()}),)
-        master.cluster.apply(SubmitJob(JobSpec("large", groups), "token", master.cluster.now_ms))
-        master.cluster.apply(CancelJob("large"))
-        master.cluster.now_ms += 1
-        master.cluster.submit("small")
-        master.cluster.apply(CancelJob("small"))
-        await archive.prune_once()
+        master.ended("large", env={name: os.urandom(60_000).hex() for name in "AB"})
+        master.ended("small")
+        master.archive_ended()
 
         assert [await archive.expire_once(), await archive.expire_once()] == [1, 0]
-        assert list(master.state.archived_jobs.uids) == ["small"]
+        assert await listed(archive) == ["small"]
 
 
 async def test_jobs_with_the_same_id_are_read_and_deleted_one_by_one(master: Master, url: str):
     async with master.leading(url) as archive:
-        old = finished(master.cluster, "j")
-        await expire_all(archive)
-        new = master.cluster.apply(SubmitJob(JobSpec("j", GROUPS), "new", master.cluster.now_ms))
-        master.cluster.apply(CancelJob("j"))
-        await archive.prune_once()
+        old = master.ended("j")
+        await expire_all(master, archive)
+        new = master.ended("j")
+        master.archive_ended()
         await mirrored(archive)
 
-        page = await list_jobs(master.state, archive, api.ListJobs())
-        assert [job.uid for job in page.jobs] == [new.uid, old.uid]
-        assert [(await archive.job("j", uid)).jobs["j"].uid for uid in (0, old.uid)] == [new.uid, old.uid]
+        assert [list((await archive.job("j", uid)).calls) for uid in (0, old.uid)] == [[new.uid], [old.uid]]
         assert await archive.delete("j") == new.uid
+        assert list((await archive.job("j")).calls) == [old.uid]
         await mirrored(archive)
         assert list(in_database(url)) == [old.uid]
         assert [await archive.delete("j"), await archive.delete("j")] == [old.uid, 0]
         await mirrored(archive)
-    assert [table for table, rows in backup(url).items() if rows] == [PROJECTION]
+    assert {table for table, rows in backup(url).items() if rows} == {PROJECTION, RECEIPTS}
+
+
+async def test_the_jobs_of_a_project_are_deleted_from_both_places(master: Master, url: str):
+    master.cluster.run(set_project, Project("shop"))
+    async with master.leading(url) as archive:
+        master.ended("shop:expired", "shop")
+        await expire_all(master, archive)
+        master.ended("shop:archived", "shop")
+        master.ended("other")
+        master.archive_ended()
+
+        await archive.delete_project("shop")
+
+        await mirrored(archive)
+        assert await listed(archive) == await listed(archive.mirror) == ["other"]
+        assert master.state.cluster_row.archived == {"canceled": 1}
 
 
 @pytest.mark.mysql
 async def test_deletions_during_an_outage_reach_the_database_later(master: Master, server: Server):
     url = create_database(server)
     async with master.leading(url) as archive:
-        expired = finished(master.cluster, "expired")
-        await expire_all(archive)
+        expired = master.ended("expired")
+        await expire_all(master, archive)
         for id in ("archived", "kept"):
-            finished(master.cluster, id)
-        await archive.prune_once()
-        finished(master.cluster, "in-state")
+            master.ended(id)
+        master.archive_ended()
+        master.ended("in-state")
         await mirrored(archive)
         server.kill()
         await until(lambda: archive.mirror.status()["state"] == "unavailable")
 
-        master.cluster.apply(DeleteJob("in-state"))
+        master.cluster.run(delete_job, "in-state")
         assert await archive.delete("archived")
-        await archive.prune_once()
         for needs_database in (archive.expire_once(), archive.job("expired")):
             with pytest.raises(Unavailable):
                 await needs_database
         assert await archive.deleted([expired.uid]) == [expired.uid], "executors still free their disks"
-        page = await list_jobs(master.state, archive, api.ListJobs())
-        assert [job.id for job in page.jobs] == ["kept"]
-        assert page.warning.startswith("expired jobs are missing")
+        assert await listed(archive) == ["kept"]
     await asyncio.to_thread(server.start)
     async with master.leading(url) as archive:
         await mirrored(archive)
     assert sorted(row.id for row in in_database(url).values()) == ["expired", "kept"]
 
 
-async def test_a_deletion_reaches_the_database_after_a_leader_without_its_url(master: Master, url: str):
+async def test_changes_reach_the_database_after_a_leader_without_its_url(master: Master, url: str):
     """That happens while the masters are restarted one by one to add the database."""
     async with master.leading(url) as archive:
-        finished(master.cluster, "j")
+        master.ended("deleted")
+        master.start("paused")
         await mirrored(archive)
-    async with master.leading() as archive:
-        master.cluster.apply(DeleteJob("j"))
-        await archive.prune_once()
+    async with master.leading():
+        master.cluster.run(delete_job, "deleted")
+        master.cluster.run(jobs.set_paused, "paused", is_paused=True)
     async with master.leading(url) as archive:
         await mirrored(archive)
-    assert in_database(url) == {}
+    assert [(row.id, row.state) for row in in_database(url).values()] == [("paused", "paused")]
 
 
 async def test_a_rejected_job_stays_on_the_masters(master: Master, url: str, request: pytest.FixtureRequest):
     async with master.leading(url) as archive:
         await mirrored(archive)
-    groups = (GroupSpec("g", Command(("true",)), 9, items=(msgpack.encode(["x" * 100_000] * 9),)),)
-    large = master.cluster.apply(SubmitJob(JobSpec("large", groups), "token", master.cluster.now_ms))
-    master.cluster.apply(CancelJob("large"))
-    finished(master.cluster, "small")
+    items = msgpack.encode([os.urandom(30_000).hex() for _ in range(30)])
+    large = master.ended("large", count=30, items=(items,))
+    master.ended("small")
     with refusing_large(url, lambda: request.getfixturevalue("server")):
         async with master.leading(url) as archive:
-            await expire_all(archive)
-            assert list(master.state.archived_jobs.uids) == ["large"]
+            master.archive_ended()
+            await until(lambda: len(in_database(url)) == 2 and not archive.mirror.projector.uncompared)
+            await mirrored(archive)
+            assert await archive.expire_once() == 1
+            assert await listed(archive) == ["large"]
             assert archive.mirror.status()["refused"] == 1
     async with master.leading(url) as archive:
-        await until(lambda: bool(in_database(url)[large.uid].spec))
-        await expire_all(archive)
+        await until(lambda: bool(in_database(url)[large.uid].change))
+        await expire_all(master, archive)
 
 
 async def test_executors_keep_the_data_of_the_jobs_that_the_masters_have(master: Master, url: str):
     async with master.leading(url) as archive:
-        uids = {"expired": finished(master.cluster, "expired").uid}
-        await expire_all(archive)
-        uids["archived"] = finished(master.cluster, "archived").uid
-        await archive.prune_once()
-        uids |= {id: finished(master.cluster, id).uid for id in ("here", "deleted")}
-        master.cluster.apply(DeleteJob("deleted"))
-        asked = [*uids.values(), 1, 10_000]  # with a job that is gone, and a job of a later state
+        uids = {"expired": master.ended("expired").uid}
+        await expire_all(master, archive)
+        uids["archived"] = master.ended("archived").uid
+        master.archive_ended()
+        uids |= {id: master.ended(id).uid for id in ("here", "deleted")}
+        master.cluster.run(delete_job, "deleted")
+        asked = [*uids.values(), 1, 1 << 60]  # with a job that is gone, and a job of a later state
 
         assert set(await archive.deleted(asked)) == {uids["deleted"], uids["expired"], 1}
     async with master.leading() as archive:
         assert set(await archive.deleted(asked)) == {uids["deleted"], uids["expired"], 1}
-        master.state.histories = (History("restored", master.state.revision, lacks_jobs=True),)
+        histories = (History("restored", master.state.next_uid, lacks_jobs=True),)
+        master.cluster.run(lambda state: state.cluster.put(replace(state.cluster_row, histories=histories)))
         assert await archive.deleted(asked) == [uids["deleted"]], "the others may be in the archive that was left out"
 
 
-async def test_a_batch_is_limited_by_the_size_of_its_specs(master: Master, url: str, monkeypatch: pytest.MonkeyPatch):
+async def test_a_batch_is_limited_by_its_size_and_repeated_until_it_is_written(master: Master, url: str, monkeypatch):
     monkeypatch.setattr(mirror_source, "BATCH_BYTES", 40_000)
-    for number in range(10):
-        spec = JobSpec(f"j{number}", (GroupSpec("g", Command(("true",)), env={"LARGE": "x" * 10_000}),))
-        master.cluster.apply(SubmitJob(spec, f"t{number}", master.cluster.now_ms))
+    uids = [master.start(f"j{number}", items=(msgpack.encode(["x" * 10_000]),)).uid for number in range(6)]
     async with master.leading(url, writes=False) as archive:
-        batch = await archive.mirror._source.batch(archive.mirror.projector.position)
-    assert (len(batch.written), batch.is_cut, batch.to.revision) == (4, True, batch.written[-1].job.mod_revision)
+        source, position = archive.mirror._source, archive.mirror.projector.position
+        source.write_again(uids)
+        lost, first = await source.batch(position), await source.batch(position)
+        source.note_written()
+        second = await source.batch(position)
+
+    assert (len(lost.records), lost.is_cut, second.is_cut) == (4, True, False)
+    assert sorted(record.uid for record in first.records + second.records) == uids

@@ -22,12 +22,12 @@ from tests.system.metadata.conftest import (
     refusing_large,
     revert,
 )
+from tiflow.core.state.cluster import History
 from tiflow.errors import InvalidArgument
 from tiflow.meta.projector import Projector, Source
-from tiflow.meta.records import Batch, JobRow, Position
+from tiflow.meta.records import Batch, JobRecord, JobRow, Position
 from tiflow.meta.tables import JOBS, PROJECTION, open_engine
 from tiflow.meta.writer import ForeignWriter, Store
-from tiflow.sched.state.model import History
 
 WITHIN_S = 30.0
 
@@ -77,7 +77,7 @@ async def test_the_database_follows_the_state(url: str) -> None:
     async with running(projector):
         await until(lambda: projector.position.revision == 1)
         state.put("first", first, state="running", started_at_ms=1_700_000_000_500)
-        state.put("second", spec=bytes(range(256)) * 16_384)  # 4 MiB, the maximum size of a spec
+        state.put("second", body=bytes(range(256)) * 20_000)  # more than one part
         state.tick()
         projector.wake()
         await until(lambda: projector.position.revision == 4)
@@ -94,8 +94,7 @@ async def test_deleted_jobs_are_removed_and_their_ids_can_be_reused(url: str) ->
         state.delete(old)
         new = state.put("a")
         projector.wake()
-        await until(lambda: projector.position.revision == state.revision)
-    assert in_database(url) == state.jobs
+        await until(lambda: in_database(url) == state.jobs)
     assert set(state.jobs) == {kept, new}
 
 
@@ -107,7 +106,8 @@ async def test_ids_differ_by_case(url: str) -> None:
     async with running(projector):
         await until(lambda: projector.position.revision == 2)
     with history_of(url) as history:
-        assert [[job.uid for job in history.ended(id)] for id in ("Job", "job", "JOB")] == [[1], [2], []]
+        assert [history.find(id).uid for id in ("Job", "job")] == [1, 2]
+        assert history.find("JOB") is history.find("jöb") is None
 
 
 async def test_changes_share_a_transaction(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,58 +139,40 @@ async def test_changes_share_a_transaction(url: str, monkeypatch: pytest.MonkeyP
 
         may_continue.set()
         await until(lambda: projector.position.revision == 100)
-    assert len(state.asked) < 5
+    assert len(state.sent) < 5
 
 
-async def test_a_new_leader_continues_at_the_revision_of_the_database(url: str) -> None:
+async def test_a_new_leader_writes_only_the_jobs_that_differ(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     state = State()
     state.put("first")
-    async with running(before := projector_of(url, state)):
-        await until(lambda: before.position.revision == 1)
     state.put("second")
-    state.asked.clear()
-    async with running(after := projector_of(url, state)):
-        await until(lambda: after.position.revision == 2)
-    assert state.asked[0] == 1
+    async with running(before := projector_of(url, state)):
+        await until(lambda: not before.uncompared)
+    monkeypatch.setattr("tiflow.meta.projector.COMPARED_AT_ONCE", 1)
+    state.put("second", 2, state="running")
+    third = state.put("third")
+    state.sent.clear()
+    async with running(after := projector_of(url, state, term=2)):
+        await until(lambda: not after.uncompared)
+    assert list(filter(None, state.sent)) == [[third], [2]]
     assert in_database(url) == state.jobs
 
 
 def test_a_deposed_leader_cannot_write_even_at_the_right_position(url: str) -> None:
     state = State()
     state.put("job", state="running")
-    old_batch = state.changes()
+    old_batch = state.everything()
     state.put("job", 1, state="succeeded")
     deposed, leader = store_of(url, term=1), store_of(url, term=2)
     assert deposed.claim() == leader.claim() == Position()
 
     assert not deposed.write(Position(), old_batch)
-    assert leader.write(Position(), state.changes())
+    assert leader.write(Position(), state.everything())
     assert not leader.write(Position(), old_batch), "the position has moved"
-    assert not deposed.write(Position(2), replace(old_batch, deleted=(1,)))
+    assert not deposed.write(Position(2, 0, 1), replace(old_batch, records=(JobRecord(1),)))
 
     with pytest.raises(ForeignWriter, match="the leader of term 2 has written"):
         deposed.claim()
-    assert in_database(url) == state.jobs
-
-
-async def test_two_concurrent_projectors_lose_nothing(url: str) -> None:
-    rng = random.Random(7)
-    state = State()
-    projectors = [projector_of(url, state) for _ in range(2)]
-    async with running(*projectors):
-        for number in range(150):
-            uids = list(state.jobs)
-            if uids and rng.random() < 0.2:
-                state.delete(rng.choice(uids))
-            elif uids and rng.random() < 0.5:
-                uid = rng.choice(uids)
-                state.put(state.jobs[uid].id, uid, succeeded=number)
-            else:
-                state.put(f"job-{number}")
-            for projector in projectors:
-                projector.wake()
-            await asyncio.sleep(rng.random() * 0.01)
-        await until(lambda: all(projector.position.revision == state.revision for projector in projectors))
     assert in_database(url) == state.jobs
 
 
@@ -337,7 +319,7 @@ async def test_an_idle_leader_brings_a_reverted_database_up_to_date(url: str, ho
         state.delete(gone)
         projector.wake()
         await until(lambda: projector.position.revision == state.revision)
-        state.deleted.clear()  # the masters have dropped the note
+        state.deleted[0] = 0  # the masters have dropped the deletion
         with capture_logs() as logs:
             revert(url, saved) if how == "older" else drop_tables(url)
             await until(lambda: bool(projector.revert_note) and projector.position.revision == state.revision)
@@ -351,18 +333,18 @@ async def test_a_job_that_the_database_rejects_is_reported_and_does_not_block_th
     state = State()
     store_of(url).claim()
     state.put("small")
-    large = state.put("large", spec=os.urandom(1 << 20))
+    large = state.put("large", body=os.urandom(1 << 20))
     state.put("later")
     small = {uid: row for uid, row in state.jobs.items() if uid != large}
     with refusing_large(url, lambda: request.getfixturevalue("server")):
         async with running(projector := projector_of(url, state)):
-            await until(lambda: projector.position.revision == state.revision)
+            await until(lambda: not projector.uncompared)
             found = in_database(url)
-            assert found.pop(large).spec == b""
+            assert found.pop(large).checksum == 0
             assert found == small
             state.put("last")
             projector.wake()
-            await until(lambda: not projector.error and projector.position.revision == state.revision)
+            await until(lambda: not projector.error and in_database(url).keys() == state.jobs.keys())
             assert list(projector.refused) == [large]
         async with running(successor := projector_of(url, state, term=2)):
             await until(lambda: list(successor.refused) == [large])
@@ -381,7 +363,7 @@ async def test_a_restored_cluster_continues_a_database_only_if_it_has_all_its_ch
         original.put("job")
     async with running(before := projector_of(url, original)):
         await until(lambda: before.position.revision == 5)
-    restored.restores = History(CLUSTER), History("restored", restored_at)
+    restored.restores = History(CLUSTER), History("restored", revision=restored_at)
     for _ in range(9):
         restored.put("other")
 

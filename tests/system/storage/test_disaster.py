@@ -111,7 +111,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     assert "job_cannot_continue" in logs(cluster)
     assert client.job("secretive").info().state == "paused"
     assert "job secretive cannot continue after the restore: its secrets" in cluster.cli("status").stdout
-    assert client.job("half").info().uid > half.uid + 1_000_000
+    assert client.job("half").info().uid == half.uid
     assert client.job("paused").info().state == "paused"
     with pytest.raises(NotFound):
         client.job("gone").info()
@@ -219,9 +219,9 @@ def test_after_a_rebuild_the_jobs_of_an_app_continue_when_it_is_deployed_again(
     assert client.job("a").result(timeout=120) == ("a", "north", 2), "an adopted child has its parent's version"
     client.job("payment-b").resume()
     client.job("payment-b").signal("pay")
-    assert client.job("payment-b").result(timeout=120) == ("b", "north", 1), "a child can run before its parent"
+    assert client.job("payment-b").result(timeout=120) == ("b", "north", 2), "a child can run before its parent"
     client.job("b").resume()
-    assert client.job("b").result(timeout=120) == ("b", "north", 1)
+    assert client.job("b").result(timeout=120) == ("b", "north", 2)
     client.job("queued").resume()
     assert client.job("queued").result(timeout=120) == 7
     clone = client.start(from_job="payment-a")

@@ -13,14 +13,15 @@ from tests.support.cluster import eventually, leader_overview
 from tests.support.rest import Http
 
 LARGE_ENV = {name: os.urandom(45_000).hex() for name in "AB"}  #: about 100 KB in the archive, which compresses it
-FAST = "import tiflow.master.archive.archive as archive; archive.EXPIRE_INTERVAL_S = archive.PRUNE_INTERVAL_S = 0.1"
-#: the loop that archives jobs has a bug, once a file exists
+FAST = "import tiflow.master.archive.archive as archive; archive.EXPIRE_INTERVAL_S = 0.1"
+#: the loop that expires jobs has a bug, once a file exists
 BUG = """
 import os, tiflow.master.archive.archive as archive
 def forget_old(self):
     if os.path.exists("fail-now"):
         raise KeyError("injected")
 archive.Archive.forget_old = forget_old
+archive.EXPIRE_INTERVAL_S = 0.1
 """
 
 
@@ -116,7 +117,7 @@ def test_archived_jobs_raise_their_own_exceptions_until_their_keep_is_over(new_c
 
 
 @pytest.mark.tier(2)
-def test_a_bug_in_the_loop_that_archives_jobs_stops_the_master(new_cluster):
+def test_a_bug_in_the_loop_that_expires_jobs_stops_the_master(new_cluster):
     cluster = new_cluster(masters=1, executors=0, patches={"m1": BUG})
 
     (cluster.directory / "fail-now").touch()

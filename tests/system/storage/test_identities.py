@@ -19,12 +19,13 @@ from tests.system.storage.test_disaster import logs, lose_all_disks, restore
 from tiflow.client.client import Client
 from tiflow.client.workflows.submission import submit
 from tiflow.config.master import MasterConfig
+from tiflow.core.state.cluster import Bounds, History
+from tiflow.core.state.cluster import Cluster as ClusterRow
+from tiflow.core.state.state import Clock, State
 from tiflow.errors import FailedPrecondition
 from tiflow.master.leadership import Leadership
 from tiflow.meta.tables import PROJECTION, open_engine
 from tiflow.rpc import api
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import History
 from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 EFFECTS = 8
@@ -128,10 +129,10 @@ def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_
     assert len(pairs) == len({key for _, key in pairs}) == len("abcde")
 
 
-@pytest.mark.parametrize("ahead", [{"wall_ms": 9_000}, {"next_placement": 9_000_000}])
+@pytest.mark.parametrize("ahead", [{"clock": Clock(wall_ms=9_000)}, {"next_uid": 9_000_000}])
 def test_the_first_leader_after_a_restore_checks_its_clock(ahead):
-    state = State()
-    state.histories = History("old"), History("", 5)
+    state = State(Bounds())
+    state.cluster[0] = ClusterRow(histories=(History("old"), History("", 5)))
     for name, value in ahead.items():
         setattr(state, name, value)
     context = Mock(state=state, config=MasterConfig(), proposer=Mock(wall_ms=lambda: 2_000))

@@ -18,15 +18,14 @@ from tiflow.master.archive import backup
 from tiflow.rpc import api
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
-#: Jobs are archived while a file exists. Archives have several parts, and the state remembers two ids.
+#: Jobs are archived while a file exists. Archives have several parts, and the state soon forgets archived ids.
 PATCH = """
-import os, msgspec, tiflow.master.archive.archive as archive, tiflow.master.leader.scheduling_loop as leader
-import tiflow.meta.writer as writer
-due = archive.Archive._due
-archive.Archive._due = lambda *args: due(*args) if os.path.exists("archive-now") else None
-archive.PRUNE_INTERVAL_S = archive.PINNED_S = 0.1
-writer.PART_BYTES = 5_000
-leader.BOUNDS = msgspec.structs.replace(leader.BOUNDS, archived_ids_max=2)
+import os, tiflow.core.actions.archive as actions, tiflow.master.archive.copy as copy
+import tiflow.meta.job_records as records
+has_room = copy.ArchiveCopy.has_room
+copy.ArchiveCopy.has_room = lambda self: os.path.exists("archive-now") and has_room(self)
+records.PART_BYTES = 5_000
+actions.ID_KEPT_MS = 500
 """
 TRUE = (GroupSpec("main", Command(("true",))),)
 
@@ -97,7 +96,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     assert leader_overview(client).archived == 5
     cluster.cli("cluster", "backup", str(cluster.directory / "backup"), check=True)
     restored, archived = backup.verify(cluster.directory / "backup", cluster.directory / "restored")
-    assert sum(restored.state.job_counts().values()) == 1 + archived
+    assert (len(restored.state.index.jobs), sum(restored.state.cluster_row.archived.values())) == (1, archived)
 
     mended.touch()
     assert client.job("bad").retry().uid == bad.uid

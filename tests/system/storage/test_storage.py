@@ -13,6 +13,7 @@ import pytest
 import tiflow
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
+from tiflow.core.actions.calls import NOTES_KEPT
 from tiflow.master.archive import backup as backup_file
 
 ARCHIVE_AT_ONCE = {"metadata": {"retention": "0s"}}
@@ -31,7 +32,7 @@ backup.page_parts = fail
 
 
 def add_job(client: tiflow.Client, id: str) -> None:
-    """Submit a job that never starts, with more events than the state keeps."""
+    """Submit a job that never starts, with more events than a job keeps."""
     client.command(["true"], id=id, selectors=["nowhere"])
     for _ in range(35):
         client.job(id).pause()
@@ -74,7 +75,7 @@ def test_the_history_survives_the_loss_of_each_disk(new_cluster):
     client.job("deleted").delete()
     expected = contents(client)
     assert sorted(expected) == ["active", "archived", "results", "values"]
-    assert len(expected["archived"][1]) == 73
+    assert len(expected["archived"][1]) > NOTES_KEPT
 
     client.admin.raft_snapshot()
     cluster.restart("m1")  # it lags
@@ -135,10 +136,16 @@ def test_backups_contain_the_history(new_cluster, tmp_path):
             assert not restored.findings.is_complete
 
 
+def add_archived_job(client: tiflow.Client) -> None:
+    client.command(["true"], selectors=["nowhere"]).cancel()
+    eventually(lambda: leader_overview(client).pruned == 1)
+
+
 def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path):
     cluster = new_cluster(masters=1, executors=0, master_config=ARCHIVE_AT_ONCE)
     client, directory = cluster.client(), cluster.data_dir("m1")
     add_job(client, "active")
+    add_archived_job(client)
     client.admin.raft_snapshot()
 
     cluster.kill("m1")
@@ -161,8 +168,8 @@ def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path
 
 
 def test_a_backup_that_breaks_ends_with_an_error(new_cluster):
-    cluster = new_cluster(masters=1, executors=0, patches={"m1": FAILING})
-    add_job(cluster.client(), "job")
+    cluster = new_cluster(masters=1, executors=0, master_config=ARCHIVE_AT_ONCE, patches={"m1": FAILING})
+    add_archived_job(cluster.client())
 
     with pytest.raises(tiflow.errors.Unavailable):
         sum(map(len, cluster.client(timeout=1).admin.backup()))

@@ -7,11 +7,9 @@ import pytest
 from tests.support.replica import context_of, lone_replica
 from tiflow.errors import Unavailable
 from tiflow.master.api.jobs import JobService
+from tiflow.master.replica.machine import Machine
 from tiflow.rpc import api
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import SubmitJob
 from tiflow.security.principal import Caller, Principal
-from tiflow.spec.model import JobSpec
 
 
 @pytest.fixture
@@ -29,6 +27,5 @@ async def test_a_list_is_not_empty_because_the_leader_has_stopped(service: JobSe
 
 
 async def test_an_id_is_not_free_because_the_archive_is_slow(service: JobService):
-    service._context.state.archived_jobs.lacks_ids = True
     with pytest.raises(Unavailable):
-        await service.check_id(SubmitJob(JobSpec("old", ()), "token", 1))
+        await service._archived_holder("old")

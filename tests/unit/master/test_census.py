@@ -1,8 +1,8 @@
 """What the leader shows about blobs."""
 
+from tiflow.core.machine import Machine
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.census import Census
-from tiflow.sched.state.commit import State
 from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Blob
 
@@ -35,7 +35,7 @@ async def test_blobs_are_overdue_after_a_minute_without_their_copies_unless_they
 
     async def overdue(now_s: float, *unsafe: Key) -> dict[str, set[Key]]:
         await census.count(unsafe, set(), {"e1"}, 0, now_s)
-        await census.name_jobs(State(), {})
+        await census.name_jobs(Machine().state, {})
         return {risk.state: risk.keys for risk in census.overdue}
 
     assert await overdue(0, ONE, GONE, ARRIVING) == {}

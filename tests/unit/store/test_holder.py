@@ -14,20 +14,20 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from tests.support.replica import lone_replica
-from tests.unit.sched.support import Cluster
+from tests.unit.core.support import Cluster
 from tiflow.config.master import MasterConfig
+from tiflow.core.machine import Machine
+from tiflow.core.state.calls import Call, Kind, Request
+from tiflow.core.state.cluster import History
+from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, NoSpace, ResourceExhausted, Unavailable
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc import api
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.query.blobs import Use, needed_blobs
-from tiflow.sched.state.commands import CancelJob, SubmitJob
-from tiflow.sched.state.model import History, Job
-from tiflow.spec.data.blobs import Key, Orders, Part
-from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec
+from tiflow.spec.data.blobs import Key, Orders, Part, Use
+from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles, Incoming, histories_in
 from tiflow.store.holder import Holder
 from tiflow.store.local import DamagedBlob, Store
@@ -39,16 +39,20 @@ def key_of(data: bytes) -> Key:
     return Key("p", Blob(sha256(data).hexdigest(), len(data)))
 
 
+def set_lineage(state: State, lineage: str) -> None:
+    """Each letter is a history."""
+    state.cluster[0] = replace(state.cluster_row, histories=tuple(map(History, lineage)))
+
+
 class World:
     """One master, which is its own holder. `on_reply` runs between the leader's decision and its arrival."""
 
     def __init__(self, directory: Path, lineage: str = "a") -> None:
-        """Each letter of `lineage` is a history."""
         self.files = BlobFiles(str(directory / "blobs"), 0)
         self.holder = Holder("m:1", Store("master m", self.files), Mock(), self._report)
         self.holder.store.join(list(lineage))
         machine, config = Machine(), MasterConfig(advertise_addr="m:1")
-        machine.state.histories = tuple(map(History, lineage))
+        set_lineage(machine.state, lineage)
         self.replica = lone_replica(machine, proposer=Mock(wall_ms=lambda: NOW_MS), config=config)
         self.archive = Mock(blobs=AsyncMock(return_value=[]), has_lost_jobs=False)
         self.replicator = BlobReplicator(self.replica, {}, self.archive)
@@ -143,9 +147,9 @@ def no_linger(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("returns", [False, True])
 async def test_a_new_leader_keeps_a_result_until_its_executor_can_have_reported_it(tmp_path: Path, returns: bool):
     cluster, world, sessions = Cluster(), World(tmp_path), {}
-    executor = cluster.register()
-    cluster.place(cluster.submit(), executor, 0, 1)
-    cluster.state.histories = (History("a"),)
+    executor = cluster.join()
+    cluster.start(cluster.function())
+    cluster.run(lambda state: state.cluster.put(replace(state.cluster_row, histories=(History("a"),))))
     config = MasterConfig(advertise_addr="m:1")
     replica = lone_replica(cluster.machine, proposer=world.replica.proposer, config=config)
     world.replicator = BlobReplicator(replica, sessions, world.archive)
@@ -159,7 +163,7 @@ async def test_a_new_leader_keeps_a_result_until_its_executor_can_have_reported_
         sessions[executor.uid] = Mock(machine="other")
         world.replicator._note_returns(time.monotonic() - config.data.lease.seconds)
     else:
-        cluster.crash(executor)
+        cluster.lose()
     await world.collect()
     assert result not in world.holder.store.blobs
 
@@ -168,7 +172,7 @@ async def test_a_new_leader_keeps_a_result_until_its_executor_can_have_reported_
 async def test_released_blobs_are_leased_again_only_within_the_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_leader_new: bool
 ):
-    monkeypatch.setattr("tiflow.sched.state.quota.data_quota", lambda state, project: 10)
+    monkeypatch.setattr("tiflow.master.blobs.catalog.data_quota", lambda state, project: 10)
     world = World(tmp_path)
     context = Mock(state=world.replica.state, config=world.replica.config, leader=Mock(blobs=world.replicator))
     service, catalog = BlobService(context, world.holder, Mock()), world.replicator.catalog
@@ -209,7 +213,7 @@ async def test_the_leader_gives_no_orders_for_the_blobs_of_another_history(tmp_p
     world = World(tmp_path)
     key = await world.put(b"data")
     world.discard(key)
-    world.replica.state.histories += (History("b"),)
+    set_lineage(world.replica.state, "ab")
     with pytest.raises(Unavailable, match="history"):
         await world.holder._report()
 
@@ -309,30 +313,16 @@ async def test_a_full_disk_keeps_a_result_that_a_sweep_has_seen_without_holders(
     assert catalog.take_removals("m:1", 1, lambda key: False) == []
 
 
-def test_the_blobs_of_a_job_that_ends_during_a_sweep_count_as_needed():
-    """The sweep does not see the follow-up that the end of the job has started."""
-    cluster, blob = Cluster(), key_of(b"code").blob
-    report = JobSpec("", (GroupSpec("g", Command(("true",)), attachments=(Attachment(blob),)),))
-    cluster.submit("first")
-    cluster.apply(SubmitJob(replace(report, id="second", on_success=report), "token", cluster.state.now_ms))
-    sweep = needed_blobs(cluster.state)
-    next(sweep)
-    cluster.apply(CancelJob("second"))
-
-    assert [list(uses.values()) for _, uses in sweep] == [[Use.ACTIVE]]
-
-
-async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path, monkeypatch):
-    world, job = World(tmp_path), Job("order", 1, JobSpec("order", (), project="p"), "token", 0)
+async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path):
+    world, job = World(tmp_path), Call(1, Request("f", id="order", project="p"), 0)
     world.replicator._began_s = -math.inf
-    kept = await world.put(b"kept")
+    state, kept = world.replica.state, await world.put(b"kept")
 
-    world.replicator.check_stored(job, [kept.blob])
+    world.replicator.check_stored(state, job, [kept.blob])
     with pytest.raises(FailedPrecondition, match="4 B of the data of job order"):
-        world.replicator.check_stored(job, [kept.blob, key_of(b"gone").blob])
-    monkeypatch.setattr(JobSpec, "durable", True)
+        world.replicator.check_stored(state, job, [kept.blob, key_of(b"gone").blob])
     with pytest.raises(FailedPrecondition, match=r"--from STEP.* would repeat all its finished steps"):
-        world.replicator.check_stored(job, [key_of(b"gone").blob])
+        world.replicator.check_stored(state, replace(job, kind=Kind.WORKFLOW), [key_of(b"gone").blob])
 
 
 async def test_a_write_with_a_wrong_size_leaves_the_real_blob_alone(tmp_path: Path):

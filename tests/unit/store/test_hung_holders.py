@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support.replica import lone_replica
-from tests.unit.sched.support import Cluster
+from tests.unit.core.support import Cluster
 from tiflow.errors import Unavailable
 from tiflow.exec.prepare.blobs import Blobs
 from tiflow.master.api.blobs import BlobService
@@ -19,7 +19,6 @@ from tiflow.master.replica.replica import Replica
 from tiflow.raft.api import Member, PeerStatus
 from tiflow.rpc import api
 from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.sched.state.commands import ExpireExecutor
 from tiflow.spec.data.blobs import Key, Part, Route, Sources
 from tiflow.spec.model import Blob
 
@@ -44,7 +43,7 @@ class Leader:
 
     def __init__(self) -> None:
         self.cluster = Cluster()
-        self.executor = self.cluster.register()
+        self.executor = self.cluster.join()
         self.holders = {"executor": self.executor.uid, "follower": "m2:1"}
         self.sessions = {self.executor.uid: Mock(machine="e", draining=False)}
         self.calls: list[Any] = []  #: the requests in flight
@@ -72,7 +71,7 @@ class Leader:
         if kind == "follower":
             self.peers[0] = replace(self.peers[0], silent=True)
         else:
-            self.cluster.apply(ExpireExecutor(self.executor.uid, self.executor.incarnation, "its lease expired"))
+            self.cluster.lose()
             self.sessions.clear()
 
 

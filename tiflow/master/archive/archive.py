@@ -251,7 +251,7 @@ class Archive:
                 break
             with self._removing() as removal:
                 query, next_uid = partial(History.find, id=job_id, uid=uid), state.next_uid
-                job = archived = await self.read(query)
+                job = archived = await self.read(query) if self.has_jobs else None
                 if job is None and self.mirror_of_expired is not None:
                     job = await self.mirror_of_expired.read(query)
                 if job is None or job.uid >= next_uid:
@@ -263,7 +263,8 @@ class Archive:
 
     async def delete_project(self, project: str) -> None:
         """Delete all archived and expired jobs of a project. Raises TiflowError."""
-        await self._delete_project(project, self, are_counted=True)
+        if self.has_jobs:
+            await self._delete_project(project, self, are_counted=True)
         if self.mirror_of_expired is not None:  # jobs move from the archive to the mirror, so this order misses none
             await self._delete_project(project, self.mirror_of_expired, are_counted=False)
 

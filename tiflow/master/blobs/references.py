@@ -234,7 +234,9 @@ class _Search:
         need, is_scheduled = self._needs.get(name, _UNUSED), name in self._scheduled
         if is_scheduled or any((name, phase) in index.counts for phase in _UNFINISHED):
             need = _ACTIVE
-        elif any((name, phase) in index.counts for phase in ENDED):  # a submitted call whose result is lost runs again
+        elif any(
+            (name, phase) in index.counts for phase in ENDED
+        ):  # a submitted call whose result is lost runs again
             need = max(need, (Use.SPARE, 0))
         if need != _UNUSED:
             self._add(template.project, template.blobs, need, is_scheduled=is_scheduled)
