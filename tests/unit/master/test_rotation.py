@@ -4,21 +4,24 @@ import asyncio
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
+from typing import NamedTuple
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from tests.support.ports import free_port
-from tests.unit.sched.support import Cluster
+from tests.unit.core.support import Cluster
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import MasterSecurity
+from tiflow.core.actions.admin.secrets import delete_secret, put_secret
+from tiflow.core.leader import Action
+from tiflow.core.state.access import Secret
+from tiflow.core.transaction import ACTION_BYTES_MAX
 from tiflow.errors import FailedPrecondition
 from tiflow.master.auth import secret_store
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.auth.secret_store import SecretStore
-from tiflow.sched.state.commands import FORMAT, DeleteSecret, PutSecret, ResealSecrets, SetFormat
-from tiflow.sched.state.model import ENTRY_BYTES_MAX, Secret
 from tiflow.security.certificates import Authority, create_authority, is_signed_by, issue
 from tiflow.security.principal import Principal
 from tiflow.spec.model import SECRET_BYTES_MAX
@@ -79,25 +82,37 @@ def test_a_master_follows_only_a_ca_that_continues_its_own(tmp_path: Path):
     assert (tmp_path / "data/admin-token").read_text().strip().endswith(new.fingerprint)
 
 
+class Change(NamedTuple):
+    key_id: str
+    action: Action
+
+
 class Master(Cluster):
-    """A secret store with one peer, and a state to which a test applies commands in any order."""
+    """A secret store with one peer, and a state to which a test applies changes in any order."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
-        self.apply(SetFormat(FORMAT))
+        self.proposer = Mock(propose=self._hold_back)
         self.keys = SecretKeys(directory, ["peer"], SimpleNamespace(ask=AsyncMock(return_value=("of-peer",))))
         self.store = SecretStore(self, self.keys, Mock())
 
-    def seal(self, name: str, value: str) -> PutSecret:
-        return PutSecret(asyncio.run(self.store.seal(f"default/{name}", value, "ada")))
+    async def _hold_back(self, action, *arguments) -> Action:
+        return lambda state: action(state, *arguments)
 
-    def reseal(self, key_id: str = "") -> ResealSecrets:
-        return asyncio.run(self.store.reseal(key_id))
+    def seal(self, name: str, value: str) -> Change:
+        secret = asyncio.run(self.store.seal(f"default/{name}", value, "ada"))
+        return Change(secret.key_id, lambda state: put_secret(state, secret))
+
+    def reseal(self, key_id: str = "") -> Change:
+        return Change(*asyncio.run(self.store.reseal(key_id)))
+
+    def apply(self, change: Change):
+        return self.run(change.action)
 
     def values(self) -> dict[str, str]:
         """Return the secrets, after the retired keys are deleted."""
         asyncio.run(self.keys.delete(self.state.access.retired_keys))
-        return {name.partition("/")[2]: self.store._open(one) for name, one in self.state.access.secrets.items()}
+        return {name.partition("/")[2]: self.store._open(one) for name, one in self.state.secrets.items()}
 
 
 def test_a_rotation_neither_undoes_nor_loses_a_concurrent_change(tmp_path: Path):
@@ -107,7 +122,7 @@ def test_a_rotation_neither_undoes_nor_loses_a_concurrent_change(tmp_path: Path)
     late_put, first = master.seal("late", "value"), master.reseal()
 
     master.apply(master.seal("changed", "new"))
-    master.apply(DeleteSecret("default/deleted"))
+    master.run(delete_secret, "default/deleted")
     assert not master.apply(first)
     assert master.values() == {"kept": "old", "changed": "new"}
     assert master.apply(master.reseal(first.key_id))
@@ -119,10 +134,10 @@ def test_a_rotation_neither_undoes_nor_loses_a_concurrent_change(tmp_path: Path)
     assert "of-peer" in master.state.access.retired_keys
 
 
-def test_all_secrets_stay_readable_when_a_rotation_of_several_commands_is_interrupted(
+def test_all_secrets_stay_readable_when_a_rotation_of_several_actions_is_interrupted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    assert secret_store.RESEALED_MAX * (SECRET_BYTES_MAX + 1_024) < ENTRY_BYTES_MAX * 0.9
+    assert secret_store.RESEALED_MAX * (SECRET_BYTES_MAX + 1_024) < ACTION_BYTES_MAX
     monkeypatch.setattr(secret_store, "RESEALED_MAX", 2)
     master, values = Master(tmp_path), {name: f"value of {name}" for name in "abc"}
     for name, value in values.items():
@@ -145,12 +160,12 @@ def test_a_rotation_does_not_switch_to_a_key_that_another_rotation_has_retired(t
     assert master.apply(second)
     with pytest.raises(FailedPrecondition, match="another rotation"):
         master.apply(first)
-    assert master.seal("db", "value").secret.key_id == second.key_id
+    assert master.seal("db", "value").key_id == second.key_id
 
 
 def test_a_rotation_is_refused_while_the_key_of_a_secret_is_lost(tmp_path: Path):
     master = Master(tmp_path)
-    master.apply(PutSecret(Secret("default/lost", "unknown", b"sealed")))
+    master.run(put_secret, Secret("default/lost", "unknown", b"sealed"))
 
     with pytest.raises(FailedPrecondition, match="secret default/lost: no master has its key"):
         master.reseal()

@@ -11,6 +11,7 @@ from tiflow.core.actions.admin import projects
 from tiflow.core.actions.quotas import data_quota, memory_quota
 from tiflow.core.state.cluster import Project
 from tiflow.core.state.state import State
+from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.master.blobs.replicator import BlobReplicator
@@ -93,7 +94,10 @@ class ProjectService:
             raise Unavailable("this master is no longer the leader; try again")
         if not projects.is_being_deleted(state, project):  # a deletion that has only just ended has freed the name
             return
-        uids = [uid for _, uid in state.index.ended if state.calls[uid].request.project == project]
+        uids = []
+        async for _, uid in in_slices(list(state.index.ended)):
+            if uid in state.calls and state.calls[uid].request.project == project:
+                uids.append(uid)
         for part in in_parts(uids, lambda _: 1, DELETED_JOBS_MAX):
             await self._proposer.propose(_delete_jobs, part)
         await archive.delete_project(project)

@@ -95,9 +95,12 @@ class Grids:
         """Return the runs by their time. The state is read first, because jobs move from there to the archive."""
         state, name = self._machine.state, schedule.name
         uids = [uid for _, _, uid in state.index.runs.with_prefix((name,), QUEUED_RUNS_MAX)]
-        uids += [uid for _, uid in state.index.ended if state.calls[uid].request.schedule == name]
         uids += [run.uid for run in schedule.ended_runs if run.uid in state.calls]  # a paused retry is in no queue
         found = {uid: _Run(state.calls[uid].request.id, uid, 0) for uid in uids}
+        async for _, uid in in_slices(list(state.index.ended)):
+            job = state.calls.get(uid)
+            if job is not None and job.request.schedule == name:
+                found[uid] = _Run(job.request.id, uid, 0)
         if archive is not None and archive.has_jobs:
             # the ids within a second are not in the order of their times
             query = partial(History.runs, schedule=name, before_id=run_id(name, before_ms // 1_000 * 1_000 + 1_000))

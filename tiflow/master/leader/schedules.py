@@ -33,7 +33,9 @@ class ItemSupplier:
         if "schedules" not in applied.changes:
             return
         for name, old, new in applied.changes["schedules"]:
-            if old is not None and new is not None and new.last_firing != old.last_firing and new.last_firing.job_id:
+            if old is None or new is None or new.last_firing.at_ms == old.last_firing.at_ms:
+                continue
+            if new.last_firing.job_id:
                 log.info("schedule_started", schedule=name, job=new.last_firing.job_id)
         if self._term.state.index.wanting_items:
             self._wakeup.set()

@@ -1,0 +1,55 @@
+"""The requests that change and delete projects."""
+
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from tests.unit.core.support import Cluster
+from tiflow.errors import InvalidArgument
+from tiflow.master.api.projects import ProjectService
+from tiflow.rpc import api
+
+
+def service_of(cluster: Cluster) -> ProjectService:
+    proposer, identity = Mock(propose=AsyncMock(side_effect=cluster.run)), Mock(configured=())
+    return ProjectService(Mock(state=cluster.state, proposer=proposer, identity=identity, archive=AsyncMock()))
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"name": "a:b"}, "name = .*: must be"),
+        ({"weight": 0}, "weight = 0: must be between 1 and 1000"),
+        ({"weight": 1_001}, "weight = 1001: must be between 1 and 1000"),
+        ({"tasks_max": 1 << 60}, "tasks_max = 1152921504606846976: must be between"),
+    ],
+)
+async def test_an_invalid_project_is_rejected(fields: dict[str, Any], message: str):
+    with pytest.raises(InvalidArgument, match=message):
+        await service_of(Cluster()).set_project(api.SetProject(**{"name": "p", **fields}), Mock())
+
+
+async def test_a_request_changes_only_the_settings_that_it_has():
+    service = service_of(Cluster())
+    await service.set_project(api.SetProject("p", slots_max=3, weight=2), Mock())
+
+    info = await service.set_project(api.SetProject("p", slots_max=0), Mock())
+
+    assert (info.slots_max, info.weight) == (0, 2)
+
+
+async def test_a_deletion_removes_the_jobs_of_its_project_and_frees_the_name():
+    cluster = Cluster(slice_rows=2)
+    service = service_of(cluster)
+    await service.set_project(api.SetProject("p"), Mock())
+    cluster.join()
+    for name in "abc":
+        cluster.start(cluster.function(f"p:{name}", project="p"), id=f"p:{name}", project="p", items=2)
+    cluster.start(cluster.function(), id="other")
+    cluster.drain_work()
+
+    await service.delete_project(api.DeleteProject("p"), Mock())
+
+    assert list(cluster.state.index.jobs) == ["other"]
+    assert (await service.set_project(api.SetProject("p"), Mock())).memory_bytes == 0

@@ -1,0 +1,76 @@
+"""The token of a task is valid while the task runs, and may start jobs only until the task is canceled."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from tests.unit.core.support import Cluster
+from tiflow.core.actions import jobs, maps
+from tiflow.core.state.calls import Call
+from tiflow.errors import Unauthenticated
+from tiflow.master.auth.authentication import Authenticator
+from tiflow.security.principal import SUBMITTER, VIEWER, Principal
+from tiflow.security.signed import task_token
+
+KEY = b"k" * 32
+
+
+class Master(Cluster):
+    """Runs the three items of the map `j` on the executor e0."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.authenticator = Authenticator(Mock(is_insecure=False), self.machine, lambda: self.clock.wall_ms)
+        self.authenticator.key_of = lambda executor: KEY if executor == "e0" else b""
+        self.function()
+        self.join(slots=3)
+        self.start(id="j", items=3)
+
+    def principal(self, call: Call, index: int | None = None, key: bytes = KEY) -> Principal:
+        start = call.position if index is None else index
+        return self.authenticator.by_token(task_token(key, call.lease.fence, start, start + 1))
+
+
+def test_a_token_names_its_job_and_ends_with_its_task():
+    master = Master()
+    first, second, _ = master.running()
+    principal = master.principal(second)
+    assert (principal.name, principal.role, principal.projects) == ("job/j", SUBMITTER, ("default",))
+
+    master.report(second)
+
+    with pytest.raises(Unauthenticated, match="expires when its attempt ends"):
+        master.principal(second)
+    with pytest.raises(Unauthenticated, match="expires when its attempt ends"):
+        master.authenticator.check(principal)
+    assert master.principal(first).role == SUBMITTER
+
+
+def test_an_executor_cannot_sign_for_other_tasks():
+    master = Master()
+    first, second, _ = master.running()
+
+    with pytest.raises(Unauthenticated, match="wrong"):
+        master.principal(first, key=b"x" * 32)
+    with pytest.raises(Unauthenticated):
+        master.principal(first, second.position)
+    with pytest.raises(Unauthenticated):
+        master.principal(second, first.position)
+
+
+def test_a_canceled_task_can_only_read():
+    master = Master()
+    first, second, _ = master.running()
+
+    master.run(maps.cancel_items, first.owner, 0, 1, stops_running=True)
+    assert [master.principal(call).role for call in (first, second)] == [VIEWER, SUBMITTER]
+
+    master.run(jobs.cancel, "j")
+    assert master.principal(second).role == VIEWER
+
+
+def test_a_follower_accepts_a_lease_that_it_has_not_seen_yet():
+    master = Master()
+    principal = master.principal(master.running()[0])
+
+    assert Authenticator(Mock(is_insecure=False), Cluster().machine, lambda: 0).check(principal)
