@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -118,7 +119,9 @@ def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster
     words = ["--cron", "* * * * * *", str(tmp_path / "job.toml")]
     cluster.cli("deploy", "--id", "deploy", *words, check=True)
 
-    assert eventually(lambda: schedules.get("deploy").note) == f"skipped: tenant:{run.id} has not ended"
+    note = eventually(lambda: schedules.get("deploy").note)
+    assert re.fullmatch(rf"postponed: tenant:deploy-\S+ had to wait for tenant:{run.id}", note)
     assert "waiting  " in cluster.cli("schedule", "list", check=True).stdout
     schedules.delete("deploy")
-    run.cancel()
+    for job in cluster.client().jobs(schedule="deploy"):
+        cluster.client().job(job.id).cancel()

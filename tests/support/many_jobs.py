@@ -1,55 +1,53 @@
 """Runs inside a single master: fills its state with copies of jobs, which is much faster than running them."""
 
 import gc
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from tiflow.sched.apply.archiving import prune
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import CHUNK_TASKS, Ended, ResultRow
+from tiflow.core.actions import results
+from tiflow.core.actions.lookup import find_job
+from tiflow.core.machine import Applied, Machine
+from tiflow.core.state.calls import Attempt, Code, Outcome
+from tiflow.core.state.parts import CHUNK_ITEMS, Result
+from tiflow.core.state.state import State
 
-COPIES = 49_950  #: of each original; the state has room for 100 more jobs
-ROWS = 25 * CHUNK_TASKS
+COPIES = 49_950  #: of each original
+ROWS = 25 * CHUNK_ITEMS
 
 
 def install() -> None:
-    """The submission of the job `fill` copies the jobs `waiting` and `ended`, and gives each task of the canceled
-    job `large` a result row."""
-    commit: Callable[[State, Draft], None] = State.commit
+    """The start of the job `fill` copies the jobs `waiting` and `ended`, and gives all but the last item of the
+    canceled map `large` a result of its own. No log entry is large enough for that, so the rows bypass the log."""
+    apply = Machine.apply
 
-    def commit_and_fill(state: State, draft: Draft) -> None:
-        commit(state, draft)
-        if "fill" in draft.jobs and len(state.jobs) < COPIES:
-            for id in ("waiting", "ended"):
-                _copy(state, id)
-            _add_rows(state)
-            state.rebuild_indexes()
-            gc.collect()
+    def apply_and_fill(machine: Machine, data: bytes) -> Applied | None:
+        applied, state = apply(machine, data), machine.state
+        if applied is None or "fill" not in state.index.jobs or "waiting-0" in state.index.jobs:
+            return applied
+        state.bounds = replace(state.bounds, ended_jobs_max=3 * COPIES, memory_bytes_max=1 << 40)
+        for job_id in ("waiting", "ended"):
+            _copy(state, job_id)
+        _add_results(state)
+        for table, changes in state.changes().items():  # the master's own indexes follow these changes
+            applied.changes.setdefault(table, []).extend(changes)
+        state.journal.clear()
+        gc.collect()
+        return applied
 
-    State.commit = commit_and_fill
-    prune.JOBS_KEPT_MAX = prune.ENDED_KEPT_MAX = 3 * COPIES
-    prune.memory_quota = lambda state, name: 1 << 60  # otherwise the ended copies move to the archive at once
+    Machine.apply = apply_and_fill
 
 
-def _copy(state: State, id: str) -> None:
-    job = state.jobs[id]
-    (group,) = state.groups_of(job)
+def _copy(state: State, job_id: str) -> None:
+    job = find_job(state, job_id)
     for number in range(COPIES):
-        uid = state.revision = state.revision + 1
-        state.jobs[f"{id}-{number}"] = replace(job, id=f"{id}-{number}", uid=uid, mod_revision=uid)
-        state.groups[uid, group.name] = replace(group, uid=uid)
-        state.events[uid] = replace(state.events[job.uid], uid=uid)
-        if job.ended_at_ms:
-            state.ended[uid, group.name, 0] = replace(state.ended[job.uid, group.name, 0])
-            state.attempt_logs[uid] = replace(state.attempt_logs[job.uid], uid=uid)
+        state.calls.put(replace(job, uid=state.new_uid(), request=replace(job.request, id=f"{job_id}-{number}")))
 
 
-def _add_rows(state: State) -> None:
-    job = state.jobs["large"] = replace(state.jobs["large"], result_rows=ROWS)
-    key = job.uid, "main"
-    state.groups[key] = replace(state.groups[key], cursor=ROWS, succeeded=ROWS)
-    state.ended |= {(*key, chunk): Ended((1 << CHUNK_TASKS) - 1) for chunk in range(ROWS // CHUNK_TASKS)}
-    row = ResultRow("main", 0, 1, 1, "gone", 1, "succeeded", b"\x91\xc4\x01\x07")
-    state.results.write({(job.uid, index): replace(row, start=index, stop=index + 1) for index in range(ROWS)})
+def _add_results(state: State) -> None:
+    job = find_job(state, "large")
+    attempt = Attempt(1, Code.SUCCEEDED, "gone", 1, job.submitted_at_ms, job.ended_at_ms)
+    outcome = Outcome(values=(b"\xc4\x01\x07",))
+    for position in range(ROWS):
+        result = Result(position, 1, outcome, (attempt,))
+        results.mark(state, job, result, results.append(state, job, result))
+    state.maps.put(replace(state.maps[job.uid], succeeded=ROWS, canceled=1, attempt=1, attempted=ROWS))

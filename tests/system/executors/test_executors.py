@@ -145,11 +145,9 @@ def test_an_assignment_that_an_executor_has_forgotten_is_sent_again(new_cluster:
 
 #: an excluded executor stays excluded for the whole test, and its lost task avoids it, also on a slow machine
 LONG_EXCLUSION = """
-from tiflow.sched.apply import admission
-from tiflow.sched.state import bounds, model
+from tiflow.core.actions import attempts, faults
 
-admission.BOUNDS = bounds.Bounds(excluded_ms=600_000)
-model.APART_MS = 600_000
+faults.EXCLUDED_MS = attempts.AVOID_MS = 600_000
 """
 
 

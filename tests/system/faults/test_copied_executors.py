@@ -9,9 +9,8 @@ import pytest
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
-from tests.unit.sched.support import Cluster as Machine
+from tests.unit.core.support import Cluster as Machine
 from tiflow.errors import AlreadyExists
-from tiflow.sched.state.commands import FORMAT, SetFormat
 
 WORK = [Path(marks.__file__).parent]
 
@@ -50,8 +49,7 @@ def test_a_copy_is_refused_while_the_original_lives_and_waits_for_its_lease(new_
 
 def test_the_same_address_does_not_prove_the_same_machine():
     machine = Machine()
-    machine.apply(SetFormat(FORMAT))
-    machine.register(boot_id="first", location="here")
-    machine.register(boot_id="restart", location="here")
+    machine.join(location="here")
+    machine.join(location="here")  # a restart
     with pytest.raises(AlreadyExists, match="or a copy of it"):
-        machine.register(boot_id="moved volume", location="there")
+        machine.join(location="there")

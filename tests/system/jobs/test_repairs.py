@@ -407,7 +407,7 @@ def test_a_pickled_child_does_not_continue_with_its_old_code(app: App):
     assert job.result() == 0.5
 
 
-def test_a_run_waits_for_the_cleanup_of_the_run_that_it_replaces(app: App):
+def test_a_triggered_run_replaces_no_run_and_waits_for_the_cleanup_of_a_canceled_run(app: App):
     code = """
 @tiflow.workflow(cron="0 0 29 2 *", overlap="replace")
 def replacing():
@@ -420,10 +420,10 @@ def replacing():
     app.deploy(CODE + code)
     old = app.client.schedules.trigger(f"{app.name}.replacing")
     wait_for_steps(old, 2)
-    skipped, new = [app.client.schedules.trigger(f"{app.name}.replacing") for _ in range(2)]
-    assert "which it replaces" in new.info().explanations[0].reason
-    with pytest.raises(FailedPrecondition, match="overlap"):
-        skipped.retry(dry_run=True)
+    new = app.client.schedules.trigger(f"{app.name}.replacing")
+    assert old.info().state == "running"
+    old.cancel()
+    assert "the previous run has stopped" in new.info().explanations[0].reason
     old.signal("undo")
     wait_for_steps(new, 2)
     new.signal("go")
