@@ -26,7 +26,7 @@ class LimitService:
         for _, limit in sorted(state.limits.items()):
             if request.name in ("", bare(limit.id)) and caller.principal.sees(limit.project):
                 found.append(limit)
-        return await self._describe(found, caller)
+        return [info for info in await self._describe(found, caller) if not _has_outlived_its_job(info)]
 
     async def set_limit(self, request: api.SetLimit, caller: Caller) -> LimitInfo:
         name, key = request.name, limit_id(request.project, request.name)
@@ -55,3 +55,8 @@ class LimitService:
     async def _describe(self, found: list[Limit], caller: Caller) -> list[LimitInfo]:
         infos = await LimitViews(self._context.state, self._context.proposer.clock()).of(found)
         return [shown_limit(info, caller.principal) for info in infos]
+
+
+def _has_outlived_its_job(info: LimitInfo) -> bool:
+    """The limit of a command's `concurrency` stays in the state for as long as the command's template."""
+    return info.name.startswith(JOB_PREFIX) and not (info.running or info.waiting)

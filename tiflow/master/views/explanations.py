@@ -153,7 +153,7 @@ def _held_by_phase(state: State, call: Call, clock: Clock) -> _Held:
 
     active = first_active(state, call.request.schedule)
     if active is not None and (active.stop is not None or active.cleanup_from):
-        text = "the run starts when the previous run, which it replaces, has stopped"
+        text = "the run starts when the previous run has stopped"
         return _Held("delay", text, "the previous run to stop")
     text = f"the run starts when the earlier runs of schedule {bare(call.request.schedule)} have ended"
     return _Held("delay", text, "the earlier runs of its schedule")

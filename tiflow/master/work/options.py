@@ -98,6 +98,7 @@ def group_options(group: GroupSpec, project: str, job_id: str = "") -> Options:
         gang=group.gang,
         preemptible=group.preemptible,
         secrets=stored_secrets(group.secrets.values()),
+        show_values=group.show_values,
         retries=retry.attempts - 1,
         backoff_ms=round(1_000 * min(retry.backoff_s, retry.backoff_max_s)),
         backoff_max_ms=round(1_000 * retry.backoff_max_s),
@@ -165,6 +166,8 @@ def overrides_of(call: model.Call, project: str) -> Overrides | None:
         values["resources"] = tuple(sorted(amounts.items()))
     if settings.secrets:
         values["secrets"] = stored_secrets(settings.secrets.values())
+    if "show_values" in paths:
+        values["show_values"] = given.show_values
     if needs_own_process(given):
         values["calls_per_worker"] = 1
     overrides = None
