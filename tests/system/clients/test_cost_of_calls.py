@@ -38,31 +38,31 @@ def slow_steps(x):
 #: on a slow machine, even the cheapest workflow would run long enough to be reported as started
 NO_START_REPORTS = "from tiflow.exec.agent import core; core.STARTED_AFTER_S = 60"
 COUNTING = """
+from tiflow.core import entries
 from tiflow.master.api.watch import Watch
 from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.steps import StepRequests
+from tiflow.master.replica.proposer import Proposer
 from tiflow.master.sessions.session import Session
-from tiflow.sched.apply import machine, pools
 
 record = open("counts", "ab", buffering=0)
 
 def count(owner, name, word):
     original = getattr(owner, name)
-    def counted(*args):
+    def counted(*args, **kwargs):
         record.write(word + b" ")
-        return original(*args)
+        return original(*args, **kwargs)
     setattr(owner, name, counted)
 
-count(machine, "decode_entry", b"entries")
-count(machine, "_apply_command", b"commands")
-count(pools, "insert_group", b"groups")
+count(entries, "decode_entry", b"entries")
+count(Proposer, "enqueue", b"commands")
 count(Session, "queue", b"to_executor")
-count(TaskReports, "commit", b"from_executor")
+count(TaskReports, "take", b"from_executor")
 count(StepRequests, "_answer", b"step_requests")
 count(Watch, "_update", b"updates")
 """
 OF_SUBMIT = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 3}
-OF_SUBMIT |= {"to_executor": 2, "from_executor": 1, "streams": 0, "groups": 0}
+OF_SUBMIT |= {"to_executor": 2, "from_executor": 1, "streams": 0}
 BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"requests": 2, "streams": 1, "to_executor": 3}}
 OF_WORKFLOW = {"requests": 2, "pickles": 0, "threads": 0, "updates": 2}
 BUDGETS["three_steps"] = OF_WORKFLOW | {"entries": 5, "commands": 6, "step_requests": 3}
