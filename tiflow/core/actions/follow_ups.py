@@ -31,7 +31,14 @@ def follow(state: State, job: Call) -> None:
     summary = Outcome(outcome.code, message=outcome.message, exit_code=outcome.exit_code)
     depth = 1 if request.cause is None else request.cause.depth + 1
     cause = Cause(
-        request.id, summary, request.schedule, job.submitted_at_ms, job.started_at_ms, job.ended_at_ms, depth
+        request.id,
+        summary,
+        request.schedule,
+        job.submitted_at_ms,
+        job.started_at_ms,
+        job.ended_at_ms,
+        depth,
+        job.kind,
     )
     follow_up_request = request_of(follow_up, request, derive_key(key_of(state, job), trigger, count), cause)
     started = start(state, follow_up_request, f"{request.id[:_NAME_CHARS_MAX]}.on-{trigger}")

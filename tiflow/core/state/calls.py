@@ -121,6 +121,7 @@ class Cause(Record, frozen=True):
     started_at_ms: Millis = 0
     ended_at_ms: Millis = 0
     depth: int = 1  #: the position of the follow-up in a chain of follow-ups
+    kind: Kind = Kind.CALL  #: of the job
 
 
 class Request(Record, frozen=True):
