@@ -3,21 +3,20 @@
 import asyncio
 from random import Random
 
-from msgspec.structs import replace
-
-from tests.unit.sched import support
+from tests.unit.core.support import Cluster
+from tiflow.base import bitsets
+from tiflow.core.state.parts import CHUNK_ITEMS, Chunk
 from tiflow.master.views.tasks import get_grid
-from tiflow.sched.state.model import CHUNK_TASKS, Ended
 
 Rows = list[tuple[str, float, float]]
 
 
 def measure() -> Rows:
-    cluster, random = support.Cluster(), Random(1)
-    job, state = cluster.submit(count=1_000_000), cluster.state
-    state.groups[job.uid, "g"] = replace(state.groups[job.uid, "g"], cursor=1_000_000)
-    for chunk in range(1_000_000 // CHUNK_TASKS):
-        failed = sum(1 << index for index in random.sample(range(CHUNK_TASKS), CHUNK_TASKS // 100))
-        state.ended[job.uid, "g", chunk] = Ended((1 << CHUNK_TASKS) - 1 - failed, failed)
-    _, packed = asyncio.run(get_grid(state, job, "g"))
+    cluster, random = Cluster(), Random(1)
+    uid = cluster.start(cluster.function(), items=1_000_000)
+    for number in range(1_000_000 // CHUNK_ITEMS):
+        failed = sum(1 << index for index in random.sample(range(CHUNK_ITEMS), CHUNK_ITEMS // 100))
+        succeeded = bitsets.full(CHUNK_ITEMS) - failed
+        cluster.state.chunks[uid, number] = Chunk(uid, number, bitsets.to_bytes(succeeded), bitsets.to_bytes(failed))
+    _, packed = asyncio.run(get_grid(cluster.state, cluster[uid], "main"))
     return [("grid of 1,000,000 tasks, a random 1 % failed: KB sent", len(packed) / 1_000, 50)]

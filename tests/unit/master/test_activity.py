@@ -1,24 +1,14 @@
 """The numbers of the last 15 minutes, and of the last hour."""
 
-from types import SimpleNamespace
-
 from tiflow.master.monitoring.activity import Activity
-from tiflow.sched.state.draft import AttemptEvent
 
 NOON_MS, MINUTE_MS = 1_800_000_000_000, 60_000
 
 
-def ended(revision: int, at_ms: int, outcome: str, tasks: int) -> SimpleNamespace:
-    state = SimpleNamespace(revision=revision, wall_ms=at_ms)
-    return SimpleNamespace(
-        state=state, attempt_events=[AttemptEvent(1, (outcome, "main", 1, "e1", "", False), 0, tasks)]
-    )
-
-
-def test_a_repeated_command_counts_once_and_failures_are_kept_for_an_hour():
+def test_failures_are_kept_for_an_hour():
     activity = Activity()
-    for revision, minute in ((1, 0), (1, 0), (2, 50)):
-        activity.count(ended(revision, NOON_MS + minute * MINUTE_MS, "failed", 3))
+    for minute in (0, 50):
+        activity.count_failures(NOON_MS + minute * MINUTE_MS, "e1", 3)
 
     assert sum(activity.throughput(NOON_MS + 55 * MINUTE_MS).failed) == 3
     assert [activity.failures(NOON_MS + minute * MINUTE_MS)["e1"] for minute in (59, 60, 110)] == [6, 3, 0]
@@ -27,7 +17,7 @@ def test_a_repeated_command_counts_once_and_failures_are_kept_for_an_hour():
 def test_the_time_before_a_snapshot_is_unknown_and_not_zero():
     activity = Activity()
     activity.note_snapshot()
-    activity.count(ended(1, NOON_MS, "succeeded", 5))
+    activity.count_successes(NOON_MS, 5)
 
     assert activity.throughput(NOON_MS + 10_000).succeeded[-3:] == (None, 5, 0)
 

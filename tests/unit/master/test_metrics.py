@@ -1,185 +1,216 @@
 """What the leader counts, and what a scrape costs."""
 
-import cProfile
 import os
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
-from msgspec.structs import replace
 from prometheus_client import generate_latest
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
 
-import tiflow
 from tests.support.metrics import samples
-from tests.support.replica import context_of, lone_replica
-from tests.unit.sched.support import POLICY, Cluster
-from tests.unit.sched.test_pools import add, open_job
+from tests.unit.master.views.support import Viewed, value
+from tiflow import master
+from tiflow.core.actions import archive, jobs, workflows
+from tiflow.core.actions.schedules.definitions import put_schedule
+from tiflow.core.state.calls import Code, Request
+from tiflow.core.state.cluster import Project, Template
+from tiflow.core.state.schedules import Schedule
 from tiflow.daemon.metrics import MetricsPage
-from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.events.event_log import EventLog
+from tiflow.master.monitoring import gauges
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
 from tiflow.master.monitoring.work import WorkMetrics
-from tiflow.master.server.metrics import Monitoring
-from tiflow.master.sessions.leases import Leases
-from tiflow.master.sessions.session import Session
-from tiflow.raft.api import Member
-from tiflow.raft.node import RaftConfig, RaftNode
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import (
-    AppendCalls,
-    CancelJob,
-    DeleteJob,
-    FireSchedule,
-    PauseJob,
-    PutSchedule,
-    ResumeJob,
-    SetProject,
-    SubmitJob,
-)
-from tiflow.sched.state.tables import Usage
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.master.views.job_index import JobIndex
+from tiflow.spec.deployed.apps import Timing
+from tiflow.spec.limits import LimitSpec
+from tiflow.spec.model import ExecutorGroup
 from tiflow.web.monitoring import REQUEST_SERIES_MAX, HttpMetrics
 
-GROUP = GroupSpec("g", Command(("true",)), retry=POLICY)
 
-
-class Counted(Cluster):
+class Counted(Viewed):
     def __init__(self) -> None:
         super().__init__()
-        self.work = WorkMetrics(lambda: True)
-        self.machine.before_commit.append(self.work.count)
+        self.role = SimpleNamespace(is_leader=True)
+        self.work = WorkMetrics(self.machine, self.role)
+        self.index = JobIndex(self.machine)
 
     def scrape(self) -> dict[str, float]:
         page = MetricsPage()
         self.work.write(page, self.state)
-        self.work.projects.write_gauges(page, self.state)
+        self.work.projects.write_gauges(page, self.state, self.index.tasks_due())
         return samples(generate_latest(page).decode())
 
 
-@pytest.mark.parametrize("has_ended", [False, True])
-def test_an_appended_call_waits_from_its_own_submission(has_ended: bool):
-    cluster = Counted()
-    executor, job = cluster.register(slots=2), add(cluster, open_job(cluster), 1)
-    first = cluster.place(job, executor, 0, 1)
-    if has_ended:
-        cluster.event(first, "succeeded")
-    cluster.now_ms += 50_000
-    cluster.apply(AppendCalls(job.uid, 2, "g", b"\x91\x00"))
-    cluster.now_ms += 2_000
-    cluster.place(job, executor, 1, 2)
+@contextmanager
+def calls_in_master() -> Iterator[Counter[str]]:
+    """Count the Python calls in `tiflow.master`, because times depend on the machine."""
+    calls, package = Counter[str](), os.path.dirname(master.__file__)
 
-    assert cluster.scrape()['task_wait_seconds_sum{project="default"}'] == pytest.approx(2, abs=0.1)
+    def count(frame, event, _):
+        if event == "call" and frame.f_code.co_filename.startswith(package):
+            calls[frame.f_code.co_qualname] += 1
+
+    sys.setprofile(count)
+    try:
+        yield calls
+    finally:
+        sys.setprofile(None)
 
 
 def test_each_event_counts_once():
     cluster = Counted()
-    executor, job = cluster.register(slots=10), cluster.submit(count=10)
-    cluster.apply(PauseJob("j"))
-    cluster.now_ms += 50_000
-    cluster.apply(ResumeJob("j"))
-    cluster.now_ms += 2_000
-    placement = cluster.place(job, executor, 0, 8)
-    cluster.now_ms += 4_000
-    for _ in range(2):
-        cluster.event(placement, "succeeded", 0, 3, run_ms=3_000, cpu_us=500_000)
-    cluster.event(placement, "failed", 3, 4, final=True, run_ms=4_000)
-    cluster.event(placement, "failed", 4, 6, run_ms=4_000)
-    executor = cluster.crash(executor)
-    cluster.now_ms += 500
-    again = cluster.place(job, executor, 6, 8, attempt=2)
-    cluster.apply(CancelJob("j"))
-    cluster.event(again, "canceled")
-    cluster.apply(DeleteJob("j"))
-    cluster.machine.restore(b"".join(Machine().snapshot()))  # as the repair of a state does
-    for entry in cluster.log:
-        cluster.machine.apply(entry)
+    uid = cluster.start(cluster.function(retries=1, backoff_ms=60_000), id="j", items=10)
+    cluster.run(jobs.set_paused, "j", is_paused=True)
+    cluster.advance(50_000)
+    cluster.run(jobs.set_paused, "j", is_paused=False)
+    cluster.advance(2_000)
+    cluster.join(slots=10)
+    cluster.advance(4_000)
+    running = cluster.running()
+    for call in running[:3] * 2:
+        cluster.report(call, run_us=3_000_000, cpu_us=500_000)
+    cluster.report(running[3], Code.RAISED, is_final=True, run_us=4_000_000)
+    for call in running[4:8]:
+        cluster.report(call, Code.RAISED, run_us=4_000_000)
+    cluster.lose()
+    cluster.advance(500)
+    cluster.join(slots=10)
+    cluster.advance(1)
+    cluster.run(jobs.cancel, "j")
+    for call in cluster.running():
+        cluster.report(call, Code.STOPPED)
+    cluster.run(archive.delete_job, "j", uid)
 
     assert {name: value for name, value in cluster.scrape().items() if value and "_bucket" not in name} == {
         'jobs_ended_total{project="default",state="canceled"}': 1,
         'tasks_ended_total{outcome="succeeded",project="default"}': 3,
         'tasks_ended_total{outcome="failed",project="default"}': 1,
         'tasks_ended_total{outcome="canceled",project="default"}': 6,
-        "tasks_placed_total": 10,
+        "tasks_placed_total": 12,
         'task_attempts_total{outcome="succeeded"}': 3,
-        'task_attempts_total{outcome="failed"}': 3,
+        'task_attempts_total{outcome="failed"}': 5,
         'task_attempts_total{outcome="canceled"}': 2,
         'task_attempts_total{outcome="lost"}': 2,
         'task_attempts_lost_total{reason="expired"}': 2,
-        'task_wait_seconds_count{project="default"}': 10,
-        'task_wait_seconds_sum{project="default"}': 8 * 2 + 2 * 0.5,
-        "task_start_seconds_count": 6,
+        'task_wait_seconds_count{project="default"}': 12,
+        'task_wait_seconds_sum{project="default"}': 10 * 2 + 2 * 0.5,
+        "task_start_seconds_count": 8,
         "task_start_seconds_sum": 3 * 1,
-        "task_run_seconds_count": 6,
-        "task_run_seconds_sum": 3 * 3 + 3 * 4,
-        "task_cpu_seconds_total": 0.5,
+        "task_run_seconds_count": 8,
+        "task_run_seconds_sum": 3 * 3 + 5 * 4,
+        "task_cpu_seconds_total": 1.5,
         "sessions_expired_total": 1,
     }
-    assert not cluster.work._ready_at_ms
+
+
+def test_a_follower_counts_only_the_throughput():
+    cluster = Counted()
+    cluster.role.is_leader = False
+    cluster.join()
+    cluster.report(cluster.start(cluster.function()))
+
+    assert cluster.work.activity.throughput(cluster.clock.wall_ms).succeeded[-1] == 1
+    assert not any(cluster.scrape().values())
+
+
+def test_calls_and_steps_count_for_the_function_of_their_app():
+    cluster = Counted()
+    cluster.join(slots=2)
+    cluster.function()
+    cluster.deploy("v1", Template("app/f"), Template("app/flow", is_workflow=True))
+    cluster.report(cluster.start("app/f"), run_us=2_000)
+    uid = cluster.start("app/flow")
+    cluster.begin_step(cluster[uid], 1)
+    cluster.run(workflows.suspend, workflows.Holder(uid, cluster[uid].lease.fence), 1)
+    cluster.advance(8)
+    cluster.report(cluster.running()[0], Code.RAISED, run_us=8_000)
+    cluster.report(uid)
+
+    from_ms, to_ms = cluster.clock.wall_ms - 8, cluster.clock.wall_ms
+    of_task, of_workflow = (cluster.work.activity.call_stats(name, from_ms, to_ms) for name in ("app/f", "app/flow"))
+    assert (of_task.succeeded, of_task.failed, of_task.run_p50_ms, of_task.run_p95_ms) == (1, 1, 2, 8)
+    assert (of_workflow.succeeded, of_workflow.run_p50_ms) == (1, 8)
 
 
 def test_runs_of_schedules_count_by_result():
     cluster = Counted()
-    put = PutSchedule("s", JobSpec("s", (GROUP,)), "* * * * *", "UTC", "t", "skip", "skip", cluster.now_ms)
-    uid = cluster.apply(put).uid
-    for job_id in ("first", "second", ""):
-        fire = FireSchedule("s", uid, cluster.now_ms, cluster.now_ms, job_id, cluster.now_ms + 60_000)
-        cluster.replies(fire, fire)
-        cluster.now_ms += 60_000
+    cluster.run(put_schedule, Schedule("s", Timing("* * * * *"), Request(cluster.function()), "token"))
+    cluster.advance(120_000)
 
-    for result in ("started", "skipped", "missed"):
+    for result in ("started", "skipped"):
         assert cluster.scrape()[f'schedule_runs_total{{result="{result}"}}'] == 1
 
 
 def test_projects_have_few_series_whose_increase_is_exact():
     cluster = Counted()
     before, increase = cluster.scrape(), 0.0
+
+    def check(tasks: int) -> None:
+        nonlocal before, increase
+        after = cluster.scrape()
+        steps = [after[key] - before[key] for key in after.keys() & before if key.startswith("jobs_ended")]
+        waiting = [value for key, value in after.items() if key.startswith("tasks_waiting")]
+        assert (min(steps), len(waiting), sum(waiting)) == (0, LABELS_MAX + 1, tasks)
+        assert f'tasks_waiting{{project="{names[-1]}"}}' in after
+        before, increase = after, increase + sum(steps)
+
     for hour in range(2):
         cluster.now_ms += IDLE_MS + 1
         names = [f"p{hour}-{number}" for number in range(60)]
-        cluster.replies(*map(SetProject, names))
-        specs = [JobSpec(name, (replace(GROUP, count=n + 1),), project=name) for n, name in enumerate(names)]
-        submit = [SubmitJob(spec, spec.id, cluster.now_ms) for spec in specs]
-        for commands, tasks in (([*submit, CancelJob(names[0])], sum(range(2, 61))), (map(CancelJob, names), 0)):
-            cluster.replies(*commands)
-            after = cluster.scrape()
-            steps = [after[key] - before[key] for key in after.keys() & before if key.startswith("jobs_ended")]
-            waiting = [value for key, value in after.items() if key.startswith("tasks_waiting")]
-            assert (min(steps), len(waiting), sum(waiting)) == (0, LABELS_MAX + 1, tasks)
-            assert f'tasks_waiting{{project="{names[-1]}"}}' in after
-            before, increase = after, increase + sum(steps)
+        for items, name in enumerate(names, 1):
+            cluster.run(lambda state, name=name: state.projects.put(Project(name)))
+            cluster.start(cluster.function(f"{name}:f", project=name), id=f"{name}:j", project=name, items=items)
+        cluster.run(jobs.cancel, f"{names[0]}:j")
+        check(sum(range(2, 61)))
+        for name in names:
+            cluster.run(jobs.cancel, f"{name}:j")
+        check(0)
 
     assert increase == 120
 
 
-async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
-    """Counts calls, because times depend on the machine. `make bench NAME=web` measures the time."""
-    cluster, leases = Cluster(), Leases(5.0)
-    executor, state = cluster.register(), cluster.state
-    state.executors = {name: replace(executor, uid=name, name=name) for name in map(str, range(1_000))}
-    state.rebuild_indexes()
-    state.jobs = None  # any access fails
-    state.usage = {str(number): Usage(1, 1) for number in range(state.bounds.projects_max)}
-    leases.begin_term(state, 0.0)
-    sessions = {uid: Session(uid, 1, 1, uid) for uid in state.executors}
-    raft = RaftNode(RaftConfig(name="m", members=(Member("m", "127.0.0.1:1"),), data_dir=str(tmp_path)), Machine())
-    replica = lone_replica(cluster.machine, raft, SimpleNamespace(wall_ms=int))
-    leases_at_3_s = SimpleNamespace(age_s=lambda: leases.age_s(3.0))
-    leader = SimpleNamespace(sessions=sessions, blobs=BlobReplicator(replica, sessions, None), leases=leases_at_3_s)
-    context = SimpleNamespace(**vars(context_of(replica)), leader=leader)
-    monitoring = Monitoring(context, SimpleNamespace(status=dict))
-    await raft.start()
-    with cProfile.Profile() as profile:
-        text = await monitoring.scrape()
-    await raft.stop()
+def test_a_scrape_does_not_look_at_each_job():
+    cluster, page = Counted(), MetricsPage()
+    cluster.function(limits=(LimitSpec("default:db", 1),))
+    cluster.join(slots=2)
+    cluster.commit(*(cluster.starting() for _ in range(2_000)), cluster.starting(items=500))
+    cluster.settle()
+    cluster.index.counts()
+    state, groups = cluster.state, [ExecutorGroup("a", 1, {"group": "a"}, {})]
+    with calls_in_master() as calls:
+        cluster.work.projects.write_gauges(page, state, cluster.index.tasks_due())
+        gauges.write_limits(page, state)
+        gauges.write_jobs(page, state, cluster.index.counts(), cluster.clock.wall_ms)
+        gauges.write_executors(page, state, {}, groups)
+        gauges.write_executor_usage(page, state, {})
+        gauges.write_executor_groups(page, state, None, groups, cluster.now_ms)
+        cluster.work.projects.write_quotas(page, state, {})
 
-    found = samples(text)
-    assert (found['slots{state="free"}'], found["session_lease_age_seconds_max"]) == (2_000, 3)
-    assert len(found) < 1_300
-    # Only tiflow's own calls count: from Python 3.12 on, the profile includes the thread that formats the text.
-    package = os.path.dirname(tiflow.__file__)
-    own = [entry for entry in profile.getstats() if getattr(entry.code, "co_filename", "").startswith(package)]
-    assert 1_000 < sum(entry.callcount for entry in own) < 11_000
+    found = samples(generate_latest(page).decode())
+    assert found['limit_waiting{limit="db",project="default"}'] == found['tasks_waiting{project="default"}'] == 2_499
+    assert (found["jobs_queued"], found['slots{state="used"}']) == (2_000, 1)
+    assert calls.total() < 150
+
+
+def test_a_plain_call_costs_each_master_few_python_calls():
+    cluster = Counted()
+    events = EventLog(cluster.machine, None)
+    cluster.function()
+    cluster.join()
+    with calls_in_master() as calls:
+        for _ in range(256):
+            cluster.now_ms += 1
+            cluster.report(cluster.start(), values=(value(1),))
+
+    del calls["Machine.apply"]
+    assert calls.total() / 256 < 9, calls.most_common()
+    assert [event.change for event in events._since(0)[-3:]] == ["submitted", "started", "succeeded"]
 
 
 async def test_callers_cannot_choose_the_labels_of_requests():

@@ -6,11 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from tiflow.client.admin.tokens import Tokens
+from tiflow.core.state.access import AccessToken
 from tiflow.master.api.overview import expiring_tokens
-from tiflow.sched.apply.access import add_token
-from tiflow.sched.state.bounds import Bounds
-from tiflow.sched.state.commands import AddToken
-from tiflow.sched.state.model import Access, AccessToken
 from tiflow.security.principal import USER, Principal
 from tiflow.spec.model import DAY_MS
 from tiflow.web.handlers.access import TokenSettings
@@ -42,13 +39,3 @@ def test_a_token_expires_unless_it_is_told_not_to(options: dict[str, None], ttl_
 )
 def test_the_holder_and_administrators_are_warned(tokens: list[AccessToken], day: int, warned: list[Principal]):
     assert [one for one in (ADMIN, HOLDER, OTHER) if expiring_tokens(tokens, one, day * DAY_MS)] == warned
-
-
-@pytest.mark.parametrize(("day", "tokens_max", "is_known"), [(120, 9, True), (190, 9, False), (120, 2, False)])
-def test_an_expired_token_stays_known_while_there_is_room(day: int, tokens_max: int, is_known: bool):
-    state = Mock(wall_ms=day * DAY_MS, bounds=Bounds(tokens_max=tokens_max))
-    draft = Mock(state=state, access=Access(tokens=(ADA,)))
-
-    add_token(draft, AddToken(AccessToken("b", b"", "bob", "viewer")))
-
-    assert (ADA in draft.access.tokens) == is_known

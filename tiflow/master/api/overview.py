@@ -320,7 +320,7 @@ def _blocked_revision(state: State, schedule: Schedule) -> int:
 
 
 async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:
-    unhealthy, gone = [], {}
+    unhealthy, gone = [], dict[str, Problem]()
     log_ms = leader.term.proposer.now_ms() if leader else 0
     async for one in in_slices(sorted(state.executors.values(), key=attrgetter("ended_revision"))):
         reason = trouble_of(state, one, leader.sessions.get(one.uid), log_ms) if leader else ""

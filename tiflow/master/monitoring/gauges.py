@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from heapq import nlargest
 from itertools import islice
-from operator import attrgetter
 from typing import Any
 
 from tiflow.core.plan import fit
@@ -31,8 +30,6 @@ LIMITS_SHOWN_MAX = 100  #: limits with the most waiting calls
 PROJECTS_SHOWN_MAX = 10  #: projects whose tasks use the most CPU
 HOLDERS_SHOWN_MAX = 10  #: executors with the most data
 LANES_MAX = 2_000  #: lanes whose calls are counted by their limits and their maps
-
-_items_of_queue = attrgetter("items")
 
 
 def _is_recent(raft: RaftNode, contact_ms: int | None) -> bool:
@@ -89,11 +86,10 @@ def _waiting_by_limit(state: State) -> Counter[str]:
     calls = Counter[str]()
     if not state.limits:
         return calls
-    for lane, queues in islice(state.index.lanes.items(), LANES_MAX):
+    for lane, items in islice(state.index.lane_items.items(), LANES_MAX):
         demand = fit.demand_of(state, lane)
         if demand is None or not demand.options.limits or lane.has_limits_already:
             continue
-        items = sum(map(_items_of_queue, queues.values()))
         calls.update({limit.name: items for limit in demand.options.limits})
     return calls
 
@@ -117,10 +113,10 @@ def _queued_jobs(state: State) -> int:
     """Count the queued calls, and each map with queued items once."""
     queued = sum([count for (_, phase), count in state.index.counts.items() if phase is Phase.QUEUED])
     maps = set()
-    for lane, queues in islice(state.index.lanes.items(), LANES_MAX):
+    for lane, items in islice(state.index.lane_items.items(), LANES_MAX):
         if lane.map:
             maps.add(lane.map)
-            queued -= sum(map(_items_of_queue, queues.values()))
+            queued -= items
     return queued + len(maps)
 
 

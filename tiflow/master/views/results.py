@@ -193,7 +193,7 @@ def ended_of(state: State, job: Call, result: Result, row: int) -> list[Ended]:
         return []
 
     ranges = [(start, stop)]
-    if job.retry_token or job.notes:  # without either, the job was never retried
+    if job.retry_token:
         ranges = present_ranges(state, job, result, row)
     rank = outcome.rank
     if ranges and rank is not None and start <= rank < stop:

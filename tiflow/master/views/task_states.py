@@ -8,8 +8,8 @@ function is the only task of "master", and the steps that run in other processes
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from enum import IntEnum
-from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base import bitsets
@@ -44,7 +44,7 @@ class Cell(IntEnum):
 STATE_NAMES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped", "waiting")  #: by `Cell`
 
 
-class Task(NamedTuple):
+class Task(Struct, frozen=True):
     """What the state knows about one task."""
 
     group: str
@@ -255,10 +255,11 @@ def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int,
         for index in inside:
             if row.lease is not None and not bitsets.has_bit(row.lease.left, index - offset - row.position):
                 continue
-            result = None
-            if row.outcome is not None:
+            if row.outcome is None:
+                tasks[index] = _with_attempts(tasks[index], row, None, row.attempts)
+            else:
                 result = Result(offset + row.position, row.count, row.outcome, row.attempts)
-            tasks[index] = _with_attempts(tasks[index], row if result is None else None, result, row.attempts)
+                tasks[index] = _with_attempts(tasks[index], None, result, row.attempts)
 
 
 def _with_attempts(task: Task, call: Call | None, result: Result | None, attempts: tuple[Attempt, ...]) -> Task:

@@ -34,7 +34,7 @@ def work_text(work: Work, words: int | None = None) -> str:
 def with_outcome(state: State, job: Call, info: JobInfo) -> JobInfo:
     """Add the result or the traceback to the view of a job that makes one call."""
     outcome = job.outcome
-    if outcome is None or not outcome.values or not info.function or info.is_map:
+    if outcome is None or not outcome.values or not info.function or info.is_map or state.is_expired:
         return info
     value = decode_result(outcome.values[0])
     if info.state == "failed":
@@ -84,7 +84,7 @@ class TaskValues:
 
     def result(self, group: str, index: int, result: Result) -> str:
         """Return `TaskInfo.result`."""
-        if result.outcome.code is not Code.SUCCEEDED or not result.outcome.values:
+        if result.outcome.code is not Code.SUCCEEDED or not result.outcome.values or self._state.is_expired:
             return ""
         if self._job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
             step = self._state.steps.get((self._job.uid, index))

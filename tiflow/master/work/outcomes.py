@@ -10,9 +10,10 @@ from typing import TypeAlias
 from msgspec import Raw, msgpack
 
 from tiflow.core.actions.lookup import options_of
-from tiflow.core.state.calls import CANCELLATIONS, Attempt, Call, Cause, Code, Outcome
+from tiflow.core.state.calls import CANCELLATIONS, Attempt, Call, Cause, Code, Kind, Outcome
 from tiflow.core.state.cluster import Ending, Limit
 from tiflow.core.state.state import State
+from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.spec.model import ERROR_CHARS_MAX, Blob, KeptResult, Result, decode_exception, decode_results
 from tiflow.spec.names import bare
 
@@ -140,7 +141,7 @@ def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[At
             return f"its client is gone: no request for {call.request.client_ttl_ms} ms"
         case Code.DEADLOCK:
             return _deadlock_text(state.limits.get(outcome.message), outcome)
-        case Code.CANNOT_RUN if not outcome.message and attempts is None:
+        case Code.CANNOT_RUN if not outcome.message and (attempts is None or call.kind is Kind.MAP):
             return _cannot_run_text(state, call)
     if attempts is not None:  # the options of the map or the workflow say nothing about such an outcome
         return code_text(outcome)
@@ -177,7 +178,10 @@ def attempt_text(attempt: Attempt) -> str:
 
 def cause_text(cause: Cause) -> str:
     """Return the error that a follow-up reports; "" after a success."""
-    return code_text(cause.outcome)[:ERROR_CHARS_MAX]
+    text = code_text(cause.outcome)
+    if cause.job_id and cause.kind is Kind.CALL and cause.outcome.code in TASK_FAILURES:
+        text = f"task {MAIN_GROUP}/0: {text}"
+    return text[:ERROR_CHARS_MAX]
 
 
 def limit_text(limit: Limit) -> str:

@@ -42,7 +42,9 @@ class Viewed(Cluster):
 
     def function(self, name: str = "f", *, is_workflow: bool = False, project: str = "default", **options) -> str:
         group = GroupSpec("main", Python(f"module:{name}", durable=is_workflow), gang=options.get("gang", False))
-        template = Template(name, "", Options(**options), msgpack.encode(group), is_workflow=is_workflow, project=project)
+        template = Template(
+            name, "", Options(**options), msgpack.encode(group), is_workflow=is_workflow, project=project
+        )
         self.run(templates.put_template, template)
         return name
 

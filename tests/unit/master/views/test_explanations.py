@@ -24,12 +24,20 @@ def cluster() -> Viewed:
     [
         ({"selectors": (Selector("zone", "eq", ("a",)),)}, "executors", "needs zone=a: 0 of 1 executors have it"),
         ({"resources": (("gpu", 3_000),)}, "executors", "5 of 5 tasks wait: needs gpu=3: 0 of 1 executors have it"),
-        ({"resources": (("gpu", 600),)}, "executors", "3 of 5 tasks wait: 1 of 1 have no gpu=0.6 free; it waits until a GPU"),
+        (
+            {"resources": (("gpu", 600),)},
+            "executors",
+            "3 of 5 tasks wait: 1 of 1 have no gpu=0.6 free; it waits until a GPU",
+        ),
         ({}, "executors", "1 of 5 tasks wait: 1 of 1 have no free slot"),
         ({"max_per_executor": 2}, "executors", "0 of 1 have fewer than 2 tasks of the group"),
         ({"gang": True}, "executors", "the gang needs room for 5 tasks at once (at most 4 fit, even when idle)"),
         ({"limits": (LimitSpec("default:db", 2),)}, "limit", "limit db: 2 running, and its concurrency is 2"),
-        ({"limits": (LimitSpec("default:api", 0, Rate(1, 1_000)),)}, "limit", "limit api: its rate of 1 per 1s is used up"),
+        (
+            {"limits": (LimitSpec("default:api", 0, Rate(1, 1_000)),)},
+            "limit",
+            "limit api: its rate of 1 per 1s is used up",
+        ),
     ],
 )
 def test_what_holds_back_the_items_of_a_map(cluster: Viewed, options: dict[str, Any], cause: str, text: str):

@@ -7,6 +7,7 @@ from tests.unit.master.views.support import Viewed, value
 from tiflow.core.actions import jobs, retries, workflows
 from tiflow.core.actions.executors import expire
 from tiflow.core.state.calls import CANCELLATIONS, Code, Outcome
+from tiflow.core.state.options import FollowUp
 from tiflow.errors import NotFound
 from tiflow.master.views import history, results
 from tiflow.master.views.error_groups import job_errors
@@ -14,6 +15,7 @@ from tiflow.master.views.jobs import full_error, newly_placed
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import outcomes
 from tiflow.spec.model import KeptResult, decode_results
+from tiflow.spec.steps import StepSpec
 
 
 @pytest.fixture
@@ -199,3 +201,25 @@ async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
     story = history.job_story(cluster.state, cluster[uid])
     of_steps = [(step.start, step.stop, step.kind) for step in story.steps if step.group == "main"]
     assert of_steps == [(1, 3, "placed"), (1, 2, "failed")], "equal events of adjacent tasks are merged"
+
+
+def test_a_workflow_warns_once_of_each_class_that_a_replay_cannot_compare(cluster: Viewed):
+    cluster.join()
+    uid = cluster.start(cluster.function("flow", is_workflow=True))
+    for number in (1, 2):
+        spec = StepSpec(number, "call", "fill", line="a.py:1", uncompared=("Basket",))
+        cluster.run(workflows.record_step, workflows.Holder(uid, cluster[uid].lease.fence), spec, Outcome())
+
+    (warning,) = [event for event in history.job_events(cluster.state, cluster[uid]) if event.kind == "warning"]
+    assert warning.message == f"step 1, fill at a.py:1: {cluster.info(uid).warnings[0]}"
+
+
+def test_a_follow_up_reports_the_error_and_warns_as_soon_as_it_fails(cluster: Viewed):
+    cluster.join()
+    cluster.function("flaky", on_failure=FollowUp(cluster.function("notify", retries=3)))
+    cluster.report(cluster.start("flaky"), Code.RAISED, exit_code=1)
+    (follow_up,) = cluster.running()
+    cluster.report(follow_up, Code.RAISED)
+
+    assert outcomes.cause_text(follow_up.request.cause) == "task main/0: exit code 1"
+    assert cluster.info(follow_up.uid).failed_revision

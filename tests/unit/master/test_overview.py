@@ -1,0 +1,100 @@
+"""The list of jobs, the overview and the tasks of a job, as a master without a leader answers them."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from tests.support.replica import context_of, lone_replica
+from tests.unit.master.views.support import Viewed
+from tiflow.core.actions.admin.cluster import acknowledge
+from tiflow.core.state.calls import Code
+from tiflow.master.api.attempts import AttemptService
+from tiflow.master.api.job_list import list_jobs
+from tiflow.master.api.overview import OverviewService
+from tiflow.master.context import Context, reads_stale
+from tiflow.master.monitoring.activity import Activity
+from tiflow.master.monitoring.wait_reasons import WaitReasons
+from tiflow.master.views.item_pages import Pages
+from tiflow.master.views.problems import subject_of
+from tiflow.rpc import api
+from tiflow.security.principal import USER, Principal
+from tiflow.views.job_filter import JobFilter
+
+CALLER = Mock(principal=Principal(USER, "ada", "admin"))
+
+
+@pytest.fixture
+def cluster() -> Viewed:
+    return Viewed()
+
+
+@pytest.fixture
+def context(cluster: Viewed) -> Context:
+    context = context_of(lone_replica(cluster.machine))
+    context.clocks.own.now_ms = lambda: cluster.clock.wall_ms
+    cluster.function()
+    return context
+
+
+async def test_pages_of_jobs_are_filtered_and_counted(cluster: Viewed, context: Context):
+    cluster.join()
+    cluster.report(cluster.start(id="failed"), Code.RAISED)
+    for name in ("running", "a", "b", "c"):
+        cluster.start(id=name)
+
+    first = await list_jobs(context, api.ListJobs(limit=3))
+    second = await list_jobs(context, api.ListJobs(limit=3, before_uid=first.next))
+    assert [job.id for job in first.jobs + second.jobs] == ["c", "b", "a", "running", "failed"]
+    assert (second.next, first.counts) == (0, {"failed": 1, "running": 1, "waiting": 3})
+    wanted = JobFilter(state=("failed", "running"), function="f", q="ail")
+    assert [job.id for job in (await list_jobs(context, api.ListJobs(filter=wanted))).jobs] == ["failed"]
+    assert not (await list_jobs(context, api.ListJobs(), projects=("other",))).jobs
+
+
+async def test_the_overview_shows_failures_until_they_are_acknowledged(cluster: Viewed, context: Context):
+    reads_stale.set(True)
+    leader = Mock(conditions=cluster.conditions, waits=Mock(stalled_jobs=set, stall_reason=lambda uid: ""))
+    leader.term.state, leader.term.proposer = cluster.state, Mock(now_ms=int, wall_ms=int)
+    jobs = Mock(wait_reasons=lambda infos: WaitReasons().of(leader, infos))
+    service = OverviewService(context, jobs, Activity(), Mock(status=dict), Mock())
+    cluster.join()
+    cluster.report(cluster.start(id="failed"), Code.RAISED, message="KeyError")
+    cluster.start(id="failing", items=3)
+    cluster.report(cluster.running()[0], Code.RAISED)
+    cluster.start(cluster.function("large", resources=(("gpu", 1_000),)), id="large")
+    cluster.join("e1", slots=0)
+    cluster.lose("e1")
+
+    overview = await service.get_overview(api.GetOverview(), CALLER)
+    assert [(one.name, one.state, one.reason) for one in overview.problems] == [
+        ("e1", "gone", "its lease expired"),
+        ("failed", "failed", "KeyError"),
+        ("failing", "failing", "1 of 3 tasks failed"),
+        ("large", "waiting", "main: 1 of 1 tasks wait: needs gpu=1: 0 of 1 executors have it"),
+    ]
+    assert (overview.tasks_waiting, overview.slots["used"], overview.executors["gone"]) == (2, 1, 1)
+    for problem in overview.problems[:3]:
+        cluster.run(acknowledge, subject_of(problem), problem.revision)
+    assert [one.name for one in (await service.get_overview(api.GetOverview(), CALLER)).problems] == ["large"]
+
+
+async def test_attempts_are_known_although_their_executor_is_gone(cluster: Viewed, context: Context):
+    reads_stale.set(True)
+    service = AttemptService(context, Pages(Mock()))
+    cluster.join()
+    cluster.start(id="j", items=3)
+    cluster.report(cluster.running()[0], Code.RAISED, exit_code=3)
+    (placed,) = await service.list_executor_tasks(api.ListExecutorTasks("e0", limit=9), CALLER)
+    assert (placed.job_id, placed.index, placed.state) == ("j", 1, "placed")
+    cluster.lose()
+
+    found = await service.get_attempts(api.GetAttempts("j", "main", 0), CALLER)
+    assert [(one.executor, one.reason) for one in found.attempts] == [("e0", "exit code 3")]
+    assert found.task.missing == "executor e0 is gone"
+    tasks = await service.list_tasks(api.ListTasks("j"), CALLER)
+    assert [(task.state, task.attempt) for task in tasks] == [("failed", 1), ("waiting", 2), ("waiting", 1)]
+    assert [bar.outcome for bar in (await service.get_timeline(api.GetTimeline("j"), CALLER)).bars] == [
+        "failed",
+        "lost",
+    ]
+    assert [one.count for one in (await service.get_errors(api.GetErrors("j"), CALLER)).errors] == [1]
