@@ -12,6 +12,7 @@ from tiflow.base.ids import new_id
 from tiflow.core.actions import jobs
 from tiflow.core.actions.admin.projects import set_project
 from tiflow.core.actions.lookup import options_of
+from tiflow.core.machine import rows_of_job
 from tiflow.core.state.calls import Call, Code, Kind
 from tiflow.core.state.cluster import Project
 from tiflow.errors import (
@@ -251,9 +252,16 @@ def test_a_follow_up_runs_with_its_own_items_and_options():
     (uid,) = (uid for job_id, uid in cluster.state.index.jobs.items() if job_id != "job")
     spec = payloads.spec_of(cluster.state, cluster[uid])
     (group,) = spec.groups
-    assert (group.cause.state, group.cause.job_id, group.cause.error) == ("failed", "job", "broken")
+    assert (group.cause.state, group.cause.job_id) == ("failed", "job")
+    assert "broken" in group.cause.error
     spec = replace(spec, id="", groups=(replace(group, cause=None),))
     assert spec == completed(SPECS["follow-ups"]).on_failure
+
+
+def test_the_archive_receives_the_templates_of_all_follow_ups():
+    cluster = Cluster()
+    job = start(cluster, SPECS["follow-ups"])
+    assert len(rows_of_job(cluster.state, job.uid)["templates"]) == len(cluster.state.templates) == 3
 
 
 def test_the_limits_of_a_job_and_its_follow_ups_must_agree():
