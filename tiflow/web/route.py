@@ -145,7 +145,7 @@ class Call(Struct):
 
     def submission_token(self, content: object) -> str:
         """Return the token for starting a job. It ties the idempotency key to `content`, which must be what the
-        caller sent, without defaults that a deploy could change. See `sched.apply.submissions`."""
+        caller sent, without defaults that a deploy could change. See `master.work.admission.token_of`."""
         if not self.key:
             return self.token()
         return f"{self.token()}={int(_digest(content)[:12], 16)}"

@@ -104,11 +104,11 @@ class AppService:
         info = app_info(state, find_app(state, request.name), self._context.job_index)
         now_ms = self._proposer.wall_ms()
         from_ms = (now_ms // PERIOD_MS + 1 - SHOWN) * PERIOD_MS
-        functions = []
+        functions, queued = [], views.queued_calls(state)
         async for function in in_slices(info.functions):
             key = f"{info.name}/{function.name}"
             stats = self._stats(key, from_ms, now_ms)
-            functions.append(replace(function, queued=views.queued_calls(state, key), stats=stats))
+            functions.append(replace(function, queued=queued[key], stats=stats))
         return replace(info, functions=tuple(functions))
 
     async def get_function(self, request: api.GetFunction, caller: Caller) -> FunctionDetails:
@@ -134,7 +134,7 @@ class AppService:
         if stats and stats.failed > sum(error.count for error in errors):
             warning = warning or UNLISTED
         return FunctionDetails(
-            **asdict(replace(info, queued=views.queued_calls(state, key), stats=stats)),
+            **asdict(replace(info, queued=views.queued_calls(state)[key], stats=stats)),
             app=app.name,
             project=app.project,
             version=template.version,

@@ -26,6 +26,7 @@ from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_job, shown_spec, shown_update
 from tiflow.master.context import Context, job_not_found
+from tiflow.master.monitoring.wait_reasons import Reason, WaitReasons, explanations
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views import history, usage
 from tiflow.master.views import jobs as views
@@ -35,7 +36,6 @@ from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.retry_advice import retry_advice
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_outcome
-from tiflow.master.views.wait_reasons import Reason, WaitReasons, explanations
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.locations import MAIN_GROUP
@@ -206,6 +206,7 @@ class JobService:
         return replace(shown, is_notification=True, attempts=job.attempt, group=MAIN_GROUP)
 
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
+        await self._context.read()
         page = await list_jobs(self._context, request, caller.principal.projects)
         reasons = await self.wait_reasons(page.jobs)
         infos = []

@@ -25,6 +25,8 @@ def is_rerunnable(state: State, job: Call, request: RerunLost) -> bool:
     if is_replaced(state, job, request) or (job.outcome is not None and not request.is_retry):
         return False
     result = _find_result(state, job, request)
+    if not result.outcome.values or not result.attempts:
+        return False
     kept = decode_result(result.outcome.values[request.index - result.position])
     if not isinstance(kept, KeptResult):
         return False  # the result is in the row itself
@@ -79,8 +81,7 @@ def _find_result(state: State, job: Call, request: RerunLost) -> Result:
         result = results.outcome_at(state, job, 0)
     if result is None:
         raise NotFound(f"result row {request.row} of job {job.request.id} not found")
-    has_values = result.outcome.code is Code.SUCCEEDED and result.outcome.values and result.attempts
-    if not has_values or not 0 <= request.index - result.position < result.count:
+    if result.outcome.code is not Code.SUCCEEDED or not 0 <= request.index - result.position < result.count:
         raise InvalidArgument(
             f"index: task {request.index} has no successful result in row {request.row} of job {job.request.id}"
         )

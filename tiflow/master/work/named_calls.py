@@ -57,7 +57,7 @@ _checked = Cache[Hashable, _Checked]()
 
 
 def find_function(state: State, name: str, target: str = "") -> Template:
-    """Return the current template of a deployed function, given its key.
+    """Return the current template of a deployed function, or the template of a script, given its key.
 
     Args:
         target: module:qualname of the function, if the caller has its code.
@@ -70,6 +70,10 @@ def find_function(state: State, name: str, target: str = "") -> Template:
         return template
     app_key, slash, function = name.partition("/")
     bare_name = names.bare(name)
+    if bare_name.startswith("#") and not slash:
+        if template is None:
+            raise NotFound(f"function {bare_name[:200]} is not stored; send it again")
+        return template
     if not slash:
         raise InvalidArgument(f"function = {bare_name[:200]}: must be APP/FUNCTION; `tiflow app list` lists the apps")
     app = find_app(state, app_key)
@@ -237,9 +241,11 @@ def _with_arguments(
     if arguments.keys or checked.keyed_limits:
         keys = _checked_keys(checked, template, arguments)
 
-    request, shown_parameters = checked.admitted.request, ()
+    request = checked.admitted.request
+    shown_parameters: tuple[str, ...] = ()
     if count is not None:
-        request, shown_parameters = replace(request, items=count), parameters[: texts.ARGUMENTS_MAX]
+        request = replace(request, items=count)
+        shown_parameters = parameters[: texts.ARGUMENTS_MAX]
     elif arguments.texts and checked.group.show_values:
         request = replace(request, preview=texts.join_arguments(parameters, arguments.texts))
     encoded = Arguments(items, arguments.attachments, arguments.positional, arguments.keywords, shown_parameters)

@@ -22,6 +22,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.options import JOB_OPTIONS, with_job_options, with_overrides
+from tiflow.master.work.outcomes import cause_text
 from tiflow.spec import model
 from tiflow.spec.arguments import Arguments, decode_arguments
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, with_code
@@ -219,13 +220,18 @@ def spec_of(state: State, job: Call, depth: int = 0) -> JobSpec:
 
 def spec_of_request(state: State, request: Request, depth: int = 0) -> JobSpec:
     """Return the description of the job that a request would start now."""
+    return spec_of(state, call_of_request(state, request), depth)
+
+
+def call_of_request(state: State, request: Request) -> Call:
+    """Return a row that stands for the job that a request would start now."""
     template = state.index.current.get(request.function)
     kind = Kind.CALL
     if request.items is not None:
         kind = Kind.MAP
     elif template is not None and template.is_workflow:
         kind = Kind.WORKFLOW
-    return spec_of(state, Call(0, request, 0, kind=kind), depth)
+    return Call(0, request, 0, kind=kind)
 
 
 def _spec_of_follow_up(state: State, follow_up: FollowUp | None, project: str, depth: int) -> JobSpec | None:
@@ -242,7 +248,7 @@ def _with_tasks(group: GroupSpec, request: Request, arguments: Arguments) -> Gro
         items=arguments.items,
         attachments=group.attachments + arguments.attachments,
         limits=tuple(replace(use, keys=keys.get(use.limit.key, ())) for use in group.limits),
-        cause=None if request.cause is None else cause_of(request.cause, request.cause.outcome.message),
+        cause=None if request.cause is None else cause_of(request.cause, cause_text(request.cause)),
         scheduled=request.scheduled,
         keys_by_item=arguments.keys_by_item,
     )
