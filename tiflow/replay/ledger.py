@@ -194,7 +194,7 @@ class Ledger:
         step is durable.
         """
         self._unconfirmed = (FinishedStep(spec, outcome, run_us),)
-        self._process.tell(_encode(StepRequest(finished=self._unconfirmed, is_told=True)))
+        self._process.tell(_encode(StepRequest(self._order, self._unconfirmed, is_told=True)))
 
     def confirm(self) -> None:
         """Wait until all steps that have run are durable."""

@@ -144,7 +144,9 @@ class EagerMasters:
                 spec = payloads.spec_of(state, job) if request.with_spec else None
                 return replace(job_info(state, job), error=full_error(state, job), spec=spec)
             case api.ListTasks():
-                return tuple(tasks.list_tasks(state, self._look_at(request.id, request.uid), request))
+                job = self._look_at(request.id, request.uid)
+                infos = tasks.task_infos(state, job, request.group, request.start, request.limit, request.states)
+                return tuple(filter(None, infos))
             case api.GetArguments():
                 return self._arguments(self._find(request.id, request.uid))
             case api.GetJobStory():

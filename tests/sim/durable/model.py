@@ -12,6 +12,7 @@ from msgspec.structs import astuple
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
 from tiflow.core.actions.lookup import call_with_fence
+from tiflow.core.actions.repairs.selection import cleanup_step, last_steps
 from tiflow.core.state.calls import Call, Code, Event, Phase
 from tiflow.core.state.parts import Rewind
 from tiflow.core.state.state import State
@@ -157,6 +158,8 @@ class Model:
         """The function has received `Canceled`."""
         self.require(process.canceled is None, "Canceled is raised twice", process)
         process.canceled = error
+        if "Canceled" not in process.history:  # an earlier process may have gone on with calls that it never sent
+            del process.history[process.position :]
         self.check_seen(process, "Canceled")
         if process.fence in self._state().index.fences:
             steps = steps_of(self._state(), process.uid).values()
@@ -254,7 +257,9 @@ class Model:
         self.require(not ends_otherwise, "a canceled job ends otherwise", job_id)
         self.require(is_closed or job.deadline_at_ms, "a canceled job has unlimited time", job_id)
         if not (has_raised or is_closed):
-            begun = [step for step in steps.values() if step.group and not step.outcome and step.order >= cancel_order]
+            begun = [
+                step for step in steps.values() if step.group and not step.outcome and step.order >= cancel_order
+            ]
             self.require(not begun, "a call begins between the cancel and Canceled", begun)
         for row in rows_of(state, job.uid) if job.uid not in state.index.chores_by_call else ():
             child = state.calls.get(row.call)
@@ -266,8 +271,9 @@ class Model:
         known, spec, outcome = self.jobs[job.uid], step.spec, step.outcome
         self.counts[f"{spec.kind} {'failed' if outcome.error else 'ended'}"] += 1
         if spec.kind == JOB and outcome.error == f"job {step.child_id} was canceled":
-            child = self.jobs[state.steps[job.uid, spec.number].call]
-            self.require(child.was_canceled, "a step fails that no user has canceled", step)
+            uid = state.steps[job.uid, spec.number].call  # a child that has undone its work cannot continue
+            has_undone = cleanup_step(last_steps(state, uid)) is not None
+            self.require(self.jobs[uid].was_canceled or has_undone, "a step fails that no user has canceled", step)
         unclaimed = [one for one in state.calls.values() if is_paused_by_restore(one)]
         self.require(all(one.request.id not in outcome.error for one in unclaimed), "a child is not adopted", step)
         if outcome.cause:

@@ -1,18 +1,18 @@
 """Planted bugs in workflows; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
-from tiflow.master.archive import takeover
-from tiflow.master.leader import dispatch
-from tiflow.replay import entry, perform
+from tiflow.core.actions import calls, jobs
+from tiflow.core.actions.recovery import takeover, unarchiving
+from tiflow.core.actions.repairs import retrying, upgrading
+from tiflow.core.actions.repairs.selection import Selection
+from tiflow.core.actions.workflows import children, deadlocks, history, process, rewinding, signals, steps
+from tiflow.core.state.state import State
+from tiflow.master.work import step_requests
+from tiflow.replay import perform
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.replay import Replay
-from tiflow.sched.apply import jobs, repairs, step_retry, steps, tasks
-from tiflow.sched.apply.archiving import unarchive
-from tiflow.sched.plan import deadlocks
-from tiflow.sched.state import snapshot
-from tiflow.sched.state.grants import Grants
 
 _KILLS = {"kill": 0.03}
 _RETRIES = {"retry": 0.06, "cancel": 0.004}
@@ -22,177 +22,92 @@ _LIMITS = {"limits": True}
 _REPEATS = {"repeats": 3, "last": [["fail"]], "archive": 0}
 _UPGRADES = {"upgrades": True, "pause": 0.02, "retry": 0, "archive": 0}
 _CANCELS = {"cancel": 0.002, "kill": 0.02, "guards": True}
+_WAITING = _UPGRADES | {"signal": 0}
+
+
+def _plant(owner, function, before, after, changes=None, seed=0):
+    return Plant((Edit(owner, function, before, after),), (seed,), changes or {})
+
+
 PLANTS = {
-    "canceled-not-recorded": Plant(
-        (Edit(Ledger, "check_canceled", "if known is None:", "if False:"),), changes=_CANCELS, seeds=(0,)
+    # the replay
+    "step-before-confirmation": _plant(Replay, "_call_here", "self.ledger.confirm()", "pass"),
+    "canceled-not-recorded": _plant(Ledger, "check_canceled", "if known is None:", "if False:", _CANCELS),
+    "canceled-too-early": _plant(Ledger, "check_canceled", "self.count < self._recorded", "False", _CANCELS),
+    "canceled-swallowed": _plant(Replay, "finish", "self.ledger.has_raised", "False", _CANCELS),
+    "cleanup-beside-calls": _plant(Replay, "begin", "if ledger.cancel_order:", "if False:", _CANCELS),
+    "round-repeats-keys": _plant(Replay, "begin", "1, first.spec.round", "1, 0", _KILLS),
+    "ends-by-number": _plant(Waiter, "completed", "key=ledger.order_of", "key=int", _KILLS),
+    "replay-not-compared": _plant(Ledger, "next", "known is not None and", "False and", {"strays": 1}),
+    "retry-repeats-handled-failures": _plant(
+        Replay, "_kept_failures", "met_at.get(number, count) < count", "False", _RETRIES
     ),
-    "canceled-too-early": Plant(
-        (Edit(Ledger, "check_canceled", "self.count < self._recorded", "False"),), changes=_CANCELS, seeds=(0,)
+    "retry-repeats-causes": _plant(
+        Replay, "_kept_failures", "if number in kept", "if False", _RETRIES | {"failures": 0.5}
     ),
-    "canceled-swallowed": Plant(
-        (Edit(Replay, "finish", "self.ledger.has_raised", "False"),), changes=_CANCELS, seeds=(1,)
-    ),
-    "cleanup-beside-calls": Plant(
-        (Edit(Replay, "begin", "if ledger.cancel_order:", "if False:"),), changes=_CANCELS, seeds=(3,)
-    ),
-    "children-not-canceled": Plant((Edit(jobs, "cancel", "steps.open_steps()", "()"),), changes=_CANCELS, seeds=(1,)),
-    "old-replay-goes-on": Plant((Edit(jobs, "cancel", "state.next_placement", "0"),), changes=_CANCELS, seeds=(1,)),
-    "round-repeats-keys": Plant((Edit(Replay, "begin", "1, first.spec.round", "1, 0"),), changes=_KILLS, seeds=(1,)),
-    "round-keeps-groups": Plant((Edit(steps, "begin_round", "groups[1:]", "()"),), changes=_KILLS, seeds=(1,)),
-    "round-loses-signals": Plant(
-        (Edit(steps, "_carry_signals", "steps.steps.get, unreceived", "steps.steps.get, ()"),),
-        changes={"signal": 0.1},
-        seeds=(1,),
-    ),
-    "switch-after-a-stale-check": Plant(
-        (Edit(repairs, "_require_check", "plan_digest(state, plan) != checked", "False"),),
-        changes=_UPGRADES,
-        seeds=(26,),
-    ),
-    "upgrade-while-running": Plant(
-        (Edit(repairs, "plan_upgrade", "move.job.uid in state.of_job", "False"),), changes=_UPGRADES, seeds=(3,)
-    ),
-    "upgrade-forgets-children": Plant(
-        (Edit(repairs, "upgrade_job", "for move in plan:", "for move in plan[:1]:"),), changes=_UPGRADES, seeds=(20,)
-    ),
-    "upgrade-keeps-waiting-calls": Plant(
-        (
-            Edit(
-                repairs,
-                "upgrade_job",
-                "_upgrade(draft, move, command.token)",
-                "draft.jobs[move.job.id] = _moved(draft, move)",
-            ),
-        ),
-        changes=_UPGRADES | {"first": [["forward", "a"]] * 3, "signal": 0},
-        seeds=(0,),
-    ),
-    "from-keeps-the-keys": Plant(
-        (Edit(step_retry, "renewed_keys", "has_succeeded or step.child_id", "step.child_id"),),
-        changes=_REPEATS,
-        seeds=(0,),
-    ),
-    "check-accepts-a-difference": Plant(
-        (Edit(CheckLedger, "diverge", "difference(recorded.spec, instead)", ""),),
-        changes=_UPGRADES | {"first": [["call", {}, [], 0], ["signal", "a", None]] * 6, "signal": 0},
-        seeds=(1,),
-    ),
-    "rate-forgets-grants": Plant(
-        (Edit(Grants, "_unstarted", "usage.unstarted.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(1,)
-    ),
-    "limit-not-held": Plant(
-        (Edit(Grants, "held", "usage.held.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)
-    ),
-    "deadlock-not-found": Plant(
-        (Edit(deadlocks, "_stuck_buckets", "<= count", "< count"),), changes=_LIMITS, seeds=(0,)
-    ),
-    "outcome-replaced": Plant(
-        (Edit(steps, "_end_steps", "step is None or step.outcome is not None", "step is None"),),
-        changes=_KILLS | {"repeat_request": 0.05},
-        seeds=(0,),
-    ),
-    "begun-twice": Plant(
-        (Edit(steps, "record_steps", "not any(draft.step(job.uid, spec.number) for spec in command.begin)", "True"),),
-        changes={"reconnect": 0.02},
-        seeds=(0,),
-    ),
-    "recorded-task-runs-again": Plant(
-        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS, seeds=(20,)
-    ),
-    "attempt-repeated": Plant(
-        (Edit(steps, "_begin_tasks", "master_attempt if command.has_failed else ", ""),),
-        changes={"failures": 0.5},
-        seeds=(2,),
-    ),
-    "retry-resets-attempts": Plant(
-        (Edit(step_retry, "drop_calls", "removed_attempt=attempt", "removed_attempt=0"),),
-        changes=_RETRIES,
-        seeds=(4,),
-    ),
-    "needs-ignored": Plant((Edit(steps, "_release", "met < len(needs) or ", ""),), seeds=(0,)),
-    "suspended-too-late": Plant(
-        (
-            Edit(
-                steps, "suspend_job", "has_ended(draft.state, placement.uid, command.awaits, command.after)", "False"
-            ),
-        ),
-        changes={"pass_time": 0.1},
-        seeds=(10,),
-    ),
-    "any-does-not-wake": Plant(
-        (Edit(steps, "_end_steps", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(11,)
-    ),
-    "signal-taken-twice": Plant(
-        (Edit(steps, "_begin", " and not signal.is_taken", ""),), changes={"signal": 0.02}, seeds=(10,)
-    ),
-    "signal-accepted-twice": Plant(
-        (Edit(steps, "send_signal", "command.token in steps.signals", "False"),),
-        changes={"signal": 0.05},
-        seeds=(1,),
-    ),
-    "ends-by-number": Plant(
-        (Edit(Waiter, "completed", "key=ledger.order_of", "key=int"),), changes=_KILLS, seeds=(2,)
-    ),
-    "replay-not-compared": Plant(
-        (Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}, seeds=(0,)
-    ),
-    "retry-repeats-handled-failures": Plant(
-        (Edit(Replay, "_kept_failures", "met_at.get(number, count) < count", "False"),),
-        changes=_RETRIES,
-        seeds=(27,),
-    ),
-    "retry-repeats-causes": Plant(
-        (Edit(Replay, "_kept_failures", "if number in kept", "if False"),),
-        changes=_RETRIES | {"failures": 0.5},
-        seeds=(11,),
-    ),
-    "cancel-after-retry": Plant(
-        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(12,)
-    ),
-    "signals-not-unarchived": Plant(
-        (Edit(unarchive, "_parts", "steps.signals.values()", "()"),),
-        changes=_RETRIES | {"archive": 0.1, "signal": 0.05},
-        seeds=(9,),
-    ),
-    "snapshot-without-signals": Plant(
-        (Edit(snapshot, "_load_signals", "state.steps.write_signal(uid, signal)", "pass"),),
-        changes={"snapshot": 0.02, "signal": 0.02},
-        seeds=(0,),
-    ),
-    "child-key-from-revision": Plant(
-        (Edit(steps, "_begin_child", "parent.key, step.path", "parent.key, draft.state.revision"),),
-        changes=_RESTORES,
-        seeds=(3,),
-    ),
-    "key-from-submission-time": Plant(
-        (Edit(jobs, "submit_once", '"job", spec.id, token', '"job", spec.id, token, state.wall_ms'),),
-        changes=_RESTORES,
-        seeds=(1,),
+    "check-accepts-a-difference": _plant(
+        CheckLedger,
+        "diverge",
+        "difference(recorded.spec, instead)",
+        "",
+        _WAITING | {"first": [["call", {}, [], 0], ["signal", "a", None]] * 6},
     ),
     "key-from-step-number": Plant((Edit(perform, "perform", "attempt.job_key, path", "attempt.job_key, number"),)),
-    "key-without-token": Plant(
-        (Edit(jobs, "submit_once", '"job", spec.id, token', '"job", spec.id'),),
-        changes={"reuse_id": 0.1},
-        seeds=(0,),
+    "fence-from-attempt": _plant(perform, "perform", "key, attempt.fence", "key, attempt.number", _RESTORES),
+    # steps and signals
+    "begun-twice": Plant(
+        (
+            Edit(process, "_admit_step", " or (holder.uid, spec.number) in state.steps", ""),
+            Edit(step_requests, "_try_to_begin", "(holder.uid, spec.number) in state.steps", "False"),
+        ),
+        (0,),
+        {"reconnect": 0.02, "repeat_request": 0.05},
     ),
-    "key-without-origin": Plant(
-        (Edit(jobs, "submit_once", 'state.origin, spec.project, "job"', 'spec.project, "job"'),),
-        changes={"start_empty": 0.01},
-        seeds=(1,),
+    "needs-ignored": _plant(step_requests, "_sources_of", "in spec.needs", "in ()"),
+    "suspended-too-late": _plant(history, "is_wait_over", "step is None or step.outcome is not None", "False"),
+    "any-does-not-wake": _plant(steps, "end_step", "(ANY, step.number)", "(step.number,)", {"pass_time": 0.1}),
+    "signal-taken-twice": _plant(signals, "deliver", 'value=b"", is_received=True', "", {"signal": 0.02}),
+    "signal-accepted-twice": _plant(
+        signals, "send_signal", "(job.uid, token) in state.signals", "False", {"signal": 0.05}
     ),
-    "rebuild-drops-keys": Plant(
-        (Edit(takeover, "restore_command", "key=row.job_key", "key=row.id"),), changes=_REBUILDS, seeds=(1,)
+    "round-loses-signals": _plant(signals, "return_signal", "if step.signal and", "if False and", {"signal": 0.1}),
+    "attempts-share-a-log": _plant(
+        steps, "note_attempts", "call.attempt > progress.highest_attempt", "False", _RETRIES
     ),
-    "child-not-adopted": Plant(
-        (Edit(steps, "_begin_child", "child.key != key", "True"),), changes=_REBUILDS, seeds=(0,)
+    "children-not-canceled": _plant(calls, "stop_by_owner", "call.uid < owner.cleanup_from", "False", _CANCELS),
+    "old-replay-goes-on": _plant(
+        history, "is_outdated", "workflow.lease.fence < workflow.cleanup_from", "False", _CANCELS
     ),
-    "fence-from-attempt": Plant(
-        (Edit(perform, "perform", "key, attempt.fence", "key, attempt.number"),), changes=_RESTORES, seeds=(1,)
+    "deadlock-not-found": _plant(deadlocks, "_reduce", "<= count", "< count", _LIMITS),
+    # retries and upgrades
+    "switch-after-a-stale-check": _plant(retrying, "check_digest", "move.digest != checked", "False", _UPGRADES),
+    "upgrade-while-running": _plant(
+        upgrading,
+        "_move_of",
+        "job.phase is Phase.RUNNING or job.uid in state.index.owned_running",
+        "False",
+        _UPGRADES,
     ),
-    "fence-without-clock": Plant(
-        (Edit(tasks, "place_tasks", "command.first_id", "0"),), changes=_RESTORES, seeds=(1,)
+    "upgrade-keeps-waiting-calls": _plant(
+        rewinding, "_delete_waiting_calls", "in some_steps", "in ()", _WAITING | {"first": [["forward", "a"]] * 3}
     ),
-    "restored-placement-starts": Plant(
-        (Edit(dispatch, "predates_restore", "bool(state.histories)", "False"),), changes=_RESTORES, seeds=(0,)
+    "from-keeps-the-keys": _plant(Selection, "renews", "step.spec.kind == CALL and", "False and", _REPEATS),
+    "signals-not-unarchived": _plant(
+        unarchiving,
+        "_store_parts",
+        "else:",
+        'elif table != "signals":',
+        _RETRIES | {"archive": 0.1, "signal": 0.05},
     ),
+    # restores
+    "child-key-from-revision": _plant(
+        process, "_request_of_step", "workflow), spec.path", "workflow), state.revision", _RESTORES
+    ),
+    "key-from-uid": _plant(jobs, "start", "if token.is_idempotency_key:", "if False:", _RESTORES),
+    "key-without-origin": _plant(jobs, "start", "state.cluster_row.origin,", '"",', {"start_empty": 0.01}),
+    "rebuild-drops-keys": _plant(
+        takeover, "_at_beginning", "= lost.request,", '= replace(lost.request, key=""),', _REBUILDS
+    ),
+    "child-not-adopted": _plant(children, "find_earlier", "job.request.key != request.key", "True", _REBUILDS),
+    "fence-without-clock": _plant(State, "set_clock", "first_fence(clock.wall_ms)", "0", _RESTORES),
 }

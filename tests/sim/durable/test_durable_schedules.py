@@ -16,8 +16,10 @@ from tests.sim.durable.programs import STRAYS
 from tests.sim.durable.schedule import run, simulation
 from tests.sim.durable.world import Session
 from tests.sim.raft.runner import find_planted_bug
+from tiflow.core.actions import archive, jobs
+from tiflow.core.state.calls import Phase
+from tiflow.master.work.steps import rows_of
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.commands import CancelJob, DeleteJob, TaskEvent, TaskEvents
 from tiflow.spec import model, steps
 
 PLANTED_STEPS = 400
@@ -60,7 +62,7 @@ def test_a_job_finishes_after_a_fault_at_any_single_boundary(fault):
             world.on_boundary = on_boundary
             world.submit("order", ORDER)
             world.settle()
-            assert all(job.done for job in world.state.jobs.values()), target
+            assert all(job.phase is Phase.SUCCEEDED for job in world.jobs), target
             assert world.model.counts["effects"] == 5, target
             assert world.model.counts["repeated effects"] <= (fault == "kill"), target
         if len(passed) <= target:
@@ -76,24 +78,43 @@ def test_a_replay_that_differs_fails_the_job_and_changes_no_step(how):
         world.submit("stray", [["call", {}, [], 0], ["stray", how]])
         world.settle()
 
-        assert "the replay differs: step 2 was call act at programs.py:" in world.state.jobs["stray"].failure
-        assert list(world.state.steps.of(world.roots[0]).steps) == [1, 2, 3]
+        assert "the replay differs: step 2 was call act at programs.py:" in world.job("stray").outcome.message
+        assert [row.number for row in rows_of(world.state, world.roots[0])] == [1, 2, 3]
 
 
 def test_a_request_whose_job_is_deleted_before_it_is_served_ends_its_process():
     with simulation(Random(0)) as world:
         world.submit("gone", [["sleep", 5]])
-        while not world.state.placements:
-            world.step()
-        (placement,), session = world.state.placements.values(), Session(world.processes[0].placement.executor)
+        (process,) = world.processes
+        session = Session(process.seat.executor)
 
-        world.requests.take(session, [pb.StepCall(placement=placement.id, request=b"\x80")])
-        world.apply(CancelJob("gone"))
-        world.apply(TaskEvents(session.name, placement.incarnation, (TaskEvent(placement.id, 0, 1, "canceled"),)))
-        world.apply(DeleteJob("gone"))
+        world.requests.take(session, [pb.StepCall(placement=process.fence, request=b"\x80")])
+        world.apply(jobs.cancel, "gone", force=True)
+        process.stop()
+        world.report(process)
+        world.commit()
+        assert world.apply(archive.delete_job, "gone").error is None
         world.loop.turn()
 
         assert msgpack.decode(session.replies[0].reply, type=steps.StepReply).must_exit
+
+
+def test_the_last_step_shares_a_log_entry_with_the_end_of_its_workflow():
+    with simulation(Random(0)) as world:
+        world.submit("order", [["call", {}, [], 0]] * 3)
+        (process,), first_revision = world.processes, world.state.revision
+        while process.end is None:
+            if process.is_waiting:
+                world.step()
+            else:
+                process.resume()
+        assert len(rows_of(world.state, process.uid)) == world.state.revision - first_revision == 2
+
+        world.report(process)
+        world.commit(takes_all=True)
+
+        assert world.job("order").phase is Phase.SUCCEEDED
+        assert len(rows_of(world.state, process.uid)) == world.state.revision - first_revision == 3
 
 
 def test_the_format_has_room_for_what_processes_send():
@@ -105,7 +126,7 @@ def test_the_format_has_room_for_what_processes_send():
 @pytest.mark.parametrize("name", [name for name, plant in PLANTS.items() if plant.seeds])
 def test_a_planted_bug_is_found(name):
     """If this test has become slow, run it with `-s`, and put the printed seeds into planted.py."""
-    task = find_planted_bug("durable", name, PLANTED_STEPS, AssertionError)  # includes `sched.query.invariants`
+    task = find_planted_bug("durable", name, PLANTED_STEPS, AssertionError)  # includes `tests.unit.core.invariants`
 
     task._replace(bug=None).run()
 

@@ -177,9 +177,11 @@ class World:
         self.trace("apply", getattr(action, "__name__", ""), reply.error or "")
         return reply
 
-    def commit(self, *, archives: bool = False) -> None:
+    def commit(self, *, archives: bool = False, takes_all: bool = False) -> None:
         """Commit an entry with some of the queued actions."""
-        count = min(len(self.proposed), self.rng.choice((1, 100)))
+        count = len(self.proposed)
+        if not takes_all and self.rng.random() < 0.5:
+            count = min(count, 1)
         for reply in self._commit(deque(self.proposed[number][0] for number in range(count)), archives=archives):
             _, future = self.proposed.popleft()
             self.trace("commit", reply.error or "")
@@ -293,7 +295,9 @@ class World:
         self.processes.remove(process)
         process.pass_on_told()
         seat = process.seat
-        self._send_report(partial(record_event, executor=seat.executor, incarnation=seat.incarnation, event=process.end))
+        self._send_report(
+            partial(record_event, executor=seat.executor, incarnation=seat.incarnation, event=process.end)
+        )
 
     def _send_report(self, action: Action) -> None:
         """As in the session of an executor, the steps that processes have left behind go first."""

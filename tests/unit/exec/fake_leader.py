@@ -30,6 +30,7 @@ class FakeLeader(SessionsServicer):
         self.late_events: list[pb.TaskEvent] = []  #: events that came with these reports
         self.unhealthy = self.stuck = ""
         self.kept: list[list[int]] = []
+        self.step_calls: list[pb.StepCall] = []  #: each gets an empty reply
         self.goodbyes = 0
         self.drainings = 0
         self.granting = True
@@ -129,6 +130,10 @@ class FakeLeader(SessionsServicer):
                 assert self.event_seqs.setdefault(events.seq, data) == data
                 if self.acking:
                     self.send(events_ack=pb.EventsAck(seq=events.seq))
+            case "step_calls":
+                self.step_calls += message.step_calls.calls
+                for call in message.step_calls.calls:
+                    self.send(step_answer=pb.StepAnswer(id=call.id, reply=msgpack.encode({})))
             case "kept":
                 self.kept.append(list(message.kept.job_uids))
             case "draining":

@@ -1,24 +1,23 @@
 """Which timers the pages of a workflow's steps show."""
 
+from collections import Counter
+
 import pytest
 from msgspec.structs import replace
 
-from tiflow.master.views.step_pages import step_page
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job
-from tiflow.spec.model import JobSpec
-from tiflow.spec.steps import CALL, SLEEP, TIMEOUT, Outcome, Step, StepFilter, StepSpec
+from tiflow.core.state.calls import Call, Outcome, Phase, Request
+from tiflow.core.state.parts import Step
+from tiflow.master.views.step_pages import Captured, step_page
+from tiflow.spec.steps import CALL, SLEEP, TIMEOUT, StepFilter, StepSpec
 
 
 def shown(name: str, next_step_ms: int | None, end_ms: int, failure: str = "") -> dict[str, int]:
     """Count the steps of a job whose first step is a timer that runs from 1,000 to 5,000 ms."""
-    state = State()
-    job = Job("run", 1, JobSpec("run", ()), "token", 0, ended_at_ms=end_ms, failure=failure, done=not failure)
-    timer = Step(StepSpec(1, SLEEP, name, wait_ms=4_000), 1, 1_000, 1, Outcome(), 5_000)
-    state.steps.write(1, 1, timer)
+    job = Call(1, Request("run"), 0, phase=Phase.FAILED if failure else Phase.SUCCEEDED, ended_at_ms=end_ms)
+    rows = [Step(1, 1, StepSpec(1, SLEEP, name, wait_ms=4_000), 1, 1_000, Outcome(), 5_000)]
     if next_step_ms:
-        state.steps.write(1, 2, replace(timer, spec=StepSpec(2, CALL, "load"), order=2, began_at_ms=next_step_ms))
-    return step_page(state, job, StepFilter(fold=20), 1, 50).counts
+        rows.append(replace(rows[0], number=2, spec=StepSpec(2, CALL, "load"), order=2, began_at_ms=next_step_ms))
+    return step_page(Captured(job, rows, {}, Counter()), StepFilter(fold=20), 1, 50).counts
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ class StepRequests:
 
         No process waits for the answer. If the step does not fit into a quota now, the next request brings it again.
         """
-        admitted = step_requests.admit(self._term.state, call, StepRequest(finished=request.finished))
+        admitted = step_requests.admit(self._term.state, call, StepRequest(request.after, request.finished))
         future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted), is_urgent=False)
 
         def answer(_: object) -> None:

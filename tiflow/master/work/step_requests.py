@@ -202,6 +202,9 @@ def take_steps(state: State, admitted: Steps) -> None:
     if request.report is not None:
         _report(state, holder, request.report)
         return
+    progress = state.workflows.get(holder.uid)
+    if progress is None or request.after > progress.order:
+        return  # the process has outlived a restore that has lost some of its steps
     for finished in request.finished:
         spec, outcome = finished.spec, steps.stored(finished.outcome)
         if spec.kind == CONTINUE:

@@ -1,0 +1,130 @@
+"""The answers to the processes of workflows. Eager mode and tests/sim/durable cover whole runs."""
+
+import pytest
+from msgspec.structs import replace
+
+from tests.unit.core.support import Cluster
+from tiflow.core.actions.admin.projects import set_project
+from tiflow.core.actions.jobs import Token
+from tiflow.core.state.calls import Call, Phase
+from tiflow.core.state.cluster import Project
+from tiflow.errors import InvalidArgument
+from tiflow.master.views.step_pages import capture, step_page
+from tiflow.master.work import admission, step_requests, steps
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
+from tiflow.spec.steps import (
+    CALL,
+    LINGER_MS_MAX,
+    LINGER_MS_MIN,
+    SLEEP,
+    FinishedStep,
+    Outcome,
+    RemoteStep,
+    StepFilter,
+    StepReply,
+    StepRequest,
+    StepSpec,
+)
+
+GROUP = GroupSpec("main", Python("shop:charge", durable=True))
+ITEMS = items_encode([{}])
+LARGE = Blob("0" * 64, 100_000)
+
+
+def start(slots: int = 4) -> tuple[Cluster, Call]:
+    cluster = Cluster()
+    cluster.join(slots=slots)
+    group = GroupSpec(MASTER_GROUP, Python("shop:order", durable=True, code=b"code"), items=ITEMS)
+    admitted = admission.admit(JobSpec("order", (group,), open=True), "ada")
+    return cluster, cluster[cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid]
+
+
+def ask(cluster: Cluster, call: Call, **fields: object) -> StepReply:
+    admitted = step_requests.admit(cluster.state, call, StepRequest(groups=(GROUP,), **fields))
+    cluster.run(step_requests.take_steps, admitted)
+    return step_requests.reply(cluster.state, admitted)
+
+
+def remote(number: int, *needs: int) -> RemoteStep:
+    return RemoteStep(StepSpec(number, CALL, "charge", line="shop.py:3", needs=needs), 0, ITEMS[0])
+
+
+def call_of(cluster: Cluster, workflow: Call, number: int) -> Call:
+    return cluster[cluster.state.steps[workflow.uid, number].call]
+
+
+@pytest.mark.parametrize(
+    ("slots", "linger_ms", "lingers"),
+    [(2, LINGER_MS_MIN, True), (1, LINGER_MS_MIN, False), (1, LINGER_MS_MAX, True), (2, 0, False)],
+)
+def test_a_short_workflow_gives_its_slot_to_its_step_in_the_same_entry(slots: int, linger_ms: int, lingers: bool):
+    cluster, workflow = start(slots)
+
+    reply = ask(cluster, workflow, calls=(remote(1),), awaits=1, linger_ms=linger_ms)
+
+    assert reply.must_exit != lingers
+    assert cluster[workflow.uid].phase is (Phase.RUNNING if lingers else Phase.SUSPENDED)
+
+
+def test_a_step_gets_the_code_of_its_workflow_and_the_large_value_of_its_input():
+    cluster, workflow = start()
+    ask(cluster, workflow, calls=(remote(1), remote(2, 1)))
+
+    ask(cluster, call_of(cluster, workflow, 1), report=Outcome(LARGE))
+
+    second = call_of(cluster, workflow, 2)
+    group = steps.group_of_step(cluster.state, second, GROUP)
+    assert (group.work.code, [attachment.blob for attachment in group.attachments]) == (b"code", [LARGE])
+    assert [step.outcome for step in ask(cluster, second).steps] == [Outcome(LARGE)]
+    page = step_page(capture(cluster.state, cluster[workflow.uid]), StepFilter(), 1, 10)
+    assert (page.states, page.counts) == ({2: ("running", 1)}, {"succeeded": 1, "running": 1})
+
+
+def test_a_workflow_keeps_the_calls_that_fit_into_its_quota_and_tries_again_later():
+    cluster, workflow = start(slots=1)
+    cluster.run(set_project, Project("default", tasks_max=2))
+
+    reply = ask(cluster, workflow, calls=tuple(map(remote, (1, 2, 3))))
+
+    assert reply.must_exit
+    assert [row.number for row in steps.rows_of(cluster.state, workflow.uid)] == [1, 2]
+    assert cluster[workflow.uid].phase is Phase.BACKING_OFF
+    assert "its quota is 2 tasks" in cluster[workflow.uid].attempts[-1].message
+
+
+def test_a_refusal_names_its_step():
+    cluster, workflow = start()
+    request = StepRequest(calls=(remote(1),), groups=(replace(GROUP, secrets={"KEY": "default/missing"}),))
+
+    with pytest.raises(InvalidArgument, match=r"step 1, call charge at shop\.py:3: .*missing"):
+        cluster.run(step_requests.take_steps, step_requests.admit(cluster.state, workflow, request))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"report": Outcome(b"a forged result")},
+        {"begin": StepSpec(1, CALL)},
+        {"begin": StepSpec(1, SLEEP)},
+        {"finished": (FinishedStep(StepSpec(1, SLEEP, wait_ms=1), Outcome()),)},
+        {"calls": (replace(remote(1), group=1),)},
+        {"calls": (replace(remote(1), item=items_encode([1, 2])[0]),)},
+        {"calls": (remote(1, 7),)},
+    ],
+)
+def test_a_request_that_no_replay_sends_changes_nothing(fields: dict[str, object]):
+    cluster, workflow = start()
+
+    with pytest.raises(InvalidArgument):
+        ask(cluster, workflow, **fields)
+
+    assert not cluster.state.steps
+
+
+def test_a_step_cannot_take_steps():
+    cluster, workflow = start()
+    ask(cluster, workflow, calls=(remote(1),))
+
+    with pytest.raises(InvalidArgument):
+        ask(cluster, call_of(cluster, workflow, 1), calls=(remote(2),))
