@@ -3,26 +3,33 @@
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
-from tiflow.errors import NotFound
+from tests.unit.core.support import Cluster
+from tiflow.core.actions.lookup import find_job
+from tiflow.core.state.state import State
 from tiflow.master.api.jobs import JobService
-from tiflow.sched.state.commands import CancelJob, PauseJob, ResumeJob
+from tiflow.master.work import admission
+from tiflow.rpc import api
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 
-@pytest.mark.parametrize("order", [PauseJob("j"), ResumeJob("j"), CancelJob("j")])
-async def test_a_job_that_is_submitted_after_the_command_is_not_returned(order: Any):
+async def test_a_job_that_is_submitted_during_the_request_is_never_returned_unchanged():
     """Otherwise the caller would assume that the new job is paused."""
-    state = SimpleNamespace(jobs={})
+    cluster = Cluster()
 
-    async def propose(_: object) -> None:
-        state.jobs["j"] = object()  # submitted after the command
-        raise NotFound("job j not found")
+    async def propose(*arguments: Any, **keywords: Any) -> Any:
+        return cluster.run(*arguments, **keywords)
 
-    async def archived(*_: object) -> None:
-        return None
+    async def read() -> State:
+        admitted = admission.admit(JobSpec("j", (GroupSpec("main", Command(("true",))),)), "bob")
+        cluster.run(admission.start, admitted, admission.token_of("token", cluster.now_ms, "j"))
+        return cluster.state
 
-    context = SimpleNamespace(leader=None, state=state, archived=archived, proposer=SimpleNamespace(propose=propose))
+    async def find(state: State, job_id: str, uid: int) -> Any:
+        return state, find_job(state, job_id, uid)
 
-    with pytest.raises(NotFound, match="job j not found"):
-        await JobService(context)._order(order)  # type: ignore[arg-type]
+    context: Any = SimpleNamespace(
+        state=cluster.state, read=read, find=find, proposer=SimpleNamespace(propose=propose)
+    )
+    caller: Any = SimpleNamespace(name="ada")
+
+    assert (await JobService(context).pause_job(api.PauseJob("j"), caller)).state == "paused"
