@@ -173,8 +173,9 @@ def test_the_lease_of_a_lost_client_is_no_way_around_the_quota(new_cluster: NewC
 def test_workflows_that_hold_the_data_end_while_others_wait_for_it(new_cluster: NewCluster, tmp_path):
     few = """
 from msgspec.structs import replace
-from tiflow.master.leader import scheduling_loop
-scheduling_loop.BOUNDS = replace(scheduling_loop.BOUNDS, stalled_max=1)
+from tiflow.master import main
+bounds_of = main.bounds_of
+main.bounds_of = lambda config: replace(bounds_of(config), stalled_max=1)
 """
     cluster = new_cluster(masters=1, executors=1, slots=2, master_config=CONFIG, patches={"m1": few})
     client, (export, _) = cluster.client(), workflows(tmp_path / "log")

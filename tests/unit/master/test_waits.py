@@ -140,6 +140,20 @@ def test_a_task_that_waits_for_room_is_blocked_tries_less_and_less_often_and_say
     assert not world[uid].lease.is_stalled
 
 
+def test_a_project_with_many_stalled_tasks_starts_no_more_jobs_until_they_continue():
+    world = World(slots=2, stalled_max=1)
+    stalled = world.start()
+    world.waits.record_stall(world[stalled], 0, "it is full")
+    world.log_changes()
+    later = world.start()
+    assert world[later].phase is Phase.QUEUED
+
+    world.report(stalled)
+    world.advance(1_000)
+
+    assert world[later].phase is Phase.RUNNING
+
+
 def test_a_wait_for_a_job_that_needs_the_own_gpu_is_a_deadlock_unless_there_is_another_gpu():
     world = World(slots=4)
     world.function("gpu", resources=GPU)

@@ -35,6 +35,7 @@ class Reason(Enum):
 
     # These reasons hold on every executor.
     PROJECT_MEMORY = auto()  #: the project
+    PROJECT_STALLED = auto()  #: the project, many of whose tasks wait for room for their values
     PROJECT_SLOTS = auto()  #: the project
     SECRET = auto()  #: the name of a secret that is missing, or whose key the leader lacks
     LIMIT_PAUSED = auto()  #: a bucket
@@ -119,6 +120,9 @@ def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obsta
     project = find_project(state, demand.lane.project)
     if state.index.usage[project.name].memory_bytes > memory_quota(state, project):
         return Obstacle(Reason.PROJECT_MEMORY, project.name, state.clock.now_ms + MEMORY_CHECK_MS)
+    stalled = state.index.usage[project.name].stalled
+    if stalled and stalled >= _stalled_max(state, demand.call):
+        return Obstacle(Reason.PROJECT_STALLED, project.name, state.clock.now_ms + MEMORY_CHECK_MS)
     for name in demand.options.secrets:
         if not conditions.is_secret_usable(name):
             return Obstacle(Reason.SECRET, name)
@@ -131,6 +135,16 @@ def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obsta
         if obstacle is not None:
             return obstacle
     return None
+
+
+def _stalled_max(state: State, call: Call) -> int:
+    """Return at how many stalled tasks a call is held back. Each stalled task keeps a process on its executor.
+
+    A workflow that has started may hold the data whose room the others wait for, so it continues for longer.
+    """
+    if call.owner in state.workflows or (call.kind is Kind.WORKFLOW and call.started_at_ms):
+        return 4 * state.bounds.stalled_max
+    return state.bounds.stalled_max
 
 
 def queue_obstacle(state: State, demand: Demand) -> Obstacle | None:

@@ -305,6 +305,7 @@ class Bounds(Struct, frozen=True):
     inputs_max: int = 20_000  #: of one call
     executors_max: int = 10_000  #: that are alive, and that are drained
     blocked_max: int = 100  #: blocked seats of an executor, beyond one for each slot
+    stalled_max: int = 16  #: stalled tasks of a project at which it starts no more jobs; see `fit.lane_obstacle`
     apps_max: int = 100  #: per project
     versions_kept: int = 10  #: older versions of an app that stay although no call uses them
     limits_max: int = 10_000  #: per project

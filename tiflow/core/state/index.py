@@ -79,6 +79,7 @@ class Usage(Struct):
     jobs: int = 0  #: jobs that have not ended, without follow-ups
     waiting: int = 0  #: calls and items
     slots: int = 0
+    stalled: int = 0  #: tasks that wait for room for their values
     memory_bytes: int = 0
     code_bytes: int = 0  #: the part of `memory_bytes` that templates and releases take
     apps: int = 0
@@ -273,6 +274,8 @@ class Index:
             load = self.loads[seat.executor] = Load()
         seats, slots = load.count_items(seat, items, sign * lease.begun.bit_count(), sign * lease.blocked.bit_count())
         self.usage[call.request.project].slots += slots
+        if lease.is_stalled:
+            self.usage[call.request.project].stalled += sign * lease.blocked.bit_count()
         self.leased.update((seat.executor, call.uid), sign)
         if sign > 0:
             self.fences[lease.fence] = call.uid

@@ -276,6 +276,10 @@ def _held_by_obstacle(state: State, obstacle: Obstacle, seats: int, clock: Clock
     subject = obstacle.subject
     if obstacle.reason is Reason.PROJECT_MEMORY:
         return _memory_is_full(state, subject)
+    if obstacle.reason is Reason.PROJECT_STALLED:
+        stalled = state.index.usage[subject].stalled
+        waiting = f"{stalled} tasks of project {subject} are waiting for room for their values"
+        return _Held("room", f"{waiting}; `tiflow status` shows why", "room")
     if obstacle.reason is Reason.SECRET:
         return _Held("secret", _secret_text(state, subject))
     if obstacle.reason is not Reason.PROJECT_SLOTS:
