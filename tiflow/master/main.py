@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from tiflow.base.clock import SystemClock
 from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
+from tiflow.core.machine import Applied
 from tiflow.core.state.cluster import FORMAT, Bounds
 from tiflow.daemon import eventloop, interpreter
 from tiflow.daemon import log as logging_setup
@@ -108,6 +109,7 @@ class _Master:
 
     def __init__(self, config: MasterConfig, *, restore: bool) -> None:
         check_same_peers(config)
+        self._has_started = False  #: whether Raft has opened its directory
         first_start = founding.prepare(config)
         identity = MasterIdentity(config)
         members = _members(config)
@@ -142,10 +144,10 @@ class _Master:
         blob_store = Store(f"master {config.name}", blob_files)
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
         self._holder.awaited_copies = 1  # until the leader answers: this master may replace one that had blobs
-        raft.on_applied(self._join_history)
+        machine.listeners.append(self._on_applied)
+        machine.on_restored.append(self._follow_cluster_row)
         storage = StorageService(context, copy, restore=restore)
         context.stale_archive = storage.stale_archive
-        raft.on_applied(self._upgrade_timer.update)
         self._monitoring = Monitoring(context, storage)
         self._services = Services(
             context, storage, open_join, self._holder, self._monitoring.activity, self._upgrade_timer
@@ -177,9 +179,8 @@ class _Master:
         server = self._servers.create_grpc()
         await context.raft.start()
         stack.push_async_callback(context.raft.stop)
-        self._upgrade_timer.update()
-        if context.state.revision:
-            self._join_history()
+        self._has_started = True
+        self._follow_cluster_row()
         stack.push_async_callback(self._services.read_relay.channels.close)
         stack.push_async_callback(context.channels.close)
         await stack.enter_async_context(self._servers.serve_grpc(server))
@@ -222,10 +223,17 @@ class _Master:
         yield credentials.keep_files(context, self._requests)
         yield interpreter.collect_garbage()
 
-    def _join_history(self) -> None:
-        """Pass the cluster's histories to the blob store, once a restored cluster has named its new history."""
+    def _on_applied(self, applied: Applied) -> None:
+        if "cluster" in applied.changes:
+            self._follow_cluster_row()
+
+    def _follow_cluster_row(self) -> None:
+        """Pass the format to the upgrade timer, and the histories to the blob store once they all have names."""
+        if not self._has_started:
+            return
+        self._upgrade_timer.update()
         lineage = [history.id for history in self.context.state.lineage(self.context.raft.cluster_id)]
-        if lineage[-1]:
+        if self.context.state.revision and lineage[-1]:
             self._holder.store.join(lineage)
 
     async def _raise_fatal_error(self) -> None:

@@ -224,7 +224,13 @@ class Proposer:
     async def _run(self, time: LogTime) -> NoReturn:
         while True:
             if not self._actions:
-                await self._wait_for_work(time)
+                idle_s = self._idle_s(time)
+                if idle_s:
+                    self._is_idle = True
+                    await self._wakeup.wait(idle_s)
+                    self._is_idle = False
+                else:
+                    await asyncio.sleep(0)
             disk = self._raft.disk
             is_short = disk.short
             if is_short:
@@ -234,20 +240,16 @@ class Proposer:
             else:
                 await self._commit_entry(time.read(self._loop.time(), self._clocks.now_ms()), is_short)
 
-    async def _wait_for_work(self, time: LogTime) -> None:
-        idle_ms: Millis | None = 0
-        state = self._machine.state
-        if self._expected == (state, state.revision):
-            idle_ms = self._core.idle_ms(time.read(self._loop.time(), self._clocks.now_ms()))
-        if idle_ms == 0:
-            await asyncio.sleep(0)
-            return
-        timeout_s = IDLE_S_MAX - self._loop.time() % IDLE_S_MAX  # see `eventloop.next_round`
-        if idle_ms is not None:
-            timeout_s = min(timeout_s, idle_ms / 1_000)
-        self._is_idle = True
-        await self._wakeup.wait(timeout_s)
-        self._is_idle = False
+    def _idle_s(self, time: LogTime) -> float:
+        """Return how long the loop may wait for an action."""
+        state, now_s = self._machine.state, self._loop.time()
+        if self._expected != (state, state.revision):
+            return 0.0
+        idle_s = IDLE_S_MAX - now_s % IDLE_S_MAX  # see `eventloop.next_round`
+        idle_ms = self._core.idle_ms(time.read(now_s, self._clocks.now_ms()))
+        if idle_ms is None:
+            return idle_s
+        return min(idle_s, idle_ms / 1_000)
 
     def _refuse_for_space(self) -> None:
         """Fail the queued actions that must not use the reserve of the disk."""
