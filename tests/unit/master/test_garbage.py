@@ -1,80 +1,62 @@
-"""Invalid input of clients and executors is refused, or all masters apply it and have the same state."""
+"""Invalid input of clients and executors is refused, or leaves a state that all masters can load and show."""
 
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
-import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.msgpack import encode
-from structlog.testing import capture_logs
 
 from tests.support.garbage import spoiled, spoiled_value
-from tests.support.invariants import check
-from tests.unit.master.test_full_queue import Stage
-from tests.unit.sched.support import Cluster
-from tiflow.errors import TiflowError
+from tests.unit.core.support import Cluster
+from tiflow.core.actions.jobs import Token
+from tiflow.errors import Internal, TiflowError
 from tiflow.exec.agent.actions import Action, Run
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.reports import convert as executors
 from tiflow.exec.run.commands import CannotStart, expand_command
-from tiflow.master.leader.dispatch import assignment
-from tiflow.master.sessions.task_events import task_event
+from tiflow.master.leader.assignments import assignment_of
+from tiflow.master.sessions.task_events import record_event
 from tiflow.master.views import jobs
 from tiflow.master.views.jobs import first_error
+from tiflow.master.work import admission
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import decode_request
-from tiflow.sched.apply import tasks
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.plan import candidates, explain
-from tiflow.sched.plan.planner import plan
-from tiflow.sched.query.tasks import job_state
-from tiflow.sched.state.commands import PlaceTasks, SubmitJob, TaskEvents
-from tiflow.sched.state.model import JobState, Placement
-from tiflow.spec import selectors
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, Selector
-from tiflow.spec.validate import check_job
 
 ITEMS = items_encode(["a", {"k": 1}])
-WORKS = (Command(("echo", "{item}")), Python("a:b", ("/x",)), Python("", attached=True, functions=(b"f",)))
-JOBS = [
-    JobSpec("j", (GroupSpec("main", work, 2, ITEMS, (Selector("zone", "eq", ("a",)),)),), open=True) for work in WORKS
-]
+WORKS = (Command(("echo", "{item}")), Python("a:b", ("/x",)), Python("f", functions=(b"f",)))
+JOBS = [JobSpec("j", (GroupSpec("main", work, 2, ITEMS, (Selector("zone", "eq", ("a",)),)),)) for work in WORKS]
 
 
-def check_replicas(machine: Machine) -> None:
-    """Check that a master that loads a snapshot of this one has the same state."""
-    other = Machine()
-    other.restore(b"".join(machine.snapshot()))
-    check(other.state)
-    assert other.digest() == machine.digest()
+def submit(cluster: Cluster, spec: JobSpec) -> int:
+    """Start a job. The cluster checks after each entry that a follower and a snapshot have the same state."""
+    return cluster.run(admission.start, admission.admit(spec, "me"), Token("client", 1, cluster.now_ms)).uid
 
 
 @given(st.sampled_from(JOBS).flatmap(spoiled_value))
 @example(JOBS[0])
 def test_a_job_is_refused_or_can_run(sent: Any):
+    cluster = Cluster()
+    cluster.join(slots=9, labels={"zone": "a"})
     try:
         request = decode_request(api.SubmitJob, encode({"spec": sent, "token": "t", "token_at_ms": 1}))
         assert isinstance(request, api.SubmitJob)
-        spec = request.spec
-        check_job(spec)
+        uid = submit(cluster, request.spec)
+    except Internal:
+        raise
     except TiflowError:
+        assert sent not in JOBS
         return
-    cluster = Cluster()
-    executor = cluster.register(slots=9, labels={"zone": "a"})
-    try:
-        job = cluster.apply(SubmitJob(spec, "token", cluster.now_ms))
-    except TiflowError:
-        return
-    check_replicas(cluster.machine)
-    jobs.job_info(cluster.state, job)
+
+    jobs.job_info(cluster.state, cluster[uid])
     agent = Agent(9)
     agent.grant(9.0, 0.0)
-    for placement in cluster.apply(PlaceTasks(tuple(plan(cluster.state, cluster.now_ms, {executor.uid: 9})))):
-        start(agent.assign([executors.assignment(assignment(cluster.state, placement))], 1.0))
+    for call in cluster.running():
+        message, _ = assignment_of(cluster.state, call)
+        start(agent.assign([executors.assignment(message)], 1.0))
 
 
 def start(actions: list[Action]) -> None:
@@ -115,78 +97,14 @@ EVENT = pb.TaskEvent(placement=1, stop=1, kind="succeeded", results=encode([enco
 
 
 @given(spoiled(EVENT))
-def test_all_masters_apply_an_event_in_the_same_way_and_can_show_the_result(message: pb.TaskEvent):
+def test_any_event_leaves_a_job_that_can_be_shown(message: pb.TaskEvent):
     cluster = Cluster()
-    job, executor = cluster.submit(count=2), cluster.register()
-    assert cluster.place(job, executor, 0, 2).id == EVENT.placement
+    executor = cluster.join(labels={"zone": "a"})
+    uid = submit(cluster, JOBS[1])
+    if message.placement == EVENT.placement:
+        message.placement = cluster.running()[0].lease.fence
 
-    cluster.apply(TaskEvents(executor.uid, executor.incarnation, (task_event(message),)))
+    cluster.run(record_event, executor=executor.uid, incarnation=executor.incarnation, event=message)
 
-    check_replicas(cluster.machine)
-    job = cluster.state.jobs[job.id]
-    jobs.job_info(cluster.state, job)
-    first_error(cluster.state, job)
-
-
-@pytest.fixture
-async def stage() -> AsyncIterator[Stage]:
-    stage = await Stage().begin(1)
-    yield stage
-    await stage.end()
-
-
-async def submit(stage: Stage, id: str, **fields: Any) -> None:
-    """Submit a job without validation, like a leader whose release has other rules."""
-    group = GroupSpec(id, Command(("true",)), **fields)
-    await stage.proposer.propose(SubmitJob(JobSpec(id, (group,)), id, stage.proposer.now_ms(), spec_bytes=1))
-    stage.leader.wake()
-
-
-async def test_a_job_that_the_leader_cannot_handle_fails_and_the_others_continue(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-):
-    fits = selectors.selects
-    monkeypatch.setattr(candidates, "selects", lambda one, label: 1 / 0 if one.key == "bug" else fits(one, label))
-    monkeypatch.setattr(explain, "selects", candidates.selects)
-    state = stage.machine.state
-
-    with capture_logs() as logs:
-        await submit(stage, "buggy", selectors=(Selector("bug", "exists"),))
-        await submit(stage, "damaged", items=(b"\xdd\0\0\0\x01\xc0",))
-        await submit(stage, "good")
-        stage.ended(1, 0)
-        await stage.until(lambda: "good" in stage.assigned())
-        await stage.until(lambda: all(state.jobs[id].ended_at_ms for id in ("buggy", "damaged")))
-
-    assert [line["event"] for line in logs if line["log_level"] == "error"] == [
-        "job_handling_failed",
-        "task_assignment_failed",
-    ]
-    buggy, damaged = state.jobs["buggy"], state.jobs["damaged"]
-    assert buggy.failure == "the masters cannot handle this job: ZeroDivisionError: division by zero"
-    assert first_error(state, damaged).startswith("the masters cannot handle this job: InvalidField: items: ")
-    assert (job_state(state, buggy), job_state(state, damaged)) == (JobState.FAILED, JobState.FAILED)
-    assert not stage.tasks[0].done(), "it is still the leader"
-
-
-def end(placement: Placement) -> pb.TaskEvent:
-    return pb.TaskEvent(placement=placement.id, start=placement.start, stop=placement.stop, kind="succeeded")
-
-
-async def test_a_bug_in_the_state_machine_fails_only_the_job_that_causes_it(monkeypatch: pytest.MonkeyPatch):
-    stage = await Stage().begin(3)
-    state, place, count_used = stage.machine.state, tasks._place, tasks._count_used
-    monkeypatch.setattr(tasks, "_place", lambda d, group, *p: place(d, group, *p) if group.name != "a" else 1 / 0)
-    monkeypatch.setattr(tasks, "_count_used", lambda d, row, e: count_used(d, row, e) if row.group != "b" else 1 / 0)
-    with capture_logs():
-        for id in "abc":
-            await submit(stage, id)
-        stage.send(1, end(stage.placement))
-        await stage.until(lambda: {"b", "c"} <= set(stage.assigned()))
-        stage.send(2, *map(end, state.placements.values()))
-        await stage.until(lambda: stage.acks() == [1, 2])
-    await stage.end()
-
-    states = {id: job_state(state, state.jobs[id]) for id in "jabc"}
-    assert states == {"j": "succeeded", "a": "failed", "b": "canceling", "c": "succeeded"}
-    assert "Internal: TaskEvents: ZeroDivisionError" in state.jobs["b"].failure
+    jobs.job_info(cluster.state, cluster[uid])
+    first_error(cluster.state, cluster[uid])

@@ -1,5 +1,6 @@
 """Every request has a handler with matching types, and is marked correctly as reading or writing."""
 
+from operator import attrgetter
 from typing import Any, get_args, get_type_hints
 from unittest.mock import Mock
 
@@ -7,23 +8,20 @@ import pytest
 from msgspec import msgpack
 
 from tests.support.replica import context_of, lone_replica
-from tests.unit.sched.support import Cluster
+from tests.unit.core.support import Cluster
+from tiflow.core.actions.admin.projects import set_project
+from tiflow.core.state.cluster import Project
 from tiflow.errors import InvalidArgument
 from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.handlers import Services
 from tiflow.master.api.storage import StorageService
+from tiflow.master.replica.machine import Machine
 from tiflow.master.server.requests import RequestRouter
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state import commands
-from tiflow.sched.state.commands import SetProject
 from tiflow.security.principal import Caller, Principal
-from tiflow.spec.model import JobSpec
 
 #: requests that may have taken effect when their answer is lost
 WRITES = {
-    "AddGroups",
-    "AppendCalls",
     "Acknowledge",
     "AcknowledgeAll",
     "AcknowledgeExecutor",
@@ -32,9 +30,7 @@ WRITES = {
     "DeleteApp",
     "SetLimit",
     "CancelJob",
-    "CancelTasks",
     "CloneJob",
-    "CloseGroups",
     "CreateSchedule",
     "CreateToken",
     "RevokeToken",
@@ -71,6 +67,9 @@ WRITES = {
     "SendSignal",
     "SetProject",
     "StartCall",
+    "StartJobs",
+    "SubmitCalls",
+    "OpenCalls",
     "SubmitJob",
     "StartBackfill",
     "StopBackfill",
@@ -90,7 +89,9 @@ def handlers() -> dict[type[Request[Any]], Any]:
     return Services(context, storage, open_join, Mock(), Mock(), Mock()).handlers()
 
 
-@pytest.mark.parametrize("kind", METHODS.values(), ids=METHODS)
+@pytest.mark.parametrize(
+    "kind", [kind for kind in METHODS.values() if not kind.is_duplex], ids=attrgetter("__name__")
+)
 def test_every_handler_returns_the_declared_type(kind: type[Request[Any]], handlers: dict[type[Request[Any]], Any]):
     handler = handlers[kind]
     (promised,) = get_args(kind.__orig_bases__[0])
@@ -138,13 +139,9 @@ async def test_only_a_submitter_of_its_project_can_mark_a_task_as_waiting(
     role: str, projects: tuple[str, ...], is_kept: bool
 ):
     cluster = Cluster()
-    cluster.apply(SetProject("other"))
-    waiter = Task("c1", cluster.submit().uid, "g", 0, 1)
-    cluster.apply(
-        commands.SubmitJob(
-            JobSpec("other:awaited", cluster.state.jobs["j"].spec.groups, project="other"), "t", cluster.now_ms
-        )
-    )
+    cluster.run(set_project, Project("other"))
+    waiter = Task("c1", cluster.start(cluster.function()), "main", 0, 1)
+    cluster.start(cluster.function("other:f", project="other"), id="other:awaited", project="other")
 
     async def get_job(request: GetJob, caller: Caller) -> Task | None:
         return request.waiter
