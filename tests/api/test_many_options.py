@@ -1,6 +1,5 @@
 """Calls whose job options all differ, so that each call needs its own job."""
 
-import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -8,7 +7,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tiflow.client.calls import job, link, queue, runner
+from tiflow.client.calls import link, queue, runner
 from tiflow.rpc import api
 
 pytestmark = pytest.mark.tier(2)
@@ -24,43 +23,30 @@ def client(cluster: Cluster) -> Iterator[tiflow.Client]:
         client.close(cancel=True)
 
 
-def test_a_finished_job_is_closed_before_further_jobs_are_created(client: tiflow.Client, monkeypatch):
-    monkeypatch.setattr(link, "SENDERS_MAX", 1)
+def test_the_jobs_of_lanes_that_were_pushed_out_end(client: tiflow.Client, monkeypatch):
     monkeypatch.setattr(queue, "LANES_MAX", 1)
-    step, submitted, open_jobs = job.CallsJob.step, threading.Event(), []
 
-    def step_and_wait(self: job.CallsJob) -> None:
-        assert submitted.wait(LONG_S)
-        step(self)
-        eventually(lambda: not self.has_calls(), within_s=60)
-        open_jobs.append(sum(not one._is_sealed for one in self._link.live_jobs()))
-
-    monkeypatch.setattr(job.CallsJob, "step", step_and_wait)
-    futures = [absolute.options(labels={"n": str(number)}).submit(-number) for number in range(5)]
-    submitted.set()
+    futures: list[Any] = [absolute.options(labels={"n": str(number)}).submit(-number) for number in range(5)]
 
     assert tiflow.gather(futures, LONG_S) == list(range(5))
-    assert max(open_jobs) == 1
+    eventually(lambda: [client.job(future.job.id).info().ended for future in futures] == [True] * 4 + [False])
 
 
-def test_many_jobs_keep_their_leases_with_few_requests_and_say_why_they_wait(client, monkeypatch, capsys):
-    call, renewals = link.Link.call, []
+def test_many_jobs_keep_their_lease_with_few_messages_and_say_why_they_wait(client, monkeypatch, capsys):
+    send, renewals = link.Link._send, []
 
-    def record(self: link.Link, request: Any) -> Any:
-        reply = call(self, request)
-        if isinstance(request, api.RenewClient):
-            renewals.append(request)
-        return reply
+    def record(self: link.Link, stream: Any, message: api.SubmitCalls) -> None:
+        if message == api.SubmitCalls():
+            renewals.append(message)
+        send(self, stream, message)
 
-    monkeypatch.setattr(link.Link, "call", record)
-    monkeypatch.setattr(link, "SENDERS_MAX", 1)
-    monkeypatch.setattr(job, "RENEWED_ALONE_MAX", 1)
+    monkeypatch.setattr(link.Link, "_send", record)
     monkeypatch.setattr(runner, "CLIENT_TTL_S", 5 * SLOWDOWN)
     absolute.submit(0).result(LONG_S)  # the oldest job is idle
     waiting = absolute.options(selectors=["no=where"])
     futures = [waiting.options(labels={"n": str(number)}).submit(number) for number in range(5)]
 
-    # A lease lasts for four renewals.
-    eventually(lambda: sum(len(request.others) == 6 for request in renewals) > 5, within_s=60)
+    # These renewals take longer than one lease.
+    eventually(lambda: len(renewals) > max(5, 3 * SLOWDOWN), within_s=60 * SLOWDOWN)
     assert not any(future.done() for future in futures)
     assert "no=where" in capsys.readouterr().err

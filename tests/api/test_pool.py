@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import tiflow
 from tests.support.calls import start_map
@@ -29,6 +30,7 @@ from tests.support.work import pooled
 from tests.support.work.pooled import notes, square
 from tiflow.client.calls.executor import FETCH_AHEAD, Executor
 from tiflow.client.calls.job import CallsJob
+from tiflow.client.calls.link import Link
 from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls
 from tiflow.rpc import api
@@ -102,18 +104,14 @@ def test_functions_and_classes_that_cannot_be_imported_are_sent_with_the_call(po
         pool.submit(local, -1).result(LONG_S)
 
 
-def test_many_calls_are_few_groups_and_their_results_are_dropped(client: tiflow.Client):
+def test_many_calls_are_one_job(client: tiflow.Client):
     with client.executor() as pool:
         assert [future.result(LONG_S) for future in [pool.submit(square, i) for i in range(2_000)]][-1] == 1_999**2
         assert sum(pool.map(square, range(500))) == sum(i * i for i in range(500))
         pool.submit(square, 1).result(LONG_S)
         info = client.job(pool.id).info()
-        groups = int(info.groups[-1].name.removeprefix("square-"))
-
         assert info.type == "calls"
         assert info.total == info.succeeded == 2_501
-        assert info.dropped.total >= 2_000, "their group was dropped"
-        assert groups < 100
 
 
 def test_results_and_arguments_may_be_large(pool: Executor):
@@ -751,8 +749,9 @@ def test_a_function_and_its_items_share_their_objects(client: tiflow.Client):
 def test_the_leader_confirms_a_repeated_cancellation(client: tiflow.Client):
     with client.executor(selectors=["nowhere"]) as pool:
         future: Any = pool.submit(abs, 1)
-        eventually(lambda: future.group and future.added.is_set())
-        client._masters.call(api.CancelTasks(future.job.uid, future.group.name, 0, 1))  # its reply is lost
+        eventually(lambda: future.part and future.part.is_accepted)
+        with client._calls.lock:
+            future.job.cancel(future, force=False)
         was_canceled = future.cancel()
         future.cancel(force=True)  # otherwise a failed test would hang
     assert was_canceled
@@ -766,7 +765,14 @@ def test_a_callback_that_exits_does_not_stop_other_calls(pool, hold, gate):
 
 
 def test_a_call_that_was_canceled_has_not_run(pool, hold, gate, tmp_path: Path, monkeypatch):
-    monkeypatch.setattr(CallsJob, "_mark_placed", lambda *_: None)  # the news is late
+    take, late = CallsJob.take, []
+
+    def take_late(job: CallsJob, news: api.CallsOfJob) -> Any:
+        """The news of a start arrives only after the client has asked for the cancellation."""
+        late.extend(news.started)
+        return take(job, replace(news, started=tuple(late) if pool._queue._link._cancellers else ()))
+
+    monkeypatch.setattr(CallsJob, "take", take_late)
     future = hold("a")
     eventually(lambda: notes(tmp_path / "notes"))
     was_canceled = future.cancel()
@@ -839,9 +845,9 @@ def test_an_enum_that_would_get_other_values_is_refused():
 
 async def test_asyncio_cancels_without_waiting_for_the_leader(client: tiflow.Client, monkeypatch):
     with client.executor(selectors=["nowhere"]) as pool:
-        monkeypatch.setattr(CallsJob, "cancel_waiting", None)
+        monkeypatch.setattr(Link, "cancel_waiting", None)
         future = pool.submit(abs, 1)
-        eventually(lambda: future.group)
+        eventually(lambda: future.part)
         asyncio.wrap_future(future).cancel()
         await asyncio.sleep(0)
         was_canceled = future.cancelled()

@@ -9,7 +9,7 @@ import pytest
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks, pooled
-from tiflow.client.calls import job as calls_job
+from tiflow.client.calls import link
 from tiflow.errors import ResourceExhausted
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
@@ -78,7 +78,7 @@ def test_calls_that_wait_for_a_quota_delay_no_cancellation(cluster: Cluster, tmp
         running = pool.submit(pooled.hold, str(notes), "call", "/nonexistent")
         eventually(lambda: pooled.notes(notes), within_s=LONG_S)
         refused = pool._send(abs, abs, [((1,), {})] * 2, is_wanted=True)
-        eventually(lambda: refused[0].group)
+        eventually(lambda: refused[0].part)
 
         running.cancel(force=True)
         eventually(lambda: "call-stopped" in pooled.notes(notes), within_s=LONG_S)
@@ -93,18 +93,17 @@ def test_calls_that_wait_for_a_quota_delay_no_cancellation(cluster: Cluster, tmp
 
 @pytest.mark.tier(2)
 @pytest.mark.usefixtures("admin")
-def test_canceling_calls_makes_room_for_a_later_call_of_their_group(cluster: Cluster):
+def test_canceling_calls_makes_room_for_a_later_call(cluster: Cluster):
     client = cluster.client()
     client.projects.set("team", tasks=1)
     with client.executor(project="team", client_ttl_s=600, selectors=["nowhere"]) as pool:
         accepted: Any = pool.submit(abs, 1)
-        eventually(lambda: accepted.group)
+        eventually(lambda: accepted.part)
         refused: Any = pool.submit(abs, 2)
-        eventually(lambda: refused.group)
+        eventually(lambda: refused.part)
 
         pool.shutdown(cancel_futures=True)
 
-    assert refused.group is accepted.group
     assert [accepted.cancelled(), refused.cancelled()] == [True, True]
 
 
@@ -122,7 +121,7 @@ def test_idle_jobs_of_earlier_functions_make_room_in_a_quota(cluster: Cluster):
 @pytest.mark.tier(2)
 @pytest.mark.usefixtures("admin")
 def test_the_callback_of_a_refused_call_can_cancel_the_others(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(calls_job, "CANCEL_S_MAX", 2 * LONG_S)
+    monkeypatch.setattr(link, "CANCEL_S_MAX", 2 * LONG_S)
     client = cluster.client()
     client.projects.set("team", tasks=1)
     with client.executor(project="team", client_ttl_s=3 * SLOWDOWN) as pool:

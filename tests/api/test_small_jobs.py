@@ -1,7 +1,6 @@
 """What makes single tasks fast, checked by counts and by order instead of by time."""
 
 import gc
-import operator
 
 import pytest
 
@@ -9,7 +8,6 @@ import tiflow
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
-from tiflow.client.calls import job as calls_job
 from tiflow.rpc import api
 from tiflow.rpc.channel import Call
 
@@ -51,15 +49,6 @@ def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
         next(job.results())
 
     eventually(lambda: calls() - before < 10)
-
-
-def test_a_pool_that_was_full_continues(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(calls_job, "GROUPS_MAX", 1)
-    pool = cluster.client().executor()
-    try:
-        assert [pool.submit(operator.neg, number).result(30) for number in range(3)] == [0, -1, -2]
-    finally:
-        pool.shutdown(cancel_futures=True)
 
 
 def test_a_generated_id_that_is_taken_is_replaced(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):

@@ -24,7 +24,7 @@ import tiflow.joblib
 from tests.support.calls import spec_of
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work.decorated import add, add_inside, fail
-from tiflow.client.calls import job as calls_job
+from tiflow.client.calls.parts import Part
 from tiflow.client.shipping.refs import Ref
 
 LONG_S = 60 * SLOWDOWN
@@ -133,16 +133,14 @@ def test_futures_and_jobs_stand_for_what_their_tasks_returned(connected: tiflow.
 
 
 @pytest.mark.tier(2)
-def test_no_failure_is_dropped_to_make_room(connected: tiflow.Client, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(calls_job, "KEPT_GROUPS_MAX", 2)
-    executor = connected.executor(max_workers=1)  # sends each call in a group of its own
-    futures = [executor.submit(divmod, 1, divisor) for divisor in [0, 1] * 4]
-    tiflow.gather(futures, LONG_S, return_exceptions=True)
-    eventually(lambda: connected.job(futures[0].job.id).info().ended)
+def test_no_failure_is_dropped_to_make_room(connected: tiflow.Client):
+    with connected.executor(max_workers=1) as executor:  # sends each call in a message of its own
+        futures = [executor.submit(divmod, 1, divisor) for divisor in [0, 1] * 4]
+        tiflow.gather(futures, LONG_S, return_exceptions=True)
 
-    jobs = [connected.job(id).info() for id in dict.fromkeys(future.job.id for future in futures)]
-    assert [job.id.partition("-")[0] for job in jobs] == ["divmod"] * 3
-    assert [sum(group.failed for group in job.groups) for job in jobs] == [2, 2, 0]
+    job = connected.job(executor.id)
+    assert job.id.partition("-")[0] == "divmod"
+    assert [task.index for task in job.tasks(state="failed")] == [0, 2, 4, 6]
 
 
 @pytest.mark.tier(2)
@@ -408,13 +406,13 @@ def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Client):
 
 @pytest.mark.tier(2)
 def test_joblib_sends_no_call_that_shows_the_results_of_a_hidden_function(connected: tiflow.Client, monkeypatch):
-    sent, original = [], calls_job._Draft.spec
+    sent, original = [], Part.message
 
-    def spec(draft: calls_job._Draft, reader: str) -> object:
-        sent.append(original(draft, reader))
-        return sent[-1]
+    def message(part: Part, job_uid: int) -> object:
+        sent.append(part.template.group)
+        return original(part, job_uid)
 
-    monkeypatch.setattr(calls_job._Draft, "spec", spec)
+    monkeypatch.setattr(Part, "message", message)
     with joblib.parallel_config(backend="tiflow"):
         assert joblib.Parallel(2)([joblib.delayed(add.options(show_values=False))(1, 2)]) == [3]
 

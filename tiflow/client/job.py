@@ -526,7 +526,9 @@ class Job(HasFuture[R_co]):
 
 
 def _decoded(encoded: bytes) -> Any:
-    return calls.decode(encoded) if encoded else None
+    from tiflow.python.calls import decode  # most commands do not need it, and `Deferred` is slow
+
+    return decode(encoded) if encoded else None
 
 
 def _seconds(value: Any, key: str) -> float:

@@ -2,6 +2,9 @@
 
 A thread takes a stream for itself, and reads and writes it directly. No other thread is involved, so `start` works in
 forked children and with gevent.
+
+The leader answers the first start of a script's function with the name of its template. Later starts of the same
+function with the same options send only that name and the arguments, like a call of a deployed function.
 """
 
 import time
@@ -9,20 +12,24 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
-from tiflow.errors import CLASSES, Internal
+from tiflow.errors import CLASSES, Internal, NotFound, PermissionDenied
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import IDLE_S_MAX
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.status import CallError, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChannel
+from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Python
 
 IDLE_MAX = 64  #: streams that are kept for later starts
+TEMPLATES_MAX = 256
 #: The result in a stream is used only if the program asks for it this soon after the start. Later, another process
 #: may have deleted the job, which only the leader knows.
 RESULT_S_MAX = 0.1
 
+_WITHOUT_OPTIONS = JobSpec("", ())
 _decode = msgpack.Decoder(api.StartNews).decode
 
 
@@ -39,20 +46,37 @@ class StartStreams:
         self._masters = masters
         #: by the uid of the job whose end a stream will report, or else by a negative number; oldest first
         self._idle: dict[int, _Idle] = {}
+        self._templates: dict[bytes, str] = {}  #: their names, by `_template_key`
 
     def start(self, request: api.StartCall | api.SubmitJob) -> api.StartNews:
         """Start a job, and return the reply. Raises the same errors as `MasterChannel.call`."""
         refuse_in_workflow()
+        if isinstance(request, api.StartCall):
+            return self._send(api.StartJobs(call=request))
+        key = _template_key(request.spec)
+        template = self._templates.get(key)
+        if template is not None:
+            try:
+                return self._send(api.StartJobs(call=_by_name(request, template)))
+            except (NotFound, PermissionDenied):  # the template was deleted, or a new token has another project
+                self._templates.pop(key, None)
+        reply = self._send(api.StartJobs(job=request))
+        if key and reply.template:
+            if len(self._templates) >= TEMPLATES_MAX:
+                self._templates.clear()
+            self._templates[key] = reply.template
+        return reply
+
+    def _send(self, message: api.StartJobs) -> api.StartNews:
         masters, address = self._masters, self._masters.preferred
-        message = api.StartJobs(request) if isinstance(request, api.StartCall) else api.StartJobs(job=request)
         route = masters.channel(address), masters.metadata(address)
-        stream, reply, failed = self._take_idle(route), None, None
+        stream, failed = self._take_idle(route), None
         if stream is not None:
             try:
                 reply = self._ask(stream, api.encode_request(message))
             except CallError as error:
-                failed = address, error
-        if stream is None or reply is None:
+                stream, failed = None, (address, error)
+        if stream is None:
             stream, answering, reply = masters.open_duplex(message, failed=failed)
             if answering != address:
                 route = masters.channel(answering), masters.metadata(answering)
@@ -118,3 +142,30 @@ class StartStreams:
         if len(self._idle) > IDLE_MAX:
             for old_key in list(self._idle)[:-IDLE_MAX]:
                 self._idle.pop(old_key, None)  # its socket is closed when the stream is freed
+
+
+def _template_key(spec: JobSpec) -> bytes:
+    """Return what identifies the template of a job; b"" unless `_by_name` can express the rest of the job."""
+    if len(spec.groups) != 1 or spec.is_map:
+        return b""
+    (group,) = spec.groups
+    if type(group.work) is not Python or group.work.deployed or group.limits or not group.items:
+        return b""
+    if group.attachments and any(attachment.stop for attachment in group.attachments):
+        return b""
+    options = replace(
+        spec, id="", groups=(), project=DEFAULT_PROJECT, labels={}, arguments="", open=False, is_call=False
+    )
+    if options != _WITHOUT_OPTIONS:
+        return b""
+    return api.encode((spec.project, replace(group, items=())))
+
+
+def _by_name(request: api.SubmitJob, template: str) -> api.StartCall:
+    """Return an equivalent request. It has the same token, so the two requests start one job between them."""
+    spec = request.spec
+    arguments = api.EncodedArguments(spec.groups[0].items, 0, texts=(("", spec.arguments),))
+    options = {"labels": spec.labels} if spec.labels else {}
+    return api.StartCall(
+        template, arguments, spec.id, request.token, request.token_at_ms, options, True, "", request.waiter
+    )

@@ -24,6 +24,7 @@ from tiflow.base.terminal import size
 from tiflow.base.values import elided
 from tiflow.errors import MASK, escape
 from tiflow.python.encoding import ARGUMENTS, CALL, PICKLED, RAISED, call_parts
+from tiflow.python.runner import Function
 from tiflow.spec.model import KEPT_TEXT_CHARS_MAX, SECRET_BYTES_MAX, TEXT_CHARS_MAX, KeptResult, Result
 
 #: the text of each argument of a call, with its keyword or ""
@@ -93,6 +94,8 @@ def arguments_text(function: object, args: Sequence[Any], kwargs: Mapping[str, A
 
 def parameter_names(function: object) -> tuple[str, ...]:
     """Return the names of the positional parameters of a callable; () if they are unknown."""
+    if isinstance(function, Function) and "__signature__" not in vars(function):
+        function = function.function
     if type(function) is FunctionType and not function.__dict__:  # not a wrapper; this is 30 times as fast
         code = function.__code__
         names = code.co_varnames[: code.co_argcount]

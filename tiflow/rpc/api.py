@@ -164,7 +164,7 @@ class StartCall(Request[JobInfo], frozen=True):
     """Start a job that calls a function of an app."""
 
     right = Right(SUBMITTER, submits=True, app="function")
-    function: Text  #: APP/FUNCTION
+    function: Text  #: APP/FUNCTION, or a `StartNews.template`
     arguments: JsonArguments | EncodedArguments
     new_id: Text
     token: Text
@@ -447,6 +447,7 @@ class StartNews(Struct, frozen=True, array_like=True):
     uid: int = 0
     id: str = ""
     refusal: Refusal | None = None
+    template: str = ""  #: in the reply to a `SubmitJob`, a name with which `StartCall` starts the same function
     reports_end: bool = False  #: in a reply, whether the news of the job's end will follow
     #: the encoded result of a call that has succeeded; None if the client must read the outcome with `WatchJob`
     value: bytes | None = None
@@ -604,7 +605,7 @@ class ResumeSchedule(Request[ScheduleInfo], frozen=True):
 
 
 class DeleteSchedule(Request[None], frozen=True):
-    """Delete a schedule. Its runs continue, except for a run that is waiting to replace another run."""
+    """Delete a schedule. Its runs continue, including those that wait for their turn."""
 
     right = Right(SUBMITTER, schedule="name")
     name: Text
@@ -629,7 +630,7 @@ class StopBackfill(Request[ScheduleInfo], frozen=True):
 
 
 class TriggerSchedule(Request[JobInfo], frozen=True):
-    """Start a run now, if the schedule's `overlap` setting allows it."""
+    """Start a run, which waits for the earlier runs unless the schedule's `overlap` is "allow"."""
 
     right = Right(SUBMITTER, submits=True, schedule="name")
     name: Text

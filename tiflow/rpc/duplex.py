@@ -199,7 +199,7 @@ class Duplex:
             return
         is_trailer = bool(self._headers)
         for name, value in self._header_decoder.decode(self._header_block, raw=True):
-            self._headers[name.decode("latin-1")] = value.decode("latin-1")  # type: ignore[attr-defined]
+            self._headers[name.decode("latin-1")] = value.decode("latin-1")
         self._header_block = b""
         self.has_ended |= is_trailer or "grpc-status" in self._headers or self._headers.get(":status") != "200"
 

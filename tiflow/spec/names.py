@@ -8,6 +8,7 @@ from the replicated state to the archive and the executors, sees only keys.
 
 import re
 from contextvars import ContextVar
+from functools import lru_cache
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import DEFAULT_PROJECT, Command, JobSpec, Python
@@ -89,11 +90,13 @@ def name_of_job(spec: JobSpec) -> str:
     return ""
 
 
+@lru_cache
 def function_name(function: str) -> str:
     """Return the last part of APP/FUNCTION or MODULE:FUNCTION."""
     return re.split(r"[/:.]", function)[-1]
 
 
+@lru_cache
 def id_prefix(name: str) -> str:
     """Convert the name of a function or a program to the prefix of a generated id."""
     return re.sub(r"[^A-Za-z0-9_.-]", "", name).strip("_.-")[:60] or "job"

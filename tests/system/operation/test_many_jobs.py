@@ -123,7 +123,6 @@ def read(ask: Ask) -> None:
     ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
     assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
     assert ask(api.WatchJob("large"))[-1].rows
-    assert ask(api.WatchCalls(((ask(api.GetJob("large")).uid, 0),)))[0].rows
     assert ask(api.WaitJobs(tuple(range(api.WAITED_JOBS_MAX))))
 
 
@@ -174,15 +173,15 @@ def use_app(ask: Ask) -> None:
 
 
 def use_pool(ask: Ask) -> None:
-    uid = ask(api.SubmitJob(JobSpec("pool", (), open=True, client_ttl_ms=60_000), *token())).uid
-    items = items_encode([0])
-    calls = GroupSpec("calls", Python("m:f", attached=True), 1, items, selectors=NOWHERE.selectors)
-    ask(api.AddGroups(uid, 1, (NOWHERE, calls)))
-    ask(api.AppendCalls(uid, 3, calls.name, items[0]))
-    ask(api.RenewClient(uid))
-    ask(api.CancelTasks(uid, "main", 0, 1))
-    ask(api.CancelTasks(uid, calls.name, 0, 2))
-    ask(api.CloseGroups(uid))
+    calls, client = GroupSpec("calls", Python("m:f", attached=True), 0, selectors=NOWHERE.selectors), "1" * 32
+    uid = ask(api.OpenCalls(JobSpec("pool", (calls,)), client, 60_000, *token())).uid
+    part = api.CallsPart(uid, 0, calls, api.EncodedArguments(items_encode([0, 1]), 0, map_count=2))
+    ask(api.SubmitCalls(client, follow=(uid,), parts=(part,)))
+    ask(api.SubmitCalls(client, cancel=(api.Cancellation(uid, 0, 0, 2, False),)))
+    ask(api.SubmitCalls(client, close=(uid,)))
+    ask(api.StartJobs(job=api.SubmitJob(JobSpec("streamed", (NOWHERE,)), *token())))
+    for kind in (api.CancelJob, api.DeleteJob):
+        ask(kind("streamed"))
     ask(api.DeleteJob("pool"))
 
 

@@ -71,7 +71,7 @@ REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
     "allowed regexes": (lambda: submit([group(selectors=regexes("a{0,140}", 16))]), "accepted"),
     "repetitions": (lambda: submit([group(selectors=regexes("a{0,1000}" * 28, 1))]), "300 instructions"),
     "classes": (lambda: submit([group(selectors=regexes("(?i)" + r"\PL{0}" * 40, 16))]), "Unicode classes"),
-    "drop": (lambda: api.AddGroups(1, 1, (group(),), array("a", 40_000)), "length <= 1000"),
+    "follow": (lambda: api.SubmitCalls(follow=array(1, 40_000)), "length <= 10000"),
     "ranges": (lambda: api.RetryJob("j", "t", tasks=array((0, 1), 700_000)), TOO_MANY),
 }
 
@@ -85,7 +85,8 @@ def test_an_expensive_request_does_not_stall_a_master(target: Target, check: Che
 def test_every_method_counts_values_before_it_decodes_them(target: Target):
     data = api.encode({"spec": array([], 60_000)})
     for kind in api.METHODS.values():
-        assert ("must have at most 32768 bytes" if kind.streams else TOO_MANY) in target.send(api.path(kind), data)
+        is_small = kind.streams and not kind.is_duplex
+        assert ("must have at most 32768 bytes" if is_small else TOO_MANY) in target.send(api.path(kind), data)
 
 
 def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(target: Target, check: Check):

@@ -49,8 +49,8 @@ ALLOWED = {
     "|ListLimits|WaitJobs|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Backfill)"
     "|Acknowledge(All)?|GetStack"
-    "|RerunLost|AddGroups|AppendCalls|CloseGroups|CancelTasks|RenewClient|IsHolderDown"
-    "|(Deploy|Rollback|Delete)App|WatchCalls|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|SetLimit|StartCall",
+    "|RerunLost|OpenCalls|SubmitCalls|StartJobs|IsHolderDown"
+    "|(Deploy|Rollback|Delete)App|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
@@ -195,8 +195,8 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     assert callers.walk(outsider, callers.follower, bodies) == dict.fromkeys(bodies, "PERMISSION_DENIED")
     codes = callers.walk(outsider, callers.leader, {type(one).__name__: api.encode(one) for one in mixed})
     assert set(codes.values()) <= {"PERMISSION_DENIED", "NOT_FOUND"}, codes
-    (update, *_) = callers.client(outsider)._masters.stream(lambda: api.WatchCalls(((job.uid, 0),)))
-    assert (update.job.state, update.rows) == ("deleted", ())
+    (news, *_) = callers.client(outsider)._masters.stream(lambda: api.SubmitCalls(follow=(job.uid,)))
+    assert news.jobs == (api.CallsOfJob(job.uid, state="gone"),)
     codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
     assert "PERMISSION_DENIED" not in codes.values(), codes
 
@@ -378,7 +378,7 @@ def about(kind: Any, objects: dict[str, Any]) -> bytes:
         return b""
     if kind is api.ReadExecutor:
         return api.encode(kind("any", "Logs", tiflow_pb2.LogsRequest(job_uid=objects["uid"]).SerializeToString()))
-    if kind is api.AddGroups:
-        own["groups"] = (GROUP,)
+    if kind is api.OpenCalls:
+        own |= {"client": "0" * 32, "ttl_ms": 1_000}
     examples = {api.Text: "main", bytes: b"", GroupSpec: GROUP, AppVersion: AppVersion("0" * 12, GROUP)}
     return api.encode(kind(**{one.name: examples.get(one.type, 0) for one in fields(kind) if one.required} | own))

@@ -150,9 +150,7 @@ class Client:
     def next_message(self) -> bytes | None:
         """Return the unanswered message, or else a new one."""
         now_s = self.masters.now_ms / 1_000
-        message = self.conversation.unanswered or self.conversation.next_message(
-            now_s, None, is_drained=self.is_drained
-        )
+        message = self.conversation.unanswered or self.conversation.next_message(now_s, is_drained=self.is_drained)
         if message is None:
             return None
         self.messages.append(message)

@@ -8,25 +8,25 @@ the unanswered message again, unchanged. The caller of every method holds the co
 import math
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, field
+
+from msgspec import Struct
 
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.job import Arrival, CallsJob, Draft
 from tiflow.client.calls.parts import Part, Parts
-from tiflow.errors import CLASSES, Internal, ResourceExhausted, TiflowError, Unavailable
+from tiflow.errors import CLASSES, CallCanceled, Internal, ResourceExhausted, TiflowError, Unavailable
 from tiflow.rpc import api
 
 LATER_S = 0.1  #: time for which releases are collected, and after which a refused part is sent again
 RENEW_S_MAX = 2.0  #: the leader also learns from each message that a task still waits for its calls
 
 
-@dataclass
-class Received:
+class Received(Struct):
     """What a message of the leader means for futures. Other threads end them, because they run callbacks."""
 
-    arrivals: list[Arrival] = field(default_factory=list)
-    refusals: list[tuple[list[CallFuture], TiflowError]] = field(default_factory=list)
-    ended: list[CallsJob] = field(default_factory=list)
+    arrivals: list[Arrival] = []
+    refusals: list[tuple[list[CallFuture], TiflowError]] = []
+    ended: list[CallsJob] = []
 
 
 class Conversation:
@@ -96,7 +96,7 @@ class Conversation:
             return math.inf
         return min(self._later_at_s, self._renew_at_s)
 
-    def next_message(self, now_s: float, waiter: api.Task | None, *, is_drained: bool) -> api.SubmitCalls | None:
+    def next_message(self, now_s: float, *, is_drained: bool) -> api.SubmitCalls | None:
         """Return the message to send now, if there is one. See `CallsJob.fill` for `is_drained`."""
         if self.unanswered is not None:
             return None
@@ -107,7 +107,7 @@ class Conversation:
             self._later, self._later_at_s = {}, math.inf
         message = None
         if self._soon or now_s >= self._renew_at_s:
-            message = self._compose(self._draft(is_drained), waiter, must_renew=now_s >= self._renew_at_s)
+            message = self._compose(self._draft(is_drained), must_renew=now_s >= self._renew_at_s)
         if self._later and self._later_at_s == math.inf:
             self._later_at_s = now_s + LATER_S
         if message is not None:
@@ -127,7 +127,7 @@ class Conversation:
                 break
         return draft
 
-    def _compose(self, draft: Draft, waiter: api.Task | None, *, must_renew: bool) -> api.SubmitCalls | None:
+    def _compose(self, draft: Draft, *, must_renew: bool) -> api.SubmitCalls | None:
         if not (draft.parts or draft.room_changes < api.CHANGES_MAX or self._unfollowed or must_renew):
             return None
         follow, self._unfollowed = tuple(self._unfollowed), []
@@ -140,7 +140,6 @@ class Conversation:
             read=tuple(draft.read),
             close=tuple(draft.close),
             abort=tuple(draft.abort),
-            waiter=waiter,
         )
 
     def drop_unanswered(self) -> None:
@@ -151,7 +150,9 @@ class Conversation:
         received = Received()
         if is_hello:
             self._renew_at_s = min(self._renew_at_s, now_s + self._renew_s)
-        elif news.answers is not None:
+        elif news.answers is not None and self.unanswered is not None:
+            for uid in self.unanswered.abort:
+                self._end_if_aborted(uid, received)
             parts, self.sent_parts, self.unanswered = self.sent_parts, [], None
             for (job, part), answer in zip(parts, news.answers, strict=True):
                 if answer and type(answer) is str:
@@ -166,6 +167,13 @@ class Conversation:
             if of_job.state:
                 received.ended.append(self.jobs.pop(known.uid))
         return received
+
+    def _end_if_aborted(self, uid: int, received: Received) -> None:
+        """After Ctrl-C, a program does not wait until its running calls have stopped."""
+        job = self.jobs.get(uid)
+        if job is not None and job.is_aborted:
+            job.last_error = CallCanceled(f"job {job.id} was canceled")
+            received.ended.append(self.jobs.pop(uid))
 
     def _take_refusal(
         self, job: CallsJob, part: Part, answer: str | api.Refusal, now_s: float, received: Received

@@ -4,7 +4,7 @@ import asyncio
 import os
 import time
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent import futures as standard
 from functools import cached_property, partial
 from itertools import islice
@@ -52,6 +52,7 @@ class Executor(standard.Executor):
     ) -> None:
         check_imported()
         self._runner, self._options = runner, check_options(options, EXECUTOR)
+        self._split_options = runner.split(self._options)
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         if not 1 <= client_ttl_s <= CLIENT_TTL_MS_MAX / 1_000:
@@ -136,10 +137,10 @@ class Executor(standard.Executor):
         refuse_in_workflow()
         if any(map(is_workflow, layers(named))):
             raise TypeError(f"{name_of(named)} is a workflow, so an executor cannot run it; use its start method")
-        options: Mapping[str, Any] = self._options
+        options = self._split_options
         own = options_of(named, EXECUTOR)
         if own:
-            options = self._options | check_options(own, EXECUTOR)
+            options = self._runner.split(self._options | check_options(own, EXECUTOR))
         futures = self._runner.send(self._queue, named, function, options, arguments, is_wanted=is_wanted)
         if self._queue.templates.initializer is not None:
             for future in futures:

@@ -18,9 +18,12 @@ from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import CallCanceled, TaskFailed, escape
 from tiflow.python import calls
 from tiflow.python.future import seconds_of
+from tiflow.python.running import check_may_block
 from tiflow.spec.failures import describe
 
 UNREAD_KINDS_MAX = 10  #: maximum number of exception types that are reported
+#: Two states of the standard class. Reading its state directly saves three Python calls each time.
+_PENDING, _FINISHED = "PENDING", "FINISHED"
 _IMMUTABLE = frozenset({bytes, str, int, float, bool, type(None)})
 
 
@@ -113,6 +116,11 @@ class CallFuture(InputFuture):
         return self.is_started and not self.done()
 
     def result(self, timeout: Any = None) -> Any:
+        if self._state == _PENDING:
+            self._wait(seconds_of(timeout))
+            timeout = 0
+        if self._state == _FINISHED and self._exception is None and type(self.outcome) is not Ref:
+            return self._result
         try:
             error = self.exception(timeout)
             if error is not None:  # the standard class ignores an exception whose truth value is false
@@ -124,7 +132,7 @@ class CallFuture(InputFuture):
 
     def exception(self, timeout: Any = None) -> BaseException | None:
         timeout_s = seconds_of(timeout)
-        if not self.done():
+        if self._state == _PENDING:
             self._wait(timeout_s)
         try:
             error = super().exception(0)
@@ -140,13 +148,13 @@ class CallFuture(InputFuture):
         if timeout_s is None:
             self._check_may_wait()
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
-        while not self.done() and time.monotonic() < until_s:  # in steps, so that Ctrl-C is noticed
-            with suppress(TimeoutError, CancelledError):
-                super().exception(min(until_s - time.monotonic(), WAIT_S_MAX))
+        with self._condition:
+            while self._state == _PENDING and (left_s := until_s - time.monotonic()) > 0:
+                self._condition.wait(min(left_s, WAIT_S_MAX))  # in steps, so that Ctrl-C is noticed
 
     def _check_may_wait(self) -> None:
-        super()._check_may_wait()
-        if not self.done():
+        if self._state == _PENDING:
+            check_may_block()
             self.queue.check_may_wait()
 
     async def _awaited(self) -> Any:

@@ -5,9 +5,11 @@ The caller of every method holds the connection's lock.
 
 import math
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from threading import Event
 from typing import Protocol, TypeAlias
+
+from msgspec import Struct
 
 from tiflow.base import bitsets
 from tiflow.client.calls.future import CallFuture
@@ -37,16 +39,15 @@ class Lane:
     in_order: int = 0  #: number of calls in `Inputs` that later calls must stay behind
 
 
-@dataclass
-class Draft:
+class Draft(Struct):
     """The next message. See `api.SubmitCalls` for the lists."""
 
-    parts: list[tuple["CallsJob", Part]] = field(default_factory=list)
-    cancel: list[api.Cancellation] = field(default_factory=list)
-    lost: list[api.LostResult] = field(default_factory=list)
-    read: list[api.ReadParts] = field(default_factory=list)
-    close: list[int] = field(default_factory=list)
-    abort: list[int] = field(default_factory=list)
+    parts: list[tuple["CallsJob", Part]] = []
+    cancel: list[api.Cancellation] = []
+    lost: list[api.LostResult] = []
+    read: list[api.ReadParts] = []
+    close: list[int] = []
+    abort: list[int] = []
     room_bytes: int = MESSAGE_BYTES
     room_changes: int = api.CHANGES_MAX  #: of all lists except `parts` together
     room_released: int = api.RELEASED_MAX

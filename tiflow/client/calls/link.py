@@ -18,8 +18,10 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.threads import OwnThread
@@ -48,6 +50,9 @@ REASON_S_MAX = 1.0  #: time limit for that question
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
 NAME_CHARS_MAX = 40
 
+_address_of = attrgetter("address")
+_decode = msgpack.Decoder(api.CallsNews).decode
+
 
 class Link:
     """Serves the jobs of a queue until that queue is closed and has no calls or jobs left, or until `stop`.
@@ -69,7 +74,6 @@ class Link:
         self._cancellers = 0
         self._received: standard_queue.SimpleQueue[Callable[[], None] | None] = standard_queue.SimpleQueue()
         self._explainer = Threads("tiflow-calls", 1)
-        self._task = own_task()
         self._waker, self._woken = socket.socketpair()
         self._is_woken = False
 
@@ -100,8 +104,8 @@ class Link:
     def wake(self) -> None:
         """Let the network thread look for something to send."""
         if not self._is_woken:
-            self._is_woken = True
             self._waker.send(b"!")
+            self._is_woken = True
 
     def wake_all(self) -> None:
         """Let the network thread look at all jobs and at the queue again."""
@@ -122,7 +126,8 @@ class Link:
         undecided, until_s = list(futures), time.monotonic() + CANCEL_S_MAX
         with self._lock:
             for future in futures:
-                future.job.cancel(future, force=False)
+                if not _is_decided(future):
+                    future.job.cancel(future, force=False)
             self._cancellers += 1
             try:
                 while undecided and (left_s := until_s - time.monotonic()) > 0:
@@ -242,11 +247,9 @@ class Link:
 
         due_s, message = math.inf, None
         with self._lock:
-            if self._is_woken:
-                self._is_woken = False
-                self._woken.recv(1)
+            self._is_woken = False
             if stream is not None:
-                message = conversation.next_message(now_s, self._task, is_drained=self._queue.is_drained())
+                message = conversation.next_message(now_s, is_drained=self._queue.is_drained())
                 due_s = min(conversation.due_s(), self._reply_by_s, self._explain_at_s)
         if stream is not None and message is not None:
             self._send(stream, message)
@@ -255,25 +258,28 @@ class Link:
             if now_s >= self._open_at_s:
                 self._open_next()
         if not self.stopped.is_set():
-            self._wait(stream, due_s - now_s)
+            self._wait(stream, due_s)
 
     def _is_wanted(self, stream: Duplex) -> bool:
         """A stream moves to the leader once the client has found it, and to a new connection if the server asks."""
         return bool(self.conversation.jobs) and not stream.is_draining and self._address == self._masters.preferred
 
-    def _wait(self, stream: Duplex | None, wait_s: float) -> None:
-        if stream is None:
-            self._selector.select(None if wait_s == math.inf else wait_s)
-            return
-        is_readable = bool(stream.messages) or stream.has_ended
+    def _wait(self, stream: Duplex | None, until_s: float) -> None:
+        is_readable = stream is not None and (bool(stream.messages) or stream.has_ended)
         if not is_readable:
+            wait_s = None if until_s == math.inf else until_s - time.monotonic()
             for key, _ in self._selector.select(wait_s):
-                is_readable |= key.fileobj is not self._woken
+                if key.fileobj is self._woken:
+                    self._woken.recv(1_024)
+                else:
+                    is_readable = True
+        if stream is None:
+            return
         now_s = time.monotonic()
         if is_readable:
             data = stream.receive(0)
             if data is not None:
-                self._take(api.decode_reply(api.SubmitCalls, data), now_s)
+                self._take(_decode(data), now_s)
         elif now_s >= self._reply_by_s:
             raise no_answer()
         if now_s >= self._explain_at_s:
@@ -305,7 +311,7 @@ class Link:
             job.has_packages |= template.group.packages is not None
             if template.shows_output:
                 self._output.add_calls(job.uid, part.position, template.name)
-        stream.send(api.encode(message), ATTEMPT_S_MAX)
+        stream.send(api.encode(replace(message, waiter=own_task())), ATTEMPT_S_MAX)
         self._reply_by_s = time.monotonic() + ATTEMPT_S_MAX
 
     def _take(self, news: api.CallsNews, now_s: float, *, is_hello: bool = False) -> None:
@@ -315,7 +321,7 @@ class Link:
                 self._news.notify_all()
         if self._output.is_shown:  # first, because the end of the last job also ends the output
             for of_job in news.jobs:
-                self._output.read_from({*of_job.executors, *[row.address for row in of_job.rows]}, of_job.uid)
+                self._output.read_from((*of_job.executors, *map(_address_of, of_job.rows)), of_job.uid)
         if received.arrivals or received.refusals or received.ended:
             self._received.put(partial(self._deliver, received))
         if news.answers is not None and not is_hello:
@@ -326,6 +332,7 @@ class Link:
 
     def _open_next(self) -> None:
         job = self._unopened[0]
+        failure: Exception
         try:
             if job.is_aborted:
                 raise CallCanceled(f"job {job.id} was canceled")
@@ -336,7 +343,7 @@ class Link:
             failed, failure = [job], error
         except (Unavailable, OutcomeUnknown) as error:  # the other new jobs would fail one after another
             failed, failure = list(self._unopened), error
-        except (Exception, CallCanceled) as error:  # noqa: BLE001  the futures raise it
+        except Exception as error:  # noqa: BLE001  the futures raise it
             failed, failure = [job], error
         else:
             self._unopened.popleft()
@@ -357,7 +364,7 @@ class Link:
 
         def request(id: str, token: str, at_ms: int) -> api.OpenCalls:
             ttl_ms = round(self._ttl_s * 1_000)
-            return api.OpenCalls(replace(spec, id=id), conversation.client, ttl_ms, token, at_ms, self._task)
+            return api.OpenCalls(replace(spec, id=id), conversation.client, ttl_ms, token, at_ms, own_task())
 
         opened = starting.submit(self._client, job.id, request, _identifier(job.lane.name), self.stopped)
         self._answered_s = time.monotonic()

@@ -17,7 +17,7 @@ from tiflow.spec.record import share_defaults
 #: A part takes no further calls at this size. Each lease of its calls takes its functions and blobs to an executor.
 PART_BYTES, PART_BLOBS = 256 << 10, 256
 CALL_BYTES, BLOB_BYTES = 24, 100  #: what the encoding of a call and of a blob adds
-TEMPLATES_MAX = 1_000  #: whose names are remembered
+TEMPLATES_MAX = 256  #: whose names are remembered; the client keeps their blobs in the cluster for that long
 
 
 @dataclass(eq=False)

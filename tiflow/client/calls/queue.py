@@ -122,7 +122,9 @@ class Queue:
 
     def finish(self, future: CallFuture, outcome: Any) -> None:
         """End a future, unless another thread is already ending it. For `outcome`, see `CallFuture.resolve`."""
-        if self._claim([future]):
+        with self._lock:
+            was_claimed, future.is_claimed = future.is_claimed, True
+        if not was_claimed:
             self._resolve(future, outcome)
 
     def finish_all(self, futures: Sequence[CallFuture], error: BaseException) -> None:

@@ -3,12 +3,13 @@
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from tiflow.client import by_name, starting
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Call, Inputs
 from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Queue
+from tiflow.client.calls.templates import CACHED_MAX
 from tiflow.client.connection import Connection
 from tiflow.client.display import notebook
 from tiflow.client.shipping.refs import Packed, Packer
@@ -25,6 +26,13 @@ from tiflow.spec.names import project_in
 from tiflow.spec.options import JOB_KINDS, START, SUBMIT, check_options
 
 CLOSED = "the connection to the cluster is closed; call tiflow.connect() again"
+_SIMPLE = frozenset({int, float, str, bool})
+
+
+class SplitOptions(NamedTuple):
+    project: str
+    of_calls: dict[str, Any]
+    of_job: dict[str, Any]
 
 
 class ClusterRunner:
@@ -37,6 +45,7 @@ class ClusterRunner:
         self._queues: list[Queue] = []  #: kept until they have ended and their results have been fetched
         self.queue = self.new_queue(CLIENT_TTL_S)  #: the queue for `submit` and `map`
         self._inputs = Inputs()
+        self._checked: dict[object, SplitOptions] = {}  #: the recently used options of tasks
         self._refusal = ""
         self._is_closing = False
 
@@ -48,18 +57,33 @@ class ClusterRunner:
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         refuse_submit_in_app(function)
-        options = options_for(function, SUBMIT)
-        if options:
-            options = check_options(options, SUBMIT)
-        options["labels"] = {"function": function.__name__[:LABEL_CHARS_MAX], **options.get("labels", {})}
+        explicit, key = function.explicit_options, None
+        if _SIMPLE.issuperset(map(type, explicit.values())):  # other values may change, or look alike
+            key = function.__name__, repr(explicit), *function.caller_options
+        options = self._checked.get(key)
+        if options is None:
+            given = check_options(options_for(function, SUBMIT), SUBMIT)
+            given["labels"] = {"function": function.__name__[:LABEL_CHARS_MAX], **given.get("labels", {})}
+            options = self.split(given)
+            if len(self._checked) >= CACHED_MAX:
+                self._checked.clear()
+            if key is not None:
+                self._checked[key] = options
         return self.send(self.queue, function, callable_of(function), options, calls)
+
+    def split(self, options: Mapping[str, Any]) -> SplitOptions:
+        """Separate checked options into those of the calls and those of their job."""
+        project = options.get("project") or project_in(options.get("id", ""), self.client.project) or DEFAULT_PROJECT
+        of_calls = {key: value for key, value in options.items() if key not in JOB_KINDS}
+        of_job = {key: value for key, value in options.items() if key in JOB_KINDS}
+        return SplitOptions(project, of_calls, of_job | {"project": project})
 
     def send(
         self,
         queue: Queue,
         named: Callable[..., Any],
         function: Callable[..., Any],
-        options: Mapping[str, Any],
+        options: SplitOptions,
         arguments: Iterable[Arguments],
         *,
         is_wanted: bool = True,
@@ -68,7 +92,6 @@ class ClusterRunner:
 
         Args:
             named: The function as the user knows it.
-            options: Checked options.
             arguments: If iterating over them raises an exception, no call is made.
             is_wanted: Whether large results are fetched at once, and not only after `Queue.prefetch`.
         """
@@ -76,11 +99,13 @@ class ClusterRunner:
         self._check_open(queue)
         self.client._end_with_task()
         name = name_of(named)
-        project = options.get("project") or project_in(options.get("id", ""), self.client.project) or DEFAULT_PROJECT
-        call_options = {key: value for key, value in options.items() if key not in JOB_KINDS}
-        job_options = {key: value for key, value in options.items() if key in JOB_KINDS} | {"project": project}
-        key_reader = KeyReader(named, call_options)
-        template = queue.templates.get(name, project, with_own_limit(call_options, named))
+        project, call_options, job_options = options
+        key_reader = None
+        if "limit" in call_options:
+            key_reader = KeyReader(named, call_options)
+        if "concurrency" in call_options:
+            call_options = with_own_limit(call_options, named)
+        template = queue.templates.get(name, project, call_options)
         with self.lock:
             lane = queue.lane_for(name, job_options)
             packer = self._inputs.packers.get(project)
@@ -92,7 +117,7 @@ class ClusterRunner:
         parameters = texts.parameter_names(function) if has_texts else ()
         futures, ready, pickled = [], [], None
         for args, kwargs in arguments:
-            keys = key_reader.keys(args, kwargs)
+            keys = () if key_reader is None else key_reader.keys(args, kwargs)
             future = CallFuture(queue, lane, name)
             future.is_wanted = is_wanted
             futures.append(future)

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 from tiflow.python.runner import Function
 
+EXTENSION = "IPython.extensions.autoreload"  #: no module is patched until this module is loaded
+
 
 class _Seen(NamedTuple):
     file: str
@@ -32,7 +34,7 @@ def watch(name: str, file: str) -> None:
 def has_patched(name: str) -> bool:
     """Whether a module was patched since `watch`."""
     seen = _seen.get(name)
-    if seen is None or "IPython.extensions.autoreload" not in sys.modules:
+    if seen is None or EXTENSION not in sys.modules:
         return False
     if _modified_ns(seen.file) == seen.modified_ns:
         return False

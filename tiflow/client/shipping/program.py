@@ -32,8 +32,10 @@ _sources: code.Sources = {}  #: the sources as first sent, because a later edit 
 
 def current(path: tuple[str, ...]) -> Program:
     """Return the program of this process. `path`: the directories with the user's modules."""
+    may_patch = autoreload.EXTENSION in sys.modules
     for name, spec in _specs.copy().items():
-        if getattr(sys.modules.get(name), "__spec__", None) is not spec or autoreload.has_patched(name):
+        is_reloaded = getattr(sys.modules.get(name), "__spec__", None) is not spec
+        if is_reloaded or (may_patch and autoreload.has_patched(name)):
             _specs.pop(name, None)
             _sources.pop(name, None)
             renew()
@@ -78,11 +80,12 @@ def import_path(more: Sequence[str] = ()) -> tuple[str, ...]:
     return tuple(dict.fromkeys(entry for entry in found if not (entry + os.sep).startswith(inside_roots)))
 
 
-def _installation_roots() -> set[str]:
+@cache
+def _installation_roots() -> frozenset[str]:
     roots = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     roots += [*site.getsitepackages(), site.getusersitepackages()]
     roots.append(f"{tiflow.python.__path__[0]}/../exec")  # it is on the path of tasks with `packages`
-    return set(map(os.path.abspath, roots))
+    return frozenset(map(os.path.abspath, roots))
 
 
 def packed_modules(path: tuple[str, ...]) -> bytes:

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
+from operator import attrgetter
 from typing import Any, TypeAlias
 
 from tiflow.core.state.calls import Call, Code, Kind
@@ -24,7 +25,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.status import class_name
 from tiflow.security.principal import Caller
 from tiflow.spec import names
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec
 from tiflow.views.records import JobInfo
 
 #: A larger call by name takes the path of ordinary requests, which may check it in a thread.
@@ -118,7 +119,10 @@ class StartStream(Stream):
 
         uid, job_id = started
         reports_end = request.waiter is None and self._await_end(uid)  # a waiting task must give up its slot
-        self._reply = api.StartNews(uid, job_id, reports_end=reports_end)
+        template = ""
+        if message.job is not None and uid in self._context.state.calls:
+            template = names.qualified(self._context.state.calls[uid].request.function, DEFAULT_PROJECT)
+        self._reply = api.StartNews(uid, job_id, template=template, reports_end=reports_end)
         self.wakeup.set()
         return type(request).__name__, "OK"
 
@@ -238,8 +242,7 @@ class SubmitStream(Stream):
         self.wakeup.set()
 
         uids = {*message.close, *message.abort}
-        for change in (*message.parts, *message.cancel, *message.lost):
-            uids.add(change.uid)
+        uids.update(map(attrgetter("uid"), (*message.parts, *message.cancel, *message.lost)))
         self._audit(submitter, uids, caller)
         for read in message.read:
             if read.files and submitter.job(context.state, read.uid) is not None:
@@ -252,7 +255,7 @@ class SubmitStream(Stream):
             self._clients.renew(submitter.client, self._feed)
         if len(self._feed.jobs) + len(uids) > 2 * api.OPEN_JOBS_MAX:
             raise InvalidArgument(f"follow: a stream can follow at most {api.OPEN_JOBS_MAX} jobs")
-        for uid in uids:
+        for uid in uids:  # the first message waits for nothing after this, so no news overtakes its reply
             self._clients.follow(submitter, self._feed, uid)
         self._audit(submitter, uids, caller)
 

@@ -16,7 +16,7 @@ from tiflow.master.work.admission import Admitted
 from tiflow.rpc import api
 from tiflow.rpc.status import class_name
 from tiflow.security.principal import SUBMITTER, Principal
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import GroupSpec, Python
 
 SEND_AGAIN = ""  #: see `CallsNews.answers`
 
@@ -57,7 +57,8 @@ def admit_template(group: GroupSpec, project: str) -> Admitted | Rejected:
 
 
 def _check_attached(group: GroupSpec) -> None:
-    if not group.is_attached or group.count or getattr(group.work, "deployed", ""):
+    work = group.work
+    if not isinstance(work, Python) or not work.attached or work.deployed or work.durable or group.count:
         raise InvalidArgument("work: must describe submitted calls, and have no tasks")
 
 

@@ -115,8 +115,9 @@ class Clients:
                 self._note_call(old, new)
         if not followed:
             return
-        for uid, _, _ in changes.get("maps", ()):
-            self._note_part(uid)
+        for uid, old, _ in changes.get("maps", ()):
+            if old is not None:
+                self._note_part(uid)
         for (uid, work, _, _), _, new in changes.get("chores", ()):
             if work is Work.SETTLE and new is None:  # only now can the part be released
                 self._note_part(uid)

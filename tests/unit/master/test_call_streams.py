@@ -1,0 +1,313 @@
+"""A real client and the real gRPC handlers for calls, in one process. Raft and the executors are replaced."""
+
+import asyncio
+import pickle
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import asynccontextmanager
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import grpc
+import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
+
+import tiflow
+from tests.support.cluster import eventually
+from tests.unit.master.test_submitted_calls import ADA, Masters
+from tiflow.base.clock import SystemClock
+from tiflow.client.client import Client
+from tiflow.core.state.calls import Kind, Phase
+from tiflow.errors import AlreadyExists, NotFound, NotLeader, Unauthenticated, Unavailable
+from tiflow.master.api.call_streams import SubmissionService
+from tiflow.master.api.calls import CallService
+from tiflow.master.api.jobs import JobService
+from tiflow.master.server.grpc_server import ClientServer, ServerCounts
+from tiflow.master.server.requests import RequestRouter
+from tiflow.master.work import payloads
+from tiflow.master.work.outcomes import encode_result
+from tiflow.python import calls, versions
+from tiflow.python.encoding import CALL, call_parts
+from tiflow.rpc import api
+from tiflow.rpc.metadata import FORWARDED
+from tiflow.rpc.to_peers import Channels
+from tiflow.security.principal import Caller
+from tiflow.spec.data.items import items_slice
+
+LONG_S = 30
+same = tiflow.task("builtins:abs", output="log")
+
+
+class Proposer:
+    """Commits the queued actions in the next turn of the event loop, and lets the executor run its calls."""
+
+    def __init__(self, masters: Masters) -> None:
+        self.is_running = True  #: whether the executor ends its calls
+        self._masters = masters
+        self._queued: deque[tuple[Callable[..., Any], asyncio.Future[Any]]] = deque()
+
+    def wall_ms(self) -> int:
+        return SystemClock().now_ms()
+
+    def log_time_ms(self, at_ms: int) -> int:
+        return self._masters.now_ms
+
+    async def propose(self, action: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return await self.enqueue(lambda state: action(state, *args, **kwargs))
+
+    def enqueue(self, action: Callable[..., Any]) -> asyncio.Future[Any]:
+        self._queued.append((action, asyncio.get_running_loop().create_future()))
+        asyncio.get_running_loop().call_soon(self._commit)
+        return self._queued[-1][1]
+
+    def _commit(self) -> None:
+        queued, self._queued = self._queued, deque()
+        for (_, future), reply in zip(queued, self._masters.commit(*[one for one, _ in queued]), strict=True):
+            if reply.error is None:
+                future.set_result(reply.value)
+            else:
+                future.set_exception(reply.error)
+        self._masters.settle()
+        asyncio.get_running_loop().call_later(0.005, self.run_calls)
+
+    def run_calls(self) -> None:
+        """Let each call return its first argument."""
+        for call in self._masters.running() if self.is_running else ():
+            first = call.position if call.kind is Kind.ITEMS else 0
+            items = items_slice(payloads.arguments_of(self._masters.state, call).items, first, first + call.count)
+            values = tuple(encode_result(calls.encode(_first_argument(item))) for item in msgpack.decode(items))
+            self.enqueue(self._masters.reporting(call, values=values, run_us=100))
+
+
+def _first_argument(item: Any) -> Any:
+    if not isinstance(item, msgpack.Ext):
+        return item
+    args, _ = pickle.loads(call_parts(item.data)[2]) if item.code == CALL else msgpack.decode(item.data)
+    return args[0]
+
+
+class Master:
+    """The `Context` and the `GrpcGate` of a master. With `leader_address`, it is a follower."""
+
+    def __init__(self, masters: Masters, leader_address: str = "") -> None:
+        self.masters, self.leader_address = masters, leader_address
+        self.config, self.archive, self.audit = SimpleNamespace(name="m"), None, Mock()
+        self.channels, self.proposer, self.counts = Channels(None), Proposer(masters), ServerCounts()
+        self.authenticator = self
+        self.is_revoked = False
+        self._leader = SimpleNamespace(clients=masters.clients, sessions={})
+
+    async def serve(self) -> str:
+        context: Any = self
+        jobs = JobService(context)
+
+        async def nothing(*_: object) -> tuple[()]:
+            return ()
+
+        handlers = {
+            api.OpenCalls: SubmissionService(context, jobs).open_calls,
+            api.SubmitJob: jobs.submit_job,
+            api.StartCall: CallService(context, jobs).start_call,
+            api.ListExecutors: nothing,
+        }
+        self.server = grpc.aio.server()
+        router = RequestRouter(context, context, handlers)  # type: ignore[arg-type]
+        self.server.add_generic_rpc_handlers((ClientServer(context, router, context, self.counts),))
+        port = self.server.add_insecure_port("127.0.0.1:0")
+        await self.server.start()
+        return f"127.0.0.1:{port}"
+
+    @property
+    def state(self) -> Any:
+        return self.masters.state
+
+    @property
+    def leader(self) -> Any:
+        if self.leader_address:
+            raise NotLeader(self.leader_address)
+        return self._leader
+
+    reading_leader = leader
+
+    async def read(self) -> Any:
+        return self.state
+
+    async def find(self, state: Any, job_id: str, uid: int) -> Any:
+        return state, state.calls[uid]
+
+    async def caller(self, method: str, context: Any) -> Caller:
+        if self.is_revoked:
+            raise Unauthenticated("the token was revoked")
+        return Caller(ADA, "host", forwarded=dict(context.invocation_metadata()).get(FORWARDED, ""))
+
+    @asynccontextmanager
+    async def while_valid(self, principal: object) -> AsyncIterator[None]:
+        yield
+
+    def elect(self) -> None:
+        self.masters.clients.end_term()
+        self.masters.elect()
+        self._leader = SimpleNamespace(clients=self.masters.clients, sessions={})
+
+
+class Servers:
+    """A leader and a follower in the event loop of another thread."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.masters, self._loop = Masters(checks=False), loop
+        self.masters.join(slots=2, labels={versions.LABEL: versions.PYTHON})
+        self.leader = Master(self.masters)
+        self.address = self.wait(self.leader.serve())
+        self.follower = Master(self.masters, self.address)
+        self.follower_address = self.wait(self.follower.serve())
+
+    def wait(self, work: Any) -> Any:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(LONG_S)
+
+    def do(self, act: Callable[[], object]) -> Any:
+        async def work() -> object:
+            return act()
+
+        return self.wait(work())
+
+    def resume(self) -> None:
+        self.leader.proposer.is_running = True
+        self.do(self.leader.proposer.run_calls)
+
+
+@pytest.fixture
+def servers() -> Iterator[Servers]:
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    try:
+        servers = Servers(loop)
+        yield servers
+        for master in (servers.follower, servers.leader):
+            servers.wait(master.server.stop(None))
+            servers.wait(master.channels.close())
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
+
+
+@pytest.fixture(params=["leader", "follower"])
+def client(request: pytest.FixtureRequest, servers: Servers) -> Iterator[Client]:
+    with Client(servers.address if request.param == "leader" else servers.follower_address, timeout=LONG_S) as client:
+        yield client
+        client.close(cancel=True)
+
+
+def test_calls_are_submitted_in_batches_and_their_job_ends_with_the_connection(servers: Servers, client: Client):
+    assert same.submit(7).result(LONG_S) == 7
+    futures = same.map(range(3_000))
+    assert tiflow.gather(futures, LONG_S) == list(range(3_000))
+
+    client.close()
+
+    assert servers.masters[futures[0].job.uid].phase is Phase.SUCCEEDED
+    assert servers.leader.counts.requests["SubmitCalls", "OK"] < 300
+
+
+def test_submitted_calls_continue_with_a_new_leader(servers: Servers, client: Client):
+    servers.leader.proposer.is_running = False
+    futures = same.map(range(10))
+    eventually(futures[0].running)
+
+    servers.do(servers.leader.elect)
+    futures.append(same.submit(10))
+    servers.resume()
+
+    assert tiflow.gather(futures, LONG_S) == list(range(11))
+    assert servers.masters.state.maps[futures[0].job.uid].count == 11
+
+
+def test_a_callback_can_cancel_a_call_that_the_leader_has(servers: Servers, client: Client):
+    waiting = same.options(selectors=["nowhere"]).submit(1)
+    gate, was_canceled = Future[int](), Future[bool]()
+    eventually(lambda: waiting.part)
+
+    same.submit(gate).add_done_callback(lambda _: was_canceled.set_result(waiting.cancel()))
+    servers.leader.proposer.is_running = False
+    gate.cancel()
+
+    assert was_canceled.result(LONG_S)
+
+
+def test_an_executor_that_is_aborted_does_not_wait_for_its_running_calls(servers: Servers, client: Client):
+    servers.leader.proposer.is_running = False
+    executor = client.executor(output="log")
+    future: Any = executor.submit(abs, 1)
+    eventually(future.running)
+
+    executor.abort()
+
+    assert future.cancelled()
+    assert servers.masters[future.job.uid].phase is Phase.CLOSING
+
+
+def test_an_executor_fails_its_calls_if_no_master_answers():
+    with Client("127.0.0.1:9", timeout=0.2) as client, pytest.raises(Unavailable, match="no master answered"):
+        client.executor(output="log").submit(abs, 1).result(LONG_S)
+
+
+def test_the_result_of_a_start_needs_no_further_request(servers: Servers, client: Client, monkeypatch):
+    monkeypatch.setattr("tiflow.client.start_streams.RESULT_S_MAX", LONG_S)
+    monkeypatch.setattr("tiflow.client.job.WAIT_S_MAX", LONG_S)
+    started = tiflow.task("builtins:abs")
+
+    for number in range(3):
+        started.start(-1)
+        assert started.start(number).result() == number
+
+    assert servers.leader.counts.requests == {("SubmitJob", "OK"): 1, ("StartCall", "OK"): 5}
+
+
+def test_a_start_by_the_name_of_a_template_equals_the_first_start(servers: Servers, client: Client):
+    servers.leader.proposer.is_running = False
+    for function in (tiflow.task(abs, retries=2, labels={"a": "b"}), tiflow.workflow(_flow)):
+        requests = [servers.masters[function.start(-1).uid].request for _ in range(2)]
+
+        assert replace(requests[0], id="") == replace(requests[1], id="")
+    assert servers.leader.counts.requests["StartCall", "OK"] == 2
+
+
+def _flow(number: int) -> int:
+    return number
+
+
+def test_a_template_that_the_leader_has_deleted_is_sent_again(servers: Servers, client: Client):
+    started = tiflow.task(abs)
+    assert started.start(-1).uid
+    eventually(lambda: servers.masters.state.index.ended.size)
+    servers.do(partial(servers.masters.advance, 3 * servers.masters.state.bounds.unused_kept_ms))
+    assert not servers.masters.state.templates
+
+    assert started.start(-2).uid
+
+
+def test_a_refused_start_leaves_its_stream_open(servers: Servers, client: Client):
+    with pytest.raises(NotFound, match="app shop not found"):
+        client.function("shop/missing").start()
+    client.command(["true"], items=[1], id="taken")
+    with pytest.raises(AlreadyExists):
+        client.command(["true"], items=[1], id="taken")
+
+    assert not any(method == "StartJobs" for method, _ in servers.leader.counts.requests)
+
+
+def test_each_message_of_a_stream_is_authenticated(servers: Servers, client: Client):
+    client.command(["true"], items=[1])
+    assert same.submit(1).result(LONG_S) == 1
+
+    servers.leader.is_revoked = True
+
+    with pytest.raises(Unauthenticated, match="revoked"):
+        client.command(["true"], items=[1])
+    assert isinstance(same.submit(2).exception(LONG_S), Unauthenticated)
