@@ -34,14 +34,14 @@ class StorageClients(Clients):
             request = (self._read, rng.choice(recent))
         else:
             request = self._job_request(master)
-        task = master.loop.create_task(self._run(request[0](master, master.jobs, *request[1:])))
+        task = master.loop.create_task(self._run(request[0], master, master.jobs, *request[1:]))
         if request[0] != self._expire and rng.random() < 0.1:  # the client gives up
             master.loop.call_later(rng.uniform(0, 0.03), task.cancel)
         return f"{request[0].__name__[1:]} {request[1:]}"
 
-    async def _run(self, request):
+    async def _run(self, request, *arguments):
         try:
-            await request
+            await request(*arguments)
         except Internal as error:
             raise Violation(str(error)) from error
 

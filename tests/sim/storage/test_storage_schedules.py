@@ -30,7 +30,7 @@ def test_two_schedules_violate_no_invariant():
 
 @pytest.mark.tier(2)
 def test_schedules_make_progress_and_violate_no_invariant():
-    counts = sum(map(run, (*range(7), 49)), Counter())  # in the last schedule, jobs expire with a database
+    counts = sum(map(run, range(8)), Counter())
 
     for what in ("reads", "archive changes", "pages fetched"):
         assert counts[what] >= 5, counts

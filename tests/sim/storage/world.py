@@ -22,6 +22,7 @@ class StorageWorld(World):
         self.bounds = Bounds(ended_kept_ms=rng.choice((0, 100)))
         self.model = Model(self.database)
         self.counts = Counter()
+        self._was_reverted = False
         super().__init__(weather, rng, clock, trace)
         self.clients = StorageClients(self)
         self._faults += [(rate, getattr(self, f"_{name}")) for name, rate in rates.items()]
@@ -65,6 +66,8 @@ class StorageWorld(World):
 
     def _stop_database(self):
         if self.database is not None:
+            if not self._was_reverted and self._is_mirrored():  # at the end, the archive has replaced most rows
+                self.model.check_database()
             seconds = self.rng.choice((0.05, 0.3, 1.0))
             self.note("database", "down", f"for {seconds} s")
             self.database.down_until = self.clock.now + seconds
@@ -77,6 +80,7 @@ class StorageWorld(World):
             return
         self.note("database", "reverted", "")
         self.database.revert()
+        self._was_reverted = True
         self.model.database_reverted()
 
     def wipe(self, member):
@@ -132,5 +136,6 @@ class StorageWorld(World):
             self.model.check_database()
 
     def _is_mirrored(self):
-        mirrors = [master.mirror for master in self.members.values() if master.jobs is not None]
+        leaders = [master for master in self.members.values() if master.node is not None and master.jobs is not None]
+        mirrors = [master.mirror for master in leaders if self._is_current(master)]
         return bool(mirrors) and not any(mirrors[0].status()[field] for field in ("behind", "refused", "error"))

@@ -11,7 +11,7 @@ from tiflow.master.archive.copy import page_of
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.queries import History
 
-CALLS_PER_JOB_MAX = 60
+CALLS_PER_JOB_MAX = 45
 
 
 def counting(owner: type, name: str):

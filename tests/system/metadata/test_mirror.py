@@ -22,7 +22,7 @@ from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.archive import mirror_source
 from tiflow.master.archive.archive import Archive
 from tiflow.master.views.history import job_events
-from tiflow.master.views.jobs import job_info
+from tiflow.master.views.jobs import archived_info, job_info
 from tiflow.master.views.results import results_from
 from tiflow.master.work.outcomes import encode_result
 from tiflow.meta import queries
@@ -131,6 +131,17 @@ async def test_a_job_stays_in_the_archive_if_the_request_that_needs_it_is_reject
 
         assert master.state.calls == master.state.unarchivings == {}
         assert master.state.cluster_row.archived == {"canceled": 1}
+
+
+async def test_a_job_that_a_bug_keeps_from_being_shown_is_still_archived(master: Master, monkeypatch):
+    monkeypatch.setattr("tiflow.master.archive.rows.job_info", lambda state, job: 1 / 0)
+    master.ended("j")
+    async with master.leading() as archive:
+        master.archive_ended()
+
+        (row,) = await archive.read(queries.History.list_jobs)
+
+    assert (archived_info(row).id, row.state) == ("j", "canceled")
 
 
 async def test_the_size_limit_counts_large_specs(master: Master):

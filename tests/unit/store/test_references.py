@@ -98,6 +98,7 @@ async def test_a_row_that_is_added_during_a_search_is_not_missed():
     world = World()
     world.start(blobs=blobs(1))
     await world.rows.find()
+    world.start()
     search = asyncio.create_task(world.rows.find())
     await asyncio.sleep(0)
 

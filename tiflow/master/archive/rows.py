@@ -7,9 +7,11 @@ import zlib
 from hashlib import blake2b
 from typing import TypedDict, cast
 
+import structlog
 from msgspec import MsgspecError, msgpack
 from msgspec.structs import replace
 
+from tiflow.core.actions.archive import counted_as
 from tiflow.core.actions.lookup import options_of
 from tiflow.core.actions.recovery.code import Rows, code_of
 from tiflow.core.actions.results import decode_result
@@ -19,17 +21,21 @@ from tiflow.core.state.cluster import Bounds, Release, Template
 from tiflow.core.state.parts import Chunk, Input, Map, Page, Signal, Step, Workflow
 from tiflow.core.state.state import State
 from tiflow.errors import Unavailable
-from tiflow.master.views.jobs import job_info, pack_info
+from tiflow.master.views.jobs import job_info, job_state, pack_info
 from tiflow.master.work import blobs
 from tiflow.master.work.blobs import CODE_TABLES
 from tiflow.master.work.outcomes import encode_result
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
+from tiflow.spec.model import NOTIFICATION
+from tiflow.views.records import GroupProgress, JobInfo
 
 ROW_BYTES = 150  #: approximate size of a row with its index entries, apart from its long values
 COMPRESSED_BYTES_MIN = 2_000  #: compressing less would take longer than storing it
 UNPACKED_BYTES_MAX = 16 << 30  #: a body that claims to be larger is corrupt
 _ZLIB_HEADER = b"\x78"  #: no msgpack map begins with this byte
 _BOUNDS = Bounds()
+
+log = structlog.get_logger()
 
 
 class _Body(TypedDict, total=False):
@@ -89,15 +95,19 @@ def _add_rows(state: State, rows: Rows) -> None:
             table.store(key, table.get(key), row)
 
 
-def job_row(state: State, job: Call, **columns: int | str) -> JobRow:
-    """Return the row of a job. `columns` are those that the state does not determine."""
-    info = job_info(state, job)
+def job_row(state: State, job: Call, code: str = "", change: int = 0) -> JobRow:
+    """Return the row of a job, without its size."""
+    try:
+        info = job_info(state, job)
+        packed = None if job.outcome is None else pack_info(state, job, info)
+    except Exception:  # one such job would stop the archive on all masters, and their logs could never be compacted
+        log.exception("job_not_described", throttle="job_not_described", job_id=job.request.id)
+        info = _bare_info(state, job)
+        packed = None if job.outcome is None else _encode(info)
     (counts,) = info.groups
-    packed, kept_until_ms = None, 0
-    if job.outcome is not None:
-        packed, keep_ms = pack_info(state, job, info), options_of(state, job).keep_ms
-        if keep_ms is not None:
-            kept_until_ms = job.ended_at_ms + keep_ms
+    kept_until_ms, keep_ms = 0, options_of(state, job).keep_ms
+    if job.outcome is not None and keep_ms is not None:
+        kept_until_ms = job.ended_at_ms + keep_ms
     return JobRow(
         uid=job.uid,
         id=info.id,
@@ -115,7 +125,23 @@ def job_row(state: State, job: Call, **columns: int | str) -> JobRow:
         kept_until_ms=kept_until_ms,
         checksum=checksum_of(job),
         info=packed,
-        **columns,  # type: ignore[arg-type]
+        code=code,
+        change=change,
+    )
+
+
+def _bare_info(state: State, job: Call) -> JobInfo:
+    """Return a view that needs no payloads and no parts."""
+    is_notification = job.outcome is not None and counted_as(state, job) == NOTIFICATION
+    return JobInfo(
+        id=job.request.id,
+        uid=job.uid,
+        state=job_state(state, job),
+        type=NOTIFICATION if is_notification else "python",
+        project=job.request.project,
+        groups=(GroupProgress(total=job.count),),
+        submitted_at_ms=job.submitted_at_ms,
+        ended_at_ms=job.ended_at_ms or None,
     )
 
 
@@ -143,7 +169,9 @@ class Packer:
             state = self._states[code.digest] = state_of(code_rows)
         elif job.uid in state.calls:  # it has run again, and may have lost some of its parts
             state = state_of(code_rows)
-        _add_rows(state, own_rows)
+        state.calls.load([(job.uid, None, job)])  # no view of an ended job needs the indexes of its own row
+        if len(own_rows) > 1:
+            _add_rows(state, own_rows | {"calls": []})
 
         body, uses = pack(own_rows), blobs.uses_of_rows(own_rows, blobs.use_of(job))
         row = job_row(state, job, code=code.digest, change=change.number)

@@ -12,10 +12,11 @@ from typing import Any, TypeAlias
 
 import structlog
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.core.actions.quotas import data_quota
 from tiflow.core.machine import Applied
-from tiflow.core.state.calls import ENDED, Call, Phase, Request
+from tiflow.core.state.calls import ENDED, Call, Kind, Phase, Request
 from tiflow.core.state.cluster import Release, Template
 from tiflow.core.state.options import Options
 from tiflow.core.state.state import State
@@ -69,6 +70,7 @@ class BlobRows:
         self._searches: list[References] = []
         self._scanning = asyncio.Lock()
         self._is_complete = False
+        self._last = -1, References()  #: the newest search, and the revision at which it began
 
     def follow(self, applied: Applied) -> None:
         """This runs for every entry, so it calls no function for a plain call."""
@@ -111,6 +113,14 @@ class BlobRows:
     async def find(self) -> References:
         """Return the blobs of the state."""
         await self._scan_once()
+        revision, found = self._last
+        if revision != self._machine.state.revision:  # an idle leader does not search again
+            revision = self._machine.state.revision
+            found = await self._search()
+            self._last = revision, found
+        return replace(found, uses=found.uses.copy())  # the caller adds the blobs of the archive
+
+    async def _search(self) -> References:
         search = _Search(self._machine.state)
         self._searches.append(search.found)
         try:
@@ -172,9 +182,7 @@ class _Search:
     async def add_table(self, table: str, keys: Iterable[Any]) -> None:
         state = self._state
         if table == "templates":
-            async for _, uid in in_slices(list(state.index.ended)):
-                if uid in state.calls:
-                    self._add_functions(state.calls[uid], state.calls[uid])
+            await self._add_ended_jobs()
         async for row in in_slices(filter(None, map(state.tables[table].get, list(keys)))):
             if table == "calls":
                 self._add_call(row)
@@ -187,6 +195,16 @@ class _Search:
                 self._add_release(row, row.blobs)
             else:
                 self._add_template(row)
+
+    async def _add_ended_jobs(self) -> None:
+        """There are thousands of ended jobs, but only the last one with each function and outcome counts."""
+        ended, calls = list(self._state.index.ended), self._state.calls
+        last: dict[tuple[str, Phase, Kind], Call] = {}
+        async for start in in_slices(range(0, len(ended), SCANNED_AT_ONCE)):
+            jobs = [calls[uid] for _, uid in ended[start : start + SCANNED_AT_ONCE] if uid in calls]
+            last |= {(job.request.function, job.phase, job.kind): job for job in jobs}
+        async for job in in_slices(last.values()):
+            self._add_functions(job, job)
 
     def _add_call(self, call: Call) -> None:
         job = blobs.job_of(self._state, call)

@@ -1,9 +1,7 @@
 """The state and the progress of a job, as clients see them."""
 
-from typing import Any
-
-from msgspec import Struct, msgpack
-from msgspec.structs import asdict, replace
+from msgspec import msgpack
+from msgspec.structs import astuple, replace
 
 from tiflow.base import bitsets
 from tiflow.core.actions import results
@@ -330,14 +328,23 @@ def check_task(state: State, job: Call, group: str, index: int) -> None:
 # ---- archived jobs
 
 
+class _PackedInfo(JobInfo, frozen=True, omit_defaults=True):
+    pass
+
+
+class _PackedProgress(GroupProgress, frozen=True, omit_defaults=True):
+    pass
+
+
+_NO_PROGRESS = _PackedProgress()
+
+
 def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
     """Return `JobRow.info`, given the result of `job_info`. Empty fields are left out, which halves its size."""
-    info = with_arguments(state, job, info)
-    return msgpack.encode(_filled(info) | {"groups": list(map(_filled, info.groups)), "dropped": {}})
-
-
-def _filled(view: Struct) -> dict[str, Any]:
-    return {name: value for name, value in asdict(view).items() if value}
+    (counts,) = info.groups
+    packed, groups = _PackedInfo(*astuple(info)), (_PackedProgress(*astuple(counts)),)
+    arguments = payloads.preview_of(state, job)
+    return msgpack.encode(replace(packed, groups=groups, dropped=_NO_PROGRESS, arguments=arguments))
 
 
 def archived_info(row: JobRow) -> JobInfo:

@@ -1,0 +1,63 @@
+"""The backup of a stopped master is checked and restored, without any processes."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.system.metadata.masters import Master
+from tiflow.master.archive import backup as backup_file
+from tiflow.master.archive.backup_blobs import Executors
+from tiflow.master.archive.copy import page_of
+from tiflow.meta.archive_file import ArchiveFile
+from tiflow.raft import backup
+from tiflow.spec.model import Attachment, Blob
+
+MEMBERS = ("m:1",)
+
+
+def back_up(master: Master, directory: Path, archived: int) -> Path:
+    """Write the data directory of a master whose archive has this many changes, and back it up."""
+    state = b"".join(master.machine.snapshot())
+    times = {"term": 1, "last_term": 1, "last_index": 9}
+    saved = backup.Backup(cluster_id="c", member="m:1", members=MEMBERS, may_vote=True, state=state, **times)
+    backup.restore(saved, [saved], directory / "old/raft", name="m:1", members=MEMBERS)
+    with closing(ArchiveFile(directory / "old/raft")) as file:
+        file.write(page_of(0, master.cluster.archive[:archived]))
+    backup_file.save(backup_file.parts_of_member(directory / "old", Executors(None, (), print)), directory / "backup")
+    return directory / "backup"
+
+
+@pytest.fixture
+def master(tmp_path: Path) -> Master:
+    master = Master(tmp_path / "master")
+    master.ended("first")
+    master.ended("second")
+    master.archive_ended()
+    master.start("waiting", count=3)
+    return master
+
+
+def test_a_restore_has_the_state_and_the_archive_and_begins_a_history(master: Master, tmp_path: Path):
+    path = back_up(master, tmp_path, archived=2)
+
+    verified, archived = backup_file.verify(path, tmp_path / "scratch")
+    restored = backup_file.restore([path], tmp_path / "new/raft", name="m:1", members=MEMBERS)
+
+    assert (verified.findings.is_complete, archived) == (True, 2)
+    assert restored.state.calls == master.state.calls
+    old, new = restored.state.cluster_row.histories
+    assert (old.id, new.id, new.after, new.revision) == ("c", "", master.state.next_uid - 1, master.state.revision)
+    with closing(ArchiveFile(tmp_path / "new/raft")) as file:
+        assert [row.id for row in file.history.list_jobs()] == ["second", "first"]
+
+
+def test_a_restore_names_what_it_would_lose(master: Master, tmp_path: Path):
+    master.start("data", attachments=(Attachment(Blob("0" * 64, 10)),))
+    path = back_up(master, tmp_path, archived=1)
+
+    with pytest.raises(backup_file.WouldLose, match=r"lacks up to 1 archived jobs.* missing for job data"):
+        backup_file.restore([path], tmp_path / "new/raft", name="m:1", members=MEMBERS)
+    restored = backup_file.restore([path], tmp_path / "new/raft", name="m:1", members=MEMBERS, allow_loss=True)
+
+    assert restored.state.cluster_row.histories[-1].lacks_jobs
