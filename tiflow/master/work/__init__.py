@@ -9,6 +9,7 @@ is the only place that knows more. Nothing here does I/O.
     options.py     converts between the options in a description and the options in rows
     cache.py       keeps what these modules have checked or decoded, within a bound on its size
     payloads.py    decodes the code and the options of a template, and merges the caller's options into them
+    blobs.py       the blobs that rows refer to, and why they are kept
     locations.py   the job, the index and the key under which executors and users know a call
     outcomes.py    encodes and decodes results, and puts the code of an outcome into words
 """
