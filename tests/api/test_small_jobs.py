@@ -11,19 +11,6 @@ from tiflow.base import ids
 from tiflow.rpc import api
 from tiflow.rpc.channel import Call
 
-#: the ends of tasks are not proposed while the file `hold` exists
-HOLD_COMMITS = """
-import asyncio, os
-from tiflow.master.leader.executors.task_reports import TaskReports
-propose = TaskReports._propose
-def held(self, batch):
-    if os.path.exists({hold!r}) or self.pending[0] is not batch:
-        asyncio.get_running_loop().call_later(0.01, held, self, batch)
-    else:
-        propose(self, batch)
-TaskReports._propose = held
-"""
-
 
 @pytest.mark.tier(2)
 def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(cluster: Cluster):

@@ -26,7 +26,7 @@ GATE = Gate("u1", b"key", Connections(None, ()), is_insecure=True)
 def idle_runner() -> Any:
     """Return a substitute for a runner without tasks."""
     return SimpleNamespace(
-        workers=SimpleNamespace(step_calls=StepCalls()),
+        workers=SimpleNamespace(step_calls=StepCalls(), busy={}),
         preparer=SimpleNamespace(activities=dict, blobs=Mock()),
         gpu_gate=SimpleNamespace(activities=dict),
         perform=lambda _: None,

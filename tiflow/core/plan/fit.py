@@ -77,7 +77,7 @@ class Conditions(Struct, frozen=True):
     #: returns how many bytes of a call's data each executor already has, by uid
     local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
     reservations: Reservations = field(default_factory=Reservations)  #: only the planner changes them
-    #: By function, the executors that have had no room for its data. They are used only if no other executor suits it.
+    #: By function, the executors that have had no room for its data. It uses them only as a last resort.
     refusing: dict[str, frozenset[str]] = {}
     full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
 

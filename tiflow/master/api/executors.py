@@ -33,7 +33,9 @@ class ExecutorService:
         if leader:
             sessions, now_ms = leader.sessions, self._proposer.now_ms()
             ages_ms, census = leader.leases.ages_ms(), leader.blobs.census
-            reserved = reserved_rooms(state, leader.conditions.reservations, caller.principal, now_ms)
+            reserved = reserved_rooms(
+                state, leader.conditions.reservations, caller.principal, self._proposer.wall_ms()
+            )
         else:
             sessions, now_ms = {}, state.clock.now_ms
             ages_ms, census, reserved = {}, None, {}

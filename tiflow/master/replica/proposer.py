@@ -274,6 +274,8 @@ class Proposer:
         is_granting = self._conditions is not None and not is_disk_short and clock.now_ms >= self._grants_from_ms
         if is_granting != self._core.is_granting:
             self._core.set_granting(is_granting)
+            if is_disk_short:
+                log.warning("scheduling_paused", throttle="disk", reason=str(self._raft.no_space()))
 
         began_s = perf_counter()
         proposal = self._core.next_entry(clock, self._actions)

@@ -8,9 +8,9 @@ from typing import Any, Final
 import structlog
 from starlette.routing import Route
 
-from tiflow.core.state.cluster import FORMAT
 from tiflow import __version__
 from tiflow.config.executor_groups import parse_executor_groups
+from tiflow.core.state.cluster import FORMAT
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
