@@ -236,6 +236,20 @@ def test_executors_know_a_call_by_its_position_and_it_has_the_priority_of_its_jo
     assert (location_of(masters.state, call).index, call.priority) == (futures[0].index, 90) == (1, 90)
 
 
+def test_calls_start_in_the_order_of_their_submission_however_they_were_batched():
+    masters = Masters()
+    client, futures = Client(masters), []
+    for size in (70, 1, 3, 1, 80):
+        futures += [client.submit(b"%d" % (len(futures) + number)) for number in range(size)]
+        client.talk()
+    assert len(masters.state.index.lanes) == 1
+
+    masters.join()
+    client.run_all()
+
+    assert list(client.outcomes) == futures
+
+
 def test_a_template_is_sent_once_and_again_after_the_leader_has_deleted_it():
     masters = Masters(unused_kept_ms=1_000)
     masters.join()

@@ -268,7 +268,8 @@ def store_owner(state: State, call: Call) -> Call:
     state.maps.put(Map(call.uid, count))
     call = calls.wait(state, call)
     if count:
-        calls.wait(state, new_items(state, call, 0, count))
+        is_batch = call.owner in state.maps and not options_of(state, call).gang
+        calls.wait(state, replace(new_items(state, call, 0, count), is_batch=is_batch))
     return call
 
 

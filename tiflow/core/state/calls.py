@@ -259,6 +259,9 @@ class Call(Record, frozen=True):
     owner: int = 0
     position: int = 0  #: within the owner: the index of the first item, or the number of the submission or the step
     count: int = 1  #: the number of items
+    #: Set for the items of a submitted map until their first grant. Such a map is only a batch of a client's calls,
+    #: so its items wait in the lane of their function, and keep their place in its queue.
+    is_batch: bool = False
 
     #: The version of the app that runs the call; "" until the call is granted. A call that waits again loses its
     #: version, and so receives fixes, unless it is pinned. Started workflows and their steps are pinned.
