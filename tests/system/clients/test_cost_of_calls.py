@@ -15,7 +15,7 @@ import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster
 from tiflow.python.pickling import pickler
-from tiflow.rpc import channel
+from tiflow.rpc import channel, duplex
 
 CALLS = 40
 CODE = "@tiflow.task\ndef same(x): return x\n"
@@ -63,7 +63,7 @@ count(Watch, "_update", b"updates")
 """
 OF_SUBMIT = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 3}
 OF_SUBMIT |= {"to_executor": 2, "from_executor": 1, "streams": 0}
-BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"requests": 2, "streams": 1, "to_executor": 3}}
+BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"to_executor": 3}}
 OF_WORKFLOW = {"requests": 2, "pickles": 0, "threads": 0, "updates": 2}
 BUDGETS["three_steps"] = OF_WORKFLOW | {"entries": 5, "commands": 6, "step_requests": 3}
 BUDGETS["submitted_step"] = OF_WORKFLOW | {"entries": 4, "commands": 6, "step_requests": 1}
@@ -85,6 +85,8 @@ def test_a_call_stays_within_its_budget(way, monkeypatch, tmp_path):
         monkeypatch.setattr(owner, name, counted)
 
     count(channel.Call, "_send", "requests")
+    count(duplex.Duplex, "send", "requests")
+    count(duplex.Duplex, "open", "streams")
     count(H2Connection, "send_headers", "streams")
     count(pickler.Pickler, "__init__", "pickles")
     count(threading.Thread, "start", "threads")

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 from random import Random
 from threading import Event
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
+from tests.support.principals import named
 from tiflow.base.grpc_channel import new_channel
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
@@ -17,6 +19,8 @@ from tiflow.rpc.options import CHANNEL_OPTIONS, MESSAGE_BYTES_MAX
 from tiflow.rpc.status import CallError, StatusCode
 from tiflow.rpc.to_peers import Channels
 from tiflow.rpc.wire import WINDOW_BYTES
+from tiflow.security import certificates
+from tiflow.security.tls import Tls
 
 LARGE = Random(0).randbytes(WINDOW_BYTES + 1)
 
@@ -153,6 +157,27 @@ def test_a_duplex_stream_reports_how_it_has_ended(address: str, method: str, las
 
     assert caught.value.code() is code
     assert not stream.is_reusable()
+
+
+def test_a_duplex_stream_works_with_tls(tmp_path: Path):
+    certificates.create_authority(tmp_path, days=1)
+    tls = Tls(*certificates.issue(tmp_path, named("m0"), ["127.0.0.1"], days=1))
+    handlers = grpc.method_handlers_generic_handler(
+        "test", {"converse": grpc.stream_stream_rpc_method_handler(converse)}
+    )
+    key_and_chain = Path(tls.key_path).read_bytes(), Path(tls.cert_path).read_bytes()
+    with ThreadPoolExecutor(2) as threads:
+        server = grpc.server(threads, [handlers])
+        port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([key_and_chain]))
+        server.start()
+        try:
+            stream = Channel(f"127.0.0.1:{port}", tls, to_master=False).duplex("/test/converse", 60, (("user", "a"),))
+            for number, request in enumerate((b"small", LARGE[: 1 << 20])):
+                stream.send(request, 60)
+                assert (stream.receive(60), stream.receive(60)) == (b"%d a " % number, request)
+            assert stream.is_reusable()
+        finally:
+            server.stop(None).wait()
 
 
 def test_another_thread_can_cancel_a_duplex_stream(address: str):
