@@ -1,7 +1,9 @@
 """Runs workflows and their steps in worker processes. Decision 46 has the reasons.
 
 After each crash or long wait, a workflow function runs again from the beginning. The cluster records the outcome of
-each step, so steps that have already ended return immediately.
+each step, so steps that have already ended return immediately. A step that runs in the workflow's process is
+recorded while the function continues, but the next step begins only once it is durable. A step that runs elsewhere is
+an ordinary call. `tiflow.master.work.step_requests` is the leader's side of these requests.
 
     entry      what a worker process calls, both for the function of a workflow and for a step in a task of its own
     replay     the `Runner` of a workflow: turns calls into steps, and decides how the job ends
@@ -14,5 +16,5 @@ each step, so steps that have already ended return immediately.
     digests    the canonical encoding by which a replay compares arguments
     closures   the values that a step gets besides its arguments
     plain_calls  the check that a step changes nothing that a replay would lose, also outside the cluster
-    specs      the groups of steps and the jobs of children, which inherit the code and settings of the workflow
+    specs      the descriptions of steps and of children, which inherit the code and settings of the workflow
 """

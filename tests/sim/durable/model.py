@@ -324,7 +324,7 @@ class Model:
                 )
                 del known.ended[number]
             elif number in gone:
-                was_stopped = step.outcome == JOB_CANCELED
+                was_stopped = step.outcome == JOB_CANCELED or step.spec.kind == END
                 self.require(was_stopped or (has_raised and step.outcome.error), "a retry repeats this", step)
                 self.counts["failures repeated"] += step.spec.kind != END
                 del known.ended[number]

@@ -23,6 +23,14 @@ _REPEATS = {"repeats": 3, "last": [["fail"]], "archive": 0}
 _UPGRADES = {"upgrades": True, "pause": 0.02, "retry": 0, "archive": 0}
 _CANCELS = {"cancel": 0.002, "kill": 0.02, "guards": True}
 _WAITING = _UPGRADES | {"signal": 0}
+_CALL = ["call", {}, [], 0]
+_HANDLED = ["attempt", [_CALL], [["sleep", 0]], [], False]
+_CHAIN = [
+    ["submit", {}, [], 0],
+    ["submit", {}, [0], 0],
+    ["attempt", [["result", 0, None]], [["sleep", 0]], [], False],
+]
+_FAILURES = {"retry": 0.06, "failures": 0.5}
 
 
 def _plant(owner, function, before, after, changes=None, seed=0):
@@ -40,10 +48,14 @@ PLANTS = {
     "ends-by-number": _plant(Waiter, "completed", "key=ledger.order_of", "key=int", _KILLS),
     "replay-not-compared": _plant(Ledger, "next", "known is not None and", "False and", {"strays": 1}),
     "retry-repeats-handled-failures": _plant(
-        Replay, "_kept_failures", "met_at.get(number, count) < count", "False", _RETRIES
+        Replay,
+        "_kept_failures",
+        "met_at.get(number, count) < count",
+        "False",
+        _FAILURES | {"first": [_HANDLED, _CALL] * 2},
     ),
     "retry-repeats-causes": _plant(
-        Replay, "_kept_failures", "if number in kept", "if False", _RETRIES | {"failures": 0.5}
+        Replay, "_kept_failures", "if number in kept", "if False", _FAILURES | {"first": [*_CHAIN, _CALL] * 2}
     ),
     "check-accepts-a-difference": _plant(
         CheckLedger,
@@ -51,6 +63,7 @@ PLANTS = {
         "difference(recorded.spec, instead)",
         "",
         _WAITING | {"first": [["call", {}, [], 0], ["signal", "a", None]] * 6},
+        seed=6,
     ),
     "key-from-step-number": Plant((Edit(perform, "perform", "attempt.job_key, path", "attempt.job_key, number"),)),
     "fence-from-attempt": _plant(perform, "perform", "key, attempt.fence", "key, attempt.number", _RESTORES),
@@ -70,17 +83,21 @@ PLANTS = {
     "signal-accepted-twice": _plant(
         signals, "send_signal", "(job.uid, token) in state.signals", "False", {"signal": 0.05}
     ),
-    "round-loses-signals": _plant(signals, "return_signal", "if step.signal and", "if False and", {"signal": 0.1}),
+    "round-loses-signals": _plant(
+        signals, "return_signal", "if step.signal and", "if False and", {"signal": 0.1}, seed=12
+    ),
     "attempts-share-a-log": _plant(
         steps, "note_attempts", "call.attempt > progress.highest_attempt", "False", _RETRIES
     ),
     "children-not-canceled": _plant(calls, "stop_by_owner", "call.uid < owner.cleanup_from", "False", _CANCELS),
     "old-replay-goes-on": _plant(
-        history, "is_outdated", "workflow.lease.fence < workflow.cleanup_from", "False", _CANCELS
+        history, "is_outdated", "workflow.lease.fence < workflow.cleanup_from", "False", _CANCELS, seed=10
     ),
     "deadlock-not-found": _plant(deadlocks, "_reduce", "<= count", "< count", _LIMITS),
     # retries and upgrades
-    "switch-after-a-stale-check": _plant(retrying, "check_digest", "move.digest != checked", "False", _UPGRADES),
+    "switch-after-a-stale-check": _plant(
+        retrying, "check_digest", "move.digest != checked", "False", _UPGRADES | {"first": [_CALL, ["sleep", 5]] * 8}
+    ),
     "upgrade-while-running": _plant(
         upgrading,
         "_move_of",

@@ -9,6 +9,7 @@ from tests.sim.durable import programs
 from tests.sim.durable.world import World
 from tiflow.core.actions import retries
 from tiflow.core.actions.jobs import Token
+from tiflow.core.actions.lookup import key_of
 from tiflow.core.actions.repairs import retrying, upgrading
 from tiflow.core.actions.repairs.retrying import WorkflowRetry
 from tiflow.core.state.calls import Call
@@ -66,7 +67,7 @@ class Upgrades:
             return
         else:
             plan = repairs.plan_retry(state, job, WorkflowRetry())
-        specs = [repairs.check_spec(state, change) for change in plan]
+        specs = [repairs.check_spec(state, change, key_of(state, change.move.job)) for change in plan]
         if specs:
             self._pending[job.uid] = plan, [spec.id for spec in specs]
         for spec in specs:

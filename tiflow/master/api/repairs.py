@@ -32,6 +32,8 @@ from tiflow.master.work.repairs import Change, Plan
 from tiflow.rpc import api
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
+from tiflow.spec.model import TOKEN_CHARS_MAX
+from tiflow.spec.rules import Length
 from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict
 from tiflow.views.records import JobInfo, Repair
 
@@ -56,7 +58,8 @@ class RepairService:
         if request.with_input:
             arguments = payloads.arguments_of(state, job)
             blobs = tuple(attachment.blob for attachment in arguments.attachments)
-            run_input = RunInput(key_of(state, job), b"".join(arguments.items), blobs, job.request.scheduled)
+            key = key_of(self._context.state, job)
+            run_input = RunInput(key, b"".join(arguments.items), blobs, job.request.scheduled)
 
         show_values = payloads.group_of(state, job).show_values
         read = partial(step_page, capture(state, job), request.filter, request.start, request.limit)
@@ -82,6 +85,7 @@ class RepairService:
                 raise InvalidArgument(f"dry_run: job {job_id} is not a workflow, so it has no steps to check")
             return await self._jobs.retry(state, job, request, caller)
 
+        Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         if job.retry_token == request.token:
             return replace(job_info(state, job), repair=Repair(repairs.version_of(state, job)))
         if job.owner:
@@ -233,7 +237,7 @@ class RepairService:
         """Return the job that checks a change, and start it unless an earlier request has."""
         context, job = self._context, change.move.job
         state, _ = await context.find(context.state, job.request.id, job.uid)
-        spec = repairs.check_spec(state, change)
+        spec = repairs.check_spec(state, change, key_of(context.state, job))
         if spec.id not in context.state.index.jobs:
             admitted = await offload(partial(admission.admit, spec, caller.name))
             admitted = replace(admitted, request=replace(admitted.request, scheduled=job.request.scheduled))

@@ -4,6 +4,7 @@
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 
@@ -12,9 +13,18 @@ from msgspec import msgpack
 from tiflow.core.actions.lookup import call_with_fence
 from tiflow.core.actions.quotas import QuotaExceeded
 from tiflow.core.state.calls import Call, Kind
+from tiflow.core.state.loads import add_to
 from tiflow.core.state.state import State
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
-from tiflow.errors import FailedPrecondition, NoSpace, NotLeader, OutcomeUnknown, Rejected, Unavailable
+from tiflow.errors import (
+    FailedPrecondition,
+    NoSpace,
+    NotLeader,
+    OutcomeUnknown,
+    Rejected,
+    ResourceExhausted,
+    Unavailable,
+)
 from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.leader.waits import Waits
@@ -27,6 +37,7 @@ from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import CheckedRun
 from tiflow.spec.steps import StepReply, StepRequest
 
+TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most two
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
 
 _encode = msgpack.Encoder().encode
@@ -42,6 +53,7 @@ class StepRequests:
         self._archive = archive
         self._waits = waits
         self._active: set[tuple[Session, int]] = set()  #: the leases that wait for a reply; each has one request
+        self._told = Counter[int]()  #: by fence, the requests of `_take_told` that are queued
 
     def take(self, session: Session, messages: Iterable[pb.StepCall]) -> None:
         for message in messages:
@@ -64,10 +76,14 @@ class StepRequests:
 
         No process waits for the answer. If the step does not fit into a quota now, the next request brings it again.
         """
+        if self._told[message.placement] >= TOLD_MAX:
+            raise ResourceExhausted("too many steps of this workflow are waiting for the log")
         admitted = step_requests.admit(self._term.state, call, StepRequest(request.after, request.finished))
         future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted), is_urgent=False)
+        add_to(self._told, message.placement, 1)
 
         def answer(_: object) -> None:
+            add_to(self._told, message.placement, -1)
             if isinstance(future.exception(), NotLeader | OutcomeUnknown):
                 return  # the executor repeats the request in its next session
             _send(session, message, StepReply())

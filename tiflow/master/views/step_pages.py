@@ -36,12 +36,14 @@ class Captured(Struct, frozen=True):
     rows: list[parts.Step]  #: by number
     calls: dict[int, Call]  #: by uid, the calls and the children of the steps that have not ended
     signals: Counter[str]  #: those that the function has not received, by name
+    arrivals: dict[str, int] = {}  #: by token, `Step.arrival` of the signals that steps have received
 
 
 def capture(state: State, job: Call) -> Captured:
     open_steps = (state.steps[key] for key in state.index.open_steps.with_prefix((job.uid,)))
     calls = {row.call: state.calls[row.call] for row in open_steps if row.call in state.calls}
-    return Captured(job, rows_of(state, job.uid), calls, unreceived_signals(state, job))
+    arrivals = {token: arrival for _, arrival, token in state.index.received.with_prefix((job.uid,))}
+    return Captured(job, rows_of(state, job.uid), calls, unreceived_signals(state, job), arrivals)
 
 
 def all_steps(captured: Captured) -> tuple[list[Step], dict[int, tuple[str, int]]]:
@@ -50,7 +52,7 @@ def all_steps(captured: Captured) -> tuple[list[Step], dict[int, tuple[str, int]
     for row in captured.rows:
         call = captured.calls.get(row.call) if row.outcome is None else None
         step = _with_attempts(record_of(row), row, None if row.job_id else call)
-        steps.append(step)
+        steps.append(replace(step, arrival=captured.arrivals.get(row.signal, 0)))
         if row.outcome is not None:
             continue
         if call is not None and call.lease is not None and not row.job_id:

@@ -12,4 +12,11 @@ is the only place that knows more. Nothing here does I/O.
     blobs.py       the blobs that rows refer to, and why they are kept
     locations.py   the job, the index and the key under which executors and users know a call
     outcomes.py    encodes and decodes results, and puts the code of an outcome into words
+
+For workflows, which the leader, eager mode and the simulator all serve with these modules:
+
+    step_requests.py  checks the requests of a workflow's processes, carries them out, and replies
+    children.py       admits the jobs that a workflow starts
+    steps.py          converts between the rows of steps and the records that replays and clients read
+    repairs.py        plans retries and upgrades, and describes the jobs that check new code
 """

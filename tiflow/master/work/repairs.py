@@ -13,7 +13,6 @@ from typing import TypeAlias
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.core.actions.lookup import key_of
 from tiflow.core.actions.repairs import retrying, selection, upgrading
 from tiflow.core.actions.repairs.retrying import Move, WorkflowRetry
 from tiflow.core.actions.repairs.selection import Preview
@@ -221,11 +220,14 @@ def _repeats_no_step(change: Change) -> bool:
     return kinds == [END] or (not kinds and outcome.code is Code.RAISED)
 
 
-def check_spec(state: State, change: Change) -> JobSpec:
+def check_spec(state: State, change: Change, key: str) -> JobSpec:
     """Return the job that checks a change. Its id is derived from what it compares, so a repeated request finds the
-    same job, even after a change of leader. It has no name in the app, so that a deploy does not change its code."""
+    same job, even after a change of leader. It has no name in the app, so that a deploy does not change its code.
+
+    `state` may be that of an archived job, so the caller passes the `key` of the workflow.
+    """
     job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.group)
-    key, arguments = key_of(state, job), payloads.arguments_of(state, job)
+    arguments = payloads.arguments_of(state, job)
     digest = derive_key(key, retrying.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
     group = replace(
         change.group,
