@@ -318,7 +318,9 @@ class World:
 
     def _must_stop(self, process: Process) -> bool:
         call = call_with_fence(self.state, process.fence)
-        return call is None or call.lease.stop not in (None, Code.GIVEN_BACK)
+        if call is None:  # a suspended workflow leaves by itself
+            return self.state.executors[process.seat.executor].incarnation != process.seat.incarnation
+        return call.lease.stop not in (None, Code.GIVEN_BACK)
 
     # ---- clients
 
