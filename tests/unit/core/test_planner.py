@@ -160,6 +160,19 @@ def test_a_bug_pauses_only_its_lane(site: Site, monkeypatch: pytest.MonkeyPatch)
 # ---- where calls run
 
 
+def test_calls_that_come_one_at_a_time_find_the_same_warm_executor(site: Site) -> None:
+    site.join("e0")
+    site.join("e1")
+
+    used = set()
+    for _ in range(4):
+        site.start()
+        (call,) = site.drain_work()
+        used.add(call.lease.seat.executor)
+
+    assert len(used) == 1
+
+
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

@@ -43,8 +43,14 @@ def capacity(state: State, demand: Demand) -> int:
 
 
 def ranked_executors(state: State, conditions: Conditions, demand: Demand) -> list[Load]:
-    """Return the executors that have a free slot, in the order in which a call prefers them."""
-    loads = sorted(state.index.free.values(), key=_free_slots, reverse=demand.options.strategy == "spread")
+    """Return the executors that have a free slot, in the order in which a call prefers them.
+
+    Equal executors always have the same order. Calls that come one at a time therefore find the same warm process,
+    and the other executors stay idle, so that an autoscaler can remove them.
+    """
+    free = state.index.free
+    loads = list(map(free.__getitem__, sorted(free)))
+    loads.sort(key=_free_slots, reverse=demand.options.strategy == "spread")
     call = demand.call
     if demand.options.spread_over and call.owner:
         _prefer_emptiest_zone(state, loads, demand)
