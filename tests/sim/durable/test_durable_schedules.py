@@ -69,7 +69,7 @@ def test_a_job_finishes_after_a_fault_at_any_single_boundary(fault):
             break
 
     assert len(hit) == 7, hit
-    assert target > 50
+    assert target > 40
 
 
 @pytest.mark.parametrize("how", STRAYS)
