@@ -12,7 +12,7 @@ from tests.unit.core.planning import Site, cpu, keys, limit
 from tests.unit.core.support import own
 from tiflow.core.actions import executors, jobs, limits
 from tiflow.core.leader import Leader
-from tiflow.core.plan import blockers, placing, planner
+from tiflow.core.plan import blockers, placing, planner, warmth
 from tiflow.core.plan.fit import Reason
 from tiflow.core.state.calls import Code, Phase
 from tiflow.core.state.cluster import Faults
@@ -171,6 +171,30 @@ def test_calls_that_come_one_at_a_time_find_the_same_warm_executor(site: Site) -
         used.add(call.lease.seat.executor)
 
     assert len(used) == 1
+
+
+@pytest.mark.parametrize(
+    ("has_worker", "is_freed", "expected"), [(True, True, "e1"), (True, False, "e0"), (False, False, "e0")]
+)
+def test_a_function_that_runs_one_call_at_a_time_waits_a_moment_for_its_warm_executor(
+    site: Site, has_worker: bool, is_freed: bool, expected: str
+) -> None:
+    site.conditions = replace(site.conditions, has_worker=lambda call: has_worker)
+    site.elect()
+    site.function("model", limits=(limit("model", 1),))
+    site.join("e1")
+    site.report(site.start("model"))
+    other = site.start()
+    site.join("e0")
+
+    call = site.start("model")
+    assert site.is_running(call) != has_worker
+    if is_freed:
+        site.report(other)
+    else:
+        site.advance(warmth.WAIT_MS)
+
+    assert site.executor_of(call) == expected
 
 
 @pytest.mark.parametrize(

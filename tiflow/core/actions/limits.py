@@ -10,6 +10,7 @@ lies between the two, so the real starts never exceed the rate, however long an 
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
+from operator import attrgetter
 from struct import pack, unpack_from
 
 from msgspec import Struct, msgpack
@@ -27,6 +28,7 @@ from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.names import bare
 
 _CHECK_STEP_MS = 1_000  #: expired starts are deleted at multiples of this time, so that one log entry deletes many
+_key_parameter = attrgetter("key")
 
 
 # ---- definitions
@@ -206,7 +208,7 @@ def keys_of(state: State, call: Call, template: Template, options: Options) -> t
     The result has one key for each of `options.limits`. It is empty if the call needs no keys, or if the call has
     several items whose keys may differ.
     """
-    if call.holds or not any(limit.key for limit in options.limits):
+    if call.holds or not any(map(_key_parameter, options.limits)):
         return ()
     request, index = call.request, 0
     if call.kind is Kind.ITEMS:

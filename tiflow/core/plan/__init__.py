@@ -5,7 +5,7 @@
 
 1. `fit` checks the quotas and the limits of the call at the head of the queue.
 2. `seats` chooses an executor on which `fit` finds room, or a seat that short or async calls can share as long as no
-   `contenders` want its slot. `gpus` assigns the devices.
+   `contenders` want its slot. `gpus` assigns the devices. Calls that run one at a time follow their `warmth`.
 3. `actions.grants` writes the leases.
 
 The planner writes to the state as it goes, so it keeps no account of what a plan has taken so far. If a step finds an

@@ -39,6 +39,8 @@ def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
         return bucket
     if obstacle.reason is Reason.LIMIT_RESERVED:
         return Awaited.ROOM, obstacle.subject
+    if obstacle.reason is Reason.WARM_EXECUTOR:
+        return Awaited.ROOM, lane
     if obstacle.reason is Reason.PROJECT_STALLED:  # it does not hold back every lane of the project
         return Awaited.OTHER, lane
     if obstacle.reason not in fit.ROOM_REASONS:

@@ -56,6 +56,7 @@ class Reason(Enum):
     SHUNNED = auto()  #: the executor is excluded or has lost the call, and another executor suits the call
     DISK = auto()  #: the project, whose files use too much of the executor's disk
     RESERVED = auto()  #: the uid of the call for which the room is held back
+    WARM_EXECUTOR = auto()  #: the uid of the busy executor that has run the previous call; see `warmth`
 
 
 LIMIT_REASONS = frozenset({Reason.LIMIT_PAUSED, Reason.CONCURRENCY, Reason.RATE})
@@ -69,6 +70,13 @@ class Obstacle(Struct, frozen=True):
     until_ms: Millis = 0  #: log time at which the obstacle ends by itself; 0 if that is unknown
 
 
+class Warmth(Struct):
+    """Where the previous call of a bucket has run."""
+
+    executor: str
+    until_ms: Millis = 0  #: log time until which the next call waits for that executor; 0 if no call has waited yet
+
+
 class Conditions(Struct, frozen=True):
     """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret's key arrives."""
 
@@ -80,6 +88,9 @@ class Conditions(Struct, frozen=True):
     #: By function, the executors that have had no room for its data. It uses them only as a last resort.
     refusing: dict[str, frozenset[str]] = {}
     full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
+    #: returns whether a call runs in a worker process that stays warm, which a command does not
+    has_worker: Callable[[Call], bool] = lambda call: False
+    warmth: dict[Bucket, Warmth] = {}  #: only the planner changes it
 
 
 class Demand(Struct, frozen=True):

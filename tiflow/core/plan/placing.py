@@ -7,10 +7,11 @@ from msgspec import Struct
 
 from tiflow.core.actions import gangs, grants
 from tiflow.core.actions.lookup import options_of, template_of
-from tiflow.core.plan import fit, seats
+from tiflow.core.plan import fit, seats, warmth
 from tiflow.core.plan.fit import Conditions, Demand, Obstacle, Reason
 from tiflow.core.plan.seats import IsWanted
 from tiflow.core.state.calls import LEASE_ITEMS_MAX, Call, Seat
+from tiflow.core.state.index import Bucket
 from tiflow.core.state.queues import Lane
 from tiflow.core.state.state import State
 
@@ -52,23 +53,33 @@ def serve(
         if obstacle is not None:
             _, key = obstacle.subject
             return Blocked(obstacle, demand, is_whole_lane=not key)
+    serial = warmth.serial_bucket(state, demand) if options.limits else None
+    if serial is not None:
+        obstacle = warmth.obstacle_of(state, conditions, demand, serial)
+        if obstacle is not None:
+            return Blocked(obstacle, demand)
 
     if options.gang and lane.map:
         is_placed = _place_gang(state, conditions, demand)
     else:
-        is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted)
+        is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted, serial)
     if is_placed:
         return None
     return Blocked(fit.project_obstacle(state, conditions, demand) or Obstacle(Reason.SLOTS), demand)
 
 
-def _place_calls(state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted) -> bool:
+def _place_calls(
+    state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted, serial: Bucket | None
+) -> bool:
     """Fill one seat. Async calls prefer a process that is running, and other calls prefer a free slot."""
     calls_max = seats.capacity(state, demand)
     shunned = fit.shunned_executors(state, conditions, demand)
     load = None
     if state.index.free and fit.project_obstacle(state, conditions, demand) is None:
-        for candidate in seats.ranked_executors(state, conditions, demand):
+        candidates = seats.ranked_executors(state, conditions, demand)
+        if serial is not None:
+            warmth.prefer(conditions, candidates, serial)
+        for candidate in candidates:
             if isinstance(fit.room_on(state, conditions, candidate, demand, shunned), int):
                 load = candidate
                 break
@@ -85,6 +96,8 @@ def _place_calls(state: State, conditions: Conditions, demand: Demand, waiting: 
     if load is None:
         return False
     seat = seats.open_seat(state, conditions, load, demand, is_shared=calls_max > 1)
+    if serial is not None:
+        warmth.remember(conditions, serial, seat.executor)
     count = calls_max if seat.sharing_key else 1
     if not is_async and min(count, waiting) > 1:
         count = min(count, _even_share(waiting, sum(map(_free_slots, state.index.free.values()))))

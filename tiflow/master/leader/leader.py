@@ -12,6 +12,7 @@ from tiflow.core.actions.submissions import expire_client
 from tiflow.core.machine import Applied
 from tiflow.core.plan.fit import Conditions
 from tiflow.core.plan.planner import Planner
+from tiflow.core.state.calls import Call
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import first
 from tiflow.errors import (
@@ -35,6 +36,8 @@ from tiflow.master.leader.term import Term
 from tiflow.master.leader.waits import Waits
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.replica import Replica
+from tiflow.master.work import payloads
+from tiflow.spec.model import Python
 
 REVIEW_S = 1.0  #: interval at which the leader checks for changes that no log entry announces
 
@@ -73,7 +76,9 @@ class Leader:
         term.listeners.append(self._item_supplier.follow)
 
         # from the state to the executors
-        self.conditions = Conditions(term.available, self._is_secret_usable, self.blobs.local_bytes)
+        self.conditions = Conditions(
+            term.available, self._is_secret_usable, self.blobs.local_bytes, has_worker=self._has_worker
+        )
         self.refusals = Refusals(term, self.conditions, self.waits)
         self.dispatcher = Dispatcher(term, identity, secrets)
         term.listeners.append(self.dispatcher.follow)
@@ -145,6 +150,9 @@ class Leader:
             if key_ids != set(self._secrets.key_ids):
                 key_ids = set(self._secrets.key_ids)
                 self.wake_planner()
+
+    def _has_worker(self, call: Call) -> bool:
+        return isinstance(payloads.group_of(self.term.state, call).work, Python)
 
     def _is_secret_usable(self, name: str) -> bool:
         return is_usable(self._machine.state, self._secrets.key_ids, name)
