@@ -129,6 +129,12 @@ class Repair(Struct, frozen=True):
     repeated: dict[str, int] = {}
 
 
+#: The steps of a workflow that run as tasks. `JobInfo.groups` omits this group, because the masters do not count it.
+#: The index of a task is the number of its step, so the indexes have gaps.
+STEP_TASKS = GroupProgress("main")
+STEP_INDEXES = 1 << 32  #: above the number of any step
+
+
 class JobInfo(Struct, frozen=True):
     """The state and the progress of a job."""
 

@@ -19,7 +19,7 @@ ORDERS: dict[str, Callable[[JobInfo], Any]] = {
     "submitted": lambda job: -job.uid,
     "ended": lambda job: -(job.ended_at_ms or 0),
     "took": lambda job: job.submitted_at_ms - job.ended_at_ms if job.ended_at_ms else 1,
-    "failed": lambda job: -_failures(job),
+    "failed": lambda job: -job.failed,
     "running": lambda job: -job.running,
     "tasks": lambda job: -job.total,
     "id": lambda job: job.id,
@@ -94,7 +94,7 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
         "TYPE": lambda job: job.type,
         "STATE": lambda job: job.state,
         "PROGRESS": _progress,
-        "FAILED": _failures,
+        "FAILED": lambda job: job.failed,
         "RUNNING": lambda job: job.running,
         "SUBMITTED": lambda job: when(job.submitted_at_ms),
         "STARTED": lambda job: when(job.started_at_ms),
@@ -124,10 +124,3 @@ def _waits_for(job: JobInfo) -> str:
         return job.waiting[0]
     reason = short_reason(job)
     return reason if len(reason) <= REASON_CHARS else f"{reason[: REASON_CHARS - 1]}…"
-
-
-def _failures(job: JobInfo) -> int:
-    """Count failed tasks. A workflow's function usually fails because a step failed, so it is not counted twice."""
-    if job.durable and job.failed > 1:
-        return job.failed - job.groups[0].failed
-    return job.failed

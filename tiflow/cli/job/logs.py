@@ -130,7 +130,7 @@ def logs(
     states = ("failed",) if failed else ()
     if follow and not (several or info.ended or attempt or previous):
         return printer.follow_tasks(info, group, states)
-    if failed and not info.failed:
+    if failed and next(each_task(job, info, group, states, page=1), None) is None:
         note(f"job {job_id} has no failed tasks")
         return 0
     chosen: Iterable[TaskInfo] = several or each_placed_task(job, info, group, states)

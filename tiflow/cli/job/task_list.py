@@ -29,7 +29,7 @@ from tiflow.cli.job.text import cell_text, long_cell, task_name
 from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.views.attempts import Attempt
-from tiflow.views.records import GroupProgress, JobInfo, TaskInfo
+from tiflow.views.records import STEP_INDEXES, STEP_TASKS, GroupProgress, JobInfo, TaskInfo
 
 PAGE = 1_000
 STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
@@ -104,19 +104,23 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
         note("no task matches")
     for reason in sorted({one.missing for one in rows} - {""}):
         echo(f"some measurements are unknown: {reason}", err=True)
-    totals = [one.total for one in info.groups if group in ("", one.name)]
-    if len(rows) == limit < sum(totals):
-        if len(totals) > 1:
-            note("for more tasks: --group NAME --start INDEX")
-        elif rows[-1].index + 1 < totals[0]:
-            note(f"for more tasks: --start {rows[-1].index + 1}")
+    if len(rows) < limit:
+        return
+    last = rows[-1]
+    if info.durable and last.group == STEP_TASKS.name:
+        note(f"for more tasks: --group {last.group} --start {last.index + 1}")
+    elif limit < info.total and last.index + 1 < info.total:
+        note(f"for more tasks: --start {last.index + 1}")
 
 
 def groups_of(info: JobInfo, group: str) -> list[GroupProgress]:
     """Return the group with this name, or all groups if the name is empty. Raises NotFound."""
-    found = [one for one in info.groups if group in ("", one.name)]
+    groups = list(info.groups)
+    if info.durable:
+        groups.append(STEP_TASKS)
+    found = [one for one in groups if group in ("", one.name)]
     if not found:
-        names = ", ".join(one.name for one in info.groups[:20])
+        names = ", ".join(one.name for one in groups)
         missing = f"group {group} of job {info.id} not found; its groups are {names}"
         raise NotFound(missing if names else f"job {info.id} has no tasks")
     return found
@@ -132,7 +136,8 @@ def each_task(
 ) -> Iterator[TaskInfo]:
     """Yield the tasks in these states, group by group. Without `states`, yield all tasks."""
     for one in groups_of(info, group):
-        yield from _pages(job, one, states, range(start, one.total), page)
+        stop = STEP_INDEXES if one is STEP_TASKS else one.total
+        yield from _pages(job, one, states, range(start, stop), page)
 
 
 def each_placed_task(
@@ -143,13 +148,15 @@ def each_placed_task(
 
     placed = cursors(job)
     for one in groups_of(info, group):
-        yield from _pages(job, one, states, range(start, placed.get(one.name, 0)), PAGE)
+        stop = STEP_INDEXES if one is STEP_TASKS else placed.get(one.name, 0)
+        yield from _pages(job, one, states, range(start, stop), PAGE)
 
 
 def _pages(
     job: Job[Any], group: GroupProgress, states: Collection[str], indexes: range, page: int
 ) -> Iterator[TaskInfo]:
-    if states and not any(getattr(group, "running" if state == "placed" else state) for state in states):
+    counts = [getattr(group, "running" if state == "placed" else state) for state in states]
+    if states and not any(counts) and group is not STEP_TASKS:
         return
     index = indexes.start
     while index < indexes.stop:

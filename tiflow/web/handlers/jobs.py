@@ -29,7 +29,7 @@ from tiflow.spec.model import JobSpec
 from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import STATES, JobFilter, parse_states
-from tiflow.views.records import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
+from tiflow.views.records import STEP_INDEXES, STEP_TASKS, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.web.engine import OUR_STATES, EngineJob, Job, job_view, our_filter, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 
@@ -303,13 +303,18 @@ async def wait_for_end(call: Call, id: str, uid: int, wait_ms: int) -> None:
 
 
 async def list_tasks(call: Call) -> Tasks:
-    """Return a page of tasks from a single group. The groups are listed in order of their names."""
+    """Return a page of tasks from a single group. The function of a workflow comes before its steps."""
     id, query = call.path["id"], call.query
     group, start = call.position(tuple[str, api.Count], (query.group, query.start))
-    totals = {one.name: one.total for one in (await call.ask(api.GetJob(id))).groups}
+    job = await call.ask(api.GetJob(id))
+    totals = {one.name: one.total for one in job.groups}
+    if job.durable:
+        totals[STEP_TASKS.name] = STEP_INDEXES
     if query.group and query.group not in totals:
         raise InvalidArgument(f"group = {query.group[:128]!r}: must be one of {', '.join(list(totals)[:20])}")
-    names = sorted(name for name, total in totals.items() if total and name >= group and query.group in ("", name))
+    names = [name for name, total in totals.items() if total and query.group in ("", name)]
+    if group in names:
+        del names[: names.index(group)]
     if query.start and not query.group:
         raise InvalidArgument(f"start = {query.start}: needs a group, one of {', '.join(list(totals)[:20])}")
     if not names:

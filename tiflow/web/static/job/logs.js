@@ -226,8 +226,10 @@ const WorkflowLog = ({ job, query }) =>
     <${Task} job=${job} group=${job.groups[0]} index=${0} query=${query} />`;
 
 export function Logs({ job, query }) {
-  const isOwn = isWorkflow(job) && [undefined, job.groups[0].name].includes(query.group);
-  return html`<${isOwn ? WorkflowLog : TaskLog} job=${job} query=${query} />`;
+  if (!isWorkflow(job)) return html`<${TaskLog} job=${job} query=${query} />`;
+  const isOwn = [undefined, job.groups[0].name].includes(query.group);
+  if (isOwn) return html`<${WorkflowLog} job=${job} query=${query} />`;
+  return html`<${Task} job=${job} group=${{ name: query.group }} index=${countIn(query.task)} query=${query} />`;
 }
 
 function TaskLog({ job, query }) {

@@ -82,8 +82,7 @@ const describeAttempt = ({ executor, duration_ms, reason }) =>
 function Output({ job, step, query }) {
   const { group, index } = step;
   const own = job.groups[0].name;
-  const isListed = group !== own && job.groups.some((one) => one.name === group);
-  const answer = useData(isListed && pathOf("jobs", job.id, `tasks/${group}/${index}`), untilEnd(job));
+  const answer = useData(group !== own && pathOf("jobs", job.id, `tasks/${group}/${index}`), untilEnd(job));
   const attempts = answer.data?.attempts.filter((one) => (one.ended_at_ms ?? Infinity) >= step.began_at_ms) ?? [];
   if (!attempts.length) attempts.push({ group, index, attempt: step.attempt, outcome: step.state });
   if (hasMoved(job, step) && answer.data) attempts.unshift({ group: own, attempt: attempts[0].attempt - 1 });
