@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.rest import Http
 from tiflow.types import Progress
 
@@ -45,6 +45,7 @@ def test_the_last_of_many_reports_is_shown_everywhere_until_its_attempt_ends(
         (tmp_path / "again").touch()
         wait_for(tmp_path / "end")
 
+    revision = leader_overview(client).revision
     job = load.start()
     eventually(lambda: job.info().progress == Progress(25_000, 100_000, message="row 25000"), within_s=60)
 
@@ -55,7 +56,8 @@ def test_the_last_of_many_reports_is_shown_everywhere_until_its_attempt_ends(
     eventually((tmp_path / "again").exists, within_s=60)
     assert job.info().progress is None
     (tmp_path / "end").touch()
-    assert job.wait().revision - job.uid < 100, "reports are not logged"
+    job.wait()
+    assert leader_overview(client).revision - revision < 100, "reports are not logged"
 
 
 def test_each_task_of_a_map_has_its_own_report_without_secrets(client: tiflow.Client, cluster: Cluster):

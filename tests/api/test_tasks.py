@@ -175,21 +175,22 @@ def test_a_callback_that_would_wait_for_its_own_thread_is_refused(connected: tif
 
 
 def test_the_stream_is_not_reopened_for_jobs_that_have_ended(connected: tiflow.Client, monkeypatch):
-    """A deleted job is looked up in the metadata database, whose outage would delay the results of the others."""
-    requests, stream = [], connected._masters.stream
+    requests, open_duplex = [], connected._masters.open_duplex
 
     def noting(request, **options):
         requests.append(request)
-        return stream(request, **options)
+        return open_duplex(request, **options)
 
-    monkeypatch.setattr(connected._masters, "stream", noting)
+    monkeypatch.setattr(connected._masters, "open_duplex", noting)
     ended, stays = tiflow.task(abs).submit(1), add.submit(1)
     tiflow.gather([ended, stays], LONG_S)
 
     connected.job(ended.job.id).cancel()
 
     eventually(lambda: ended.job.last_error)
-    assert [uid for uid, _ in requests[-1]().jobs] == [stays.job.uid]
+    requests.clear()
+    connected._calls._link._stream.is_draining = True  # as if the master had asked for a new connection
+    assert eventually(lambda: requests)[-1].follow == (stays.job.uid,)
 
 
 def test_a_method_is_submitted_through_its_class():

@@ -1,6 +1,5 @@
 """The explanations of `tiflow doctor`, on facts that are hard to produce with real machines, and its bundle."""
 
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -8,6 +7,7 @@ from msgspec.structs import replace
 
 from tests.support.replica import context_of, lone_replica
 from tests.unit.cli.test_status_alerts import HEALTHY as OVERVIEW
+from tests.unit.master.views.support import Viewed
 from tiflow.base.masking import masked, masked_text
 from tiflow.client.doctor.connection import client_alerts
 from tiflow.client.doctor.facts import Contact, Facts
@@ -106,9 +106,10 @@ def test_arguments_and_labels_are_masked():
 
 
 async def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypatch):
-    executors = {f"e{n:03}": SimpleNamespace(uid=f"e{n:03}") for n in range(250)}
-    state, asked = SimpleNamespace(names={name: name for name in executors}, executors=executors), []
-    service = HostService(context_of(lone_replica(SimpleNamespace(state=state))))
+    executors, asked, cluster = [f"e{n:03}" for n in range(250)], [], Viewed(checks=False)
+    for name in executors:
+        cluster.join(name)
+    service = HostService(context_of(lone_replica(cluster.machine)))
 
     async def answer(executor) -> HostInfo:
         asked.append(executor.uid)
@@ -120,4 +121,4 @@ async def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypat
         names = [""]
         while page := await service.inspect_executors(api.InspectExecutors(names[-1]), None):
             names += [host.name for host in page]
-        assert names[1:] == asked == list(executors)
+        assert names[1:] == asked == executors

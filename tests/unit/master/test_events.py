@@ -3,28 +3,44 @@
 import pytest
 from msgspec.msgpack import encode
 
-from tiflow.master.sessions.task_events import task_event
+from tests.unit.core.support import Cluster
+from tiflow.core.actions.jobs import Token
+from tiflow.core.state.calls import Code
+from tiflow.master.sessions.task_events import _success, record_event
+from tiflow.master.work import admission
+from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX
+from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, Command, GroupSpec, JobSpec, decode_results
 
 
 def test_large_values_of_an_event_are_truncated():
-    most = (1 << 64) - 1
-    received = pb.TaskEvent(
-        placement=1, start=2, stop=3, kind="failed", error="x" * 9_000, cpu_us=most, memory_bytes=most
+    cluster, most = Cluster(), (1 << 64) - 1
+    executor = cluster.join()
+    admitted = admission.admit(JobSpec("job", (GroupSpec("main", Command(("false",))),)), "ada")
+    uid = cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid
+    event = pb.TaskEvent(
+        placement=cluster[uid].lease.fence,
+        stop=1,
+        kind="failed",
+        exit_code=1,
+        error="x" * 9_000,
+        cpu_us=most,
+        memory_bytes=most,
     )
 
-    event = task_event(received)
+    cluster.run(record_event, executor=executor.uid, incarnation=executor.incarnation, event=event)
 
-    assert (event.placement, event.start, event.stop, event.kind) == (1, 2, 3, "failed")
-    assert (len(event.error), event.cpu_us, event.memory_bytes) == (ERROR_CHARS_MAX, AMOUNT_MAX, AMOUNT_MAX)
+    (attempt,), outcome = cluster[uid].attempts, cluster[uid].outcome
+    assert (outcome.code, len(outcome.message)) == (Code.RAISED, ERROR_CHARS_MAX)
+    assert (attempt.cpu_us, attempt.memory_bytes) == (AMOUNT_MAX, AMOUNT_MAX)
 
 
 @pytest.mark.parametrize(
     ("results", "error"),
     [
-        (b"\xc1", "malformed"),
-        (b"\x91" * 100_000, "Expected `array` of at least length 2"),
+        (b"\xc1", "0 results for 2 tasks"),
+        (b"\x92\xc1", "malformed"),
+        (b"\x92" + b"\x91" * 100_000, "Expected `array` of at least length 2"),
         (encode([b"", b"", b""]), "3 results for 2 tasks"),
         (encode([b"", bytes(257)]), "length <= 256"),
         (encode([b"", [1 << 60, "0" * 64]]), "<= 9007199254740992"),
@@ -36,8 +52,8 @@ def test_large_values_of_an_event_are_truncated():
 def test_tasks_with_unreadable_results_have_failed(results, error):
     received = pb.TaskEvent(placement=1, start=4, stop=6, kind="succeeded", results=results)
 
-    event = task_event(received)
+    outcome = _success(received, 2)
 
-    assert (event.start, event.stop, event.kind) == (4, 6, "failed" if error else "succeeded")
-    assert event.results == (b"" if error else results)
-    assert error in event.error
+    assert outcome.code == (Code.EXECUTOR_FAULT if error else Code.SUCCEEDED)
+    assert tuple(map(decode_result, outcome.values)) == (() if error else tuple(decode_results(results)))
+    assert error in outcome.message
