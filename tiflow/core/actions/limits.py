@@ -271,9 +271,12 @@ def check_not_held(state: State, workflow: Call, buckets: tuple[Bucket, ...]) ->
     while holder is not None:
         for bucket in holder.holds:
             if bucket in buckets and state.limits[bucket[0]].concurrency:
+                name, key = bare(bucket[0]), state.limits[bucket[0]].declared.key
+                if key:
+                    name += f" (per {key})"
                 raise FailedPrecondition(
-                    f"this call needs limit {bare(bucket[0])}, which its caller holds until the call has ended, "
-                    "so it might never start; remove the limit from one of them, or use two limits"
+                    f"this call needs limit {name}, which its caller holds until the call has ended, so it might "
+                    "never start; remove the limit from one of them, or use two limits"
                 )
         holder = state.calls.get(holder.owner)
 

@@ -35,9 +35,11 @@ def check_quota(state: State, name: str, level: Level, memory_bytes: int, jobs: 
     project = find_project(state, name)
     usage = state.index.usage[name]
     if jobs and 0 < project.jobs_max < usage.jobs + jobs:
+        unfinished = "1 job has" if usage.jobs == 1 else f"{usage.jobs} jobs have"
+        most = "1 job" if project.jobs_max == 1 else f"{project.jobs_max} jobs"
         raise QuotaExceeded(
-            f"project {name} has reached its quota of {project.jobs_max} unfinished jobs; wait, or raise the quota "
-            f"with `tiflow project set {name} --jobs N`"
+            f"project {name}: {unfinished} not ended, and its quota is {most}; wait, or raise the quota with "
+            f"`tiflow project set {name} --jobs N`"
         )
     if items and 0 < project.tasks_max < usage.waiting + items:
         raise QuotaExceeded(
