@@ -404,8 +404,7 @@ class Session:
                 await stream.write(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
             if steps.has_unsent and now() >= asked_at + steps.gather_s:
                 asked_at = now()
-                for calls in steps.take_messages():
-                    await stream.write(pb.ExecutorMessage(step_calls=calls))
+                await self._send_step_calls(stream)
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
                 self._context.progress.read_all(self._runner.boxes())
@@ -438,11 +437,17 @@ class Session:
 
     async def _send_events(self, stream: _Stream, batch: Batch) -> None:
         """Send reports. The last step of a workflow goes first, because the leader ignores it after the report."""
-        steps = self._runner.workers.step_calls
-        if steps.has_told:
-            for calls in steps.take_messages():
-                await stream.write(pb.ExecutorMessage(step_calls=calls))
+        if self._runner.workers.step_calls.has_told:
+            await self._send_step_calls(stream)
         await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
+
+    async def _send_step_calls(self, stream: _Stream) -> None:
+        """Progress goes first, because a request may suspend its workflow, and the leader ignores it after that."""
+        messages = list(self._runner.workers.step_calls.take_messages())
+        for progress in self._context.progress.take_messages():
+            await stream.write(pb.ExecutorMessage(progress=progress))
+        for calls in messages:
+            await stream.write(pb.ExecutorMessage(step_calls=calls))
 
     def _beat_time(self) -> float:
         """Return the time from which the interval until the next heartbeat counts.

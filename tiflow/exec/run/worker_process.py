@@ -490,6 +490,8 @@ class WorkerProcess:
             self._step_calls.forget(self._call_id)
             request, index = bytes(self._received[start : start + size]), position[0]
             if run.start <= index < run.stop:  # a task may have overwritten it
+                # The request may suspend the workflow, whose last report is shown while it waits.
+                self._context.progress.read(self.box, {run.assignment.placement: run.assignment})
                 self._call_id = self._step_calls.ask(run.assignment.placement, index, request, self._send)
         has_more = bool(len(self._received) != start + size)
         self._received.clear()
