@@ -1,7 +1,7 @@
 """The handlers of client requests.
 
 Each request is a class in `tiflow.rpc.api`. `handlers.py` maps every class to a method of a service, and each service
-has the handlers for one noun: jobs, pools, schedules, projects, executors, masters, tokens and so on. To add a
+has the handlers for one noun: jobs, calls, schedules, projects, executors, masters, tokens and so on. To add a
 request, declare its class, write the method, and add a row to `handlers.py`.
 
 A handler has the form `async def cancel_job(self, request, caller)`. When it runs, `tiflow.master.server.requests`
