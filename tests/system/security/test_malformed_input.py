@@ -226,8 +226,12 @@ class Rogue:
         self.send(events=pb.Events(seq=self._events, events=[event]))
 
     def _receive(self) -> None:
+        names: dict[int, str] = {}  #: of the groups, by template
         for message in rpc.SessionsStub(self.channel).Session(iter(self._outgoing.get, None)):
-            self.assigned |= {decode_group(one.group).name: one for one in message.assignments.assignments}
+            for assignment in message.assignments.assignments:
+                if assignment.group:
+                    names[assignment.template] = decode_group(assignment.group).name
+                self.assigned[names[assignment.template]] = assignment
             if message.WhichOneof("body") == "lease_grant":
                 self.send(heartbeat=pb.Heartbeat(seq=message.lease_grant.seq + 1))
 

@@ -26,6 +26,17 @@ class Container(Struct, frozen=True):
     mounts: tuple[Mount, ...] = ()
 
 
+class Template(Struct, eq=False):
+    """The code and the options that assignments have in common. It is decoded once per session."""
+
+    spec: GroupSpec
+    project: str
+    is_ready: bool  #: whether its tasks need no preparation
+    #: An earlier assignment after its preparation, without its arguments and secrets. Later assignments reuse that
+    #: preparation; see `tiflow.exec.prepare.pipeline`.
+    prepared: "Assignment | None" = None
+
+
 class Assignment(Struct, frozen=True):
     """Tasks [start, stop) of a group that the leader placed on this executor."""
 
@@ -54,6 +65,8 @@ class Assignment(Struct, frozen=True):
     container: Container | None = None  #: set by the preparation if `spec` has an image
     seat: int = 0  #: unless this is 0, the tasks of all assignments with this seat run one after another
     devices: tuple[int, ...] = ()  #: the leader's numbers for the GPUs of the tasks; see `devices`
+    template: Template | None = None
+    is_whole_job: bool = False  #: whether no other task of its job follows, except for another attempt
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

@@ -29,6 +29,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.pace import BACKOFF, Pace
+from tiflow.exec.net.templates import ReceivedTemplates
 from tiflow.exec.reports import convert, journal, reporter
 from tiflow.exec.run.job_data import JobData
 from tiflow.exec.run.runner import Runner
@@ -124,6 +125,7 @@ class Session:
         self._cluster_id = ""
         self._term = 0  #: highest known term
         self._pace = Pace()
+        self._templates = ReceivedTemplates()
         self._logged: dict[str, str] = {}  #: master → last logged reason of a failed connection
         self._explained: dict[str, tuple[str, str]] = {}  #: master → gRPC's error details, and their explanation
         self._seq = 0  #: number of the last heartbeat
@@ -347,6 +349,7 @@ class Session:
         self._cluster_id = welcome.cluster_id
         self._incarnation = welcome.incarnation
         self._pace = Pace.of(welcome)
+        self._templates = ReceivedTemplates()  # their preparations also depend on the addresses of the masters
         self._take_access(welcome.access)
         # if the cluster has moved, attempts to reach its former masters would use up the lease in each election
         former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
@@ -576,15 +579,17 @@ class Session:
 
     def _assign(self, messages: Iterable[pb.Assignment]) -> None:
         assignments = []
+        has_tentative = False
         for message in messages:
             try:
-                assignments.append(convert.assignment(message, self._secret_files))
+                assignments.append(convert.assignment(message, self._secret_files, self._templates.find(message)))
+                has_tentative |= message.tentative
             except errors.InvalidArgument as error:
                 log.error("assignment_rejected", job=message.job_id, reason=str(error))
                 text = f"the executor cannot accept this assignment: {error}"
                 self._agent.refuse(message.placement, message.start, message.stop, text)
         # do not delay reports that are already waiting
-        if not self._agent.outbox.sendable and any(one.tentative for one in assignments):
+        if has_tentative and not self._agent.outbox.sendable:
             self._collect_until = now() + BUSY_FLUSH_S
         self._runner.assign(assignments)
 

@@ -103,6 +103,13 @@ class Blobs:
             return replace(assignment, items=await asyncio.to_thread(_items_of_commands, assignment))
         return assignment
 
+    def is_intact(self, prepared: Assignment) -> bool:
+        """Whether the attachments of a prepared assignment are still here and unchanged. False if there are many."""
+        attachments = prepared.spec.attachments
+        if len(attachments) > INLINE_CHECKS_MAX or not self.store.is_open:
+            return False
+        return all(map(self.store.is_unchanged, [Key(prepared.project, one.blob) for one in attachments]))
+
     async def fetch(self, keys: Sequence[Key]) -> None:
         """Fetch blobs of one project into the store. Concurrent callers share each fetch. Raises TiflowError."""
         await self.holder.open()

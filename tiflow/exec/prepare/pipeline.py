@@ -1,4 +1,8 @@
-"""Runs the steps that prepare an assignment. Meanwhile, the slots run other tasks."""
+"""Runs the steps that prepare an assignment. Meanwhile, the slots run other tasks.
+
+Most preparations depend only on the template. The next assignment of that template reuses the result and starts at
+once, after a check that the files are still in place.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -21,7 +25,7 @@ from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.rpc import api
 from tiflow.spec import placeholders
 from tiflow.spec.failures import CannotRun, cut
-from tiflow.spec.model import Python
+from tiflow.spec.model import Command, GroupSpec, Python
 
 ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
 
@@ -61,6 +65,39 @@ class Preparer:
         found = {uid: activities[-1] for uid, activities in self._activities.values() if activities}
         return dict(islice(found.items(), ACTIVITIES_MAX))
 
+    def reuse(self, assignment: Assignment) -> Assignment:
+        """Return the assignment with the preparation of its template, or unchanged if it needs its own."""
+        template = assignment.template
+        if template is None or template.prepared is None:
+            return assignment
+        prepared = template.prepared
+        if not self._is_intact(prepared):
+            template.prepared = None
+            return assignment
+        return replace(
+            assignment,
+            is_ready=True,
+            spec=prepared.spec,
+            blob_dir=prepared.blob_dir,
+            packs=prepared.packs,
+            reserve_bytes=prepared.reserve_bytes,
+            variables=prepared.variables,
+            gid=prepared.gid,
+        )
+
+    def _is_intact(self, prepared: Assignment) -> bool:
+        """Whether the steps would have nothing to do. If in doubt, they run again and report what is wrong."""
+        spec = prepared.spec
+        try:
+            return (
+                (not spec.attachments or self.blobs.is_intact(prepared))
+                and (spec.files is None or self._task_files.has_room(prepared))
+                and (spec.packages is None or self._environments.is_intact(prepared))
+                and (not prepared.gid or self._project_groups.is_intact(prepared))
+            )
+        except OSError:
+            return False
+
     def begin(self, assignment: Assignment) -> None:
         if assignment.placement in self._running:
             return
@@ -93,6 +130,8 @@ class Preparer:
         del self._running[assignment.placement]
         agent = self._context.agent
         if error is None:
+            if assignment.template is not None and _is_reusable(assignment.spec):
+                assignment.template.prepared = replace(prepared, template=None, items=(), secrets={})
             self._perform(agent.prepared(replace(prepared, is_ready=True), now()))
             return
         text = "" if is_released else cut(str(error) or type(error).__name__)
@@ -134,3 +173,11 @@ class Preparer:
         except TiflowError:
             await asyncio.sleep(NO_LEADER_S)
             return True  # the tasks may come back, and then the next leader decides
+
+
+def _is_reusable(spec: GroupSpec) -> bool:
+    """Whether the preparation of a template is the same for all its assignments."""
+    if spec.gang or (isinstance(spec.work, Command) and spec.has_pages):
+        return False
+    # each job finds out anew what the name of an image or of a prebuilt environment refers to
+    return not (spec.image or (spec.packages is not None and spec.packages.prebuilt))

@@ -39,6 +39,14 @@ class ProjectGroups:
                 await asyncio.to_thread(_give, path, gid, is_open=False)
         return replace(assignment, gid=gid)
 
+    def is_intact(self, prepared: Assignment) -> bool:
+        """Whether the project's blobs still belong to its gid. Their directory may have been removed and created
+        again, whereas a new environment has a new path. Raises OSError."""
+        if not prepared.blob_dir:
+            return True
+        status = os.lstat(prepared.blob_dir)
+        return status.st_gid == prepared.gid and not status.st_mode & stat.S_IRWXO
+
     def _is_prebuilt(self, path: str, assignment: Assignment) -> bool:
         """Whether `path` is the job's prebuilt environment. A job can specify any path, even another project's."""
         packages = assignment.spec.packages

@@ -31,6 +31,10 @@ class TaskFiles:
         self._check_room_for_copy(assignment)
         return replace(assignment, packs=tuple(found), reserve_bytes=2 * self._reserve_bytes)
 
+    def has_room(self, assignment: Assignment) -> bool:
+        """Whether another copy of the common files would fit. Raises OSError."""
+        return self._free_bytes() >= _common_bytes(assignment)
+
     def _check_room_for_copy(self, assignment: Assignment) -> None:
         """Refuse tasks if not even one copy of their common files would fit.
 
@@ -39,9 +43,7 @@ class TaskFiles:
         copies_now = isinstance(assignment.spec.work, Command) and self._agent.busy_slots < self._agent.slots
         if not copies_now and any(one.packs and (one.job_uid, one.group) == group for one in self._in_use()):
             return  # the tasks may reuse an existing copy, or the space that it frees
-        needed = sum(
-            one.blob.size_bytes for one in assignment.spec.attachments if one.role == "pack" and not one.stop
-        )
+        needed = _common_bytes(assignment)
         if not needed or assignment.start_in_copy is None:
             return
         free = self._free_bytes()
@@ -51,3 +53,11 @@ class TaskFiles:
     def _free_bytes(self) -> int:
         disk = os.statvfs(self._public_dir)
         return disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes
+
+
+def _common_bytes(assignment: Assignment) -> int:
+    size_bytes = 0
+    for attachment in assignment.spec.attachments:
+        if attachment.role == "pack" and not attachment.stop:
+            size_bytes += attachment.blob.size_bytes
+    return size_bytes

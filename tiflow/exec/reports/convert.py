@@ -6,7 +6,7 @@ import msgspec
 from msgspec import Raw, msgpack
 
 from tiflow.errors import InvalidArgument
-from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.agent.actions import Assignment, Template
 from tiflow.exec.agent.outbox import Batch, Report
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
@@ -18,23 +18,35 @@ _decode_group = msgpack.Decoder(GroupSpec).decode
 _decode_items = msgpack.Decoder(tuple[Raw, ...]).decode
 
 
-def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assignment:
-    """Decode an assignment, and read the secret files that it needs if `secret_files` allows them.
+def template(message: pb.Assignment) -> Template:
+    """Decode the template that an assignment brings.
 
     Raises InvalidArgument, for example if a newer master uses unknown fields."""
     try:
         spec = _decode_group(message.group)
-        items = _decode_items(message.items) if message.items else ()
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"{error}; upgrade the executor") from None
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(str(error)) from None
     check_id("group", spec.name)  # it becomes part of a path
+    return Template(spec, message.project, is_ready=not _needs_preparation(spec))
+
+
+def assignment(message: pb.Assignment, secret_files: Sequence[str] = (), known: Template | None = None) -> Assignment:
+    """Decode an assignment, and read the secret files that it needs if `secret_files` allows them.
+
+    `known` is its template, if that is decoded already. Raises InvalidArgument."""
+    known = known or template(message)
+    spec = known.spec
+    try:
+        items = _decode_items(message.items) if message.items else ()
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"items: {error}") from None
     if items and len(items) != message.stop - message.start:
         raise InvalidArgument(f"items: {len(items)} for {message.stop - message.start} tasks")
     secrets = {}
     if spec.secrets:
-        secrets = dict(message.secrets) | read_files(spec.secrets, message.project, secret_files)
+        secrets = dict(message.secrets) | read_files(spec.secrets, known.project, secret_files)
     return Assignment(
         placement=message.placement,
         job_id=message.job_id,
@@ -53,8 +65,10 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
         left=message.left,
         tentative=message.tentative,
         secrets=secrets,
-        project=message.project,
-        is_ready=not _needs_preparation(spec),
+        project=known.project,
+        is_ready=known.is_ready,
+        template=known,
+        is_whole_job=message.is_whole_job,
     )
 
 

@@ -74,8 +74,14 @@ class Runner:
     def assign(self, assignments: Sequence[Assignment]) -> None:
         """Accept placements, and prepare those that are not ready."""
         self.shares.note(assignments)
-        unprepared = [one for one in assignments if not (one.is_ready or self._agent.has(one.placement))]
-        self.perform(self._agent.assign(assignments, now()))
+        accepted, unprepared = [], []
+        for assignment in assignments:
+            if not assignment.is_ready:
+                assignment = self.preparer.reuse(assignment)
+            if not (assignment.is_ready or self._agent.has(assignment.placement)):
+                unprepared.append(assignment)
+            accepted.append(assignment)
+        self.perform(self._agent.assign(accepted, now()))
         for assignment in unprepared:
             if self._agent.has(assignment.placement):
                 self.preparer.begin(assignment)

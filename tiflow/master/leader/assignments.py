@@ -52,6 +52,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, st
         failures=call.failures,
         losses=len(call.lost_on),
         devices=seat.devices,
+        is_whole_job=call is job and call.kind is Kind.CALL,
     )
     if seat.sharing_key and group.calls_per_worker > 1:
         message.worker = str(seat.id)

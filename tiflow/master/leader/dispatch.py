@@ -60,7 +60,7 @@ class Dispatcher:
         self._sessions = term.sessions
         self._sent_access = self.access()
         # The values of the next two are the uids of the executors that have received tasks.
-        self._executors_of_job: dict[int, set[str]] = {}  #: by the uid of a job that has not ended
+        self._executors_of_job: dict[int, set[str]] = {}  #: by the uid of an unfinished job with several tasks
         self._executors_of_version: dict[tuple[str, str], set[str]] = {}  #: by function and version
         self._ended: dict[str, list[int]] = {}  #: by executor, the jobs whose end it has yet to learn
 
@@ -134,8 +134,10 @@ class Dispatcher:
             if assignment is None:
                 self._end_lease(call, Outcome(Code.GIVEN_BACK))
                 continue
+            session.templates.shorten(assignment)
             assignments.append(assignment)
-            self._executors_of_job.setdefault(assignment.job_uid, set()).add(executor)
+            if not assignment.is_whole_job:
+                self._executors_of_job.setdefault(assignment.job_uid, set()).add(executor)
             if call.version:
                 self._executors_of_version.setdefault((call.request.function, call.version), set()).add(executor)
 

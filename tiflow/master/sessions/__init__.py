@@ -2,7 +2,8 @@
 
 A session is one gRPC stream in both directions. `session.Session` queues the messages for the executor, and records
 what the executor's heartbeats say about it. A session holds nothing that must survive: when the stream breaks, the
-executor opens a new session and tells the leader everything that it runs.
+executor opens a new session and tells the leader everything that it runs. `templates.py` remembers which code and
+options the session has carried, so that a later assignment only names them.
 
 A lease is separate from the session. It is the executor's permission to run tasks until a deadline, and it continues
 while the executor reconnects. `leases.py` computes when the leader may safely assume that an executor has stopped its

@@ -8,6 +8,7 @@ import structlog
 
 from tiflow.base.values import OFFSET_MS_MAX
 from tiflow.daemon.turns import Turns
+from tiflow.master.sessions.templates import SentTemplates
 from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security.principal import STRANGER, Caller
@@ -53,6 +54,7 @@ class Session:
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
         self.hold = 0  #: revision of the hold that the executor has confirmed
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
+        self.templates = SentTemplates()
         self._mismatched: set[int] = set()  #: ids of placements; see `matches`
         self._outbox: list[pb.LeaderMessage] = []
         self._unsent_bytes = 0

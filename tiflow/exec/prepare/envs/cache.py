@@ -91,6 +91,10 @@ class Environments:
         variables = env_entry.variables(directory, self._variables.get("PATH", os.defpath))
         return replace(assignment, variables=assignment.variables | variables)
 
+    def is_intact(self, prepared: Assignment) -> bool:
+        """Whether the environment that was built for an assignment still exists. This counts as a use."""
+        return self._use(_key(prepared)) == prepared.variables["VIRTUAL_ENV"]
+
     def _remember(self, key: tuple[str, int, int], outcome: Exception | None) -> None:
         if key not in self._outcomes:
             self._outcomes[key] = outcome

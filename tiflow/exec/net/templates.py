@@ -1,0 +1,28 @@
+"""The templates that the leader has sent in one session. `tiflow.master.sessions.templates` is the other end."""
+
+from tiflow.errors import InvalidArgument
+from tiflow.exec.agent.actions import Template
+from tiflow.exec.reports import convert
+from tiflow.rpc import tiflow_pb2 as pb
+
+
+class ReceivedTemplates:
+    def __init__(self) -> None:
+        self._templates: dict[int, Template | str] = {}  #: by number; a text says why a template cannot be used
+
+    def find(self, message: pb.Assignment) -> Template:
+        """Return the template that an assignment brings or names. Raises InvalidArgument."""
+        number = message.template
+        if not number:
+            return convert.template(message)
+        if message.group:
+            if number == 1:
+                self._templates.clear()
+            try:
+                self._templates[number] = convert.template(message)
+            except InvalidArgument as error:
+                self._templates[number] = str(error)
+        found = self._templates.get(number)
+        if not isinstance(found, Template):
+            raise InvalidArgument(found or f"template = {number}: the leader has not sent it in this session")
+        return found
