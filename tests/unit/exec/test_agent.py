@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw, msgpack
 
-from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Run, Skip, Terminate
+from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Run, Skip, Stage, Terminate
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.outbox import Report
 from tiflow.spec.model import NOT_STARTED, Command, GroupSpec, KeptResult, Python
@@ -66,6 +66,64 @@ def test_results_of_batches_and_in_a_shared_store_are_reported_at_once(tasks, wo
 
     assert agent.succeeded(run.slot, run.number, [KeptResult(9_999, "sha", url)], 1, 0.0) == []
     assert reports(agent) == [("succeeded", 1, 0, 1)]
+
+
+def test_a_task_begins_when_its_function_begins():
+    agent = leased(until=1e6)
+    (run,) = agent.assign([assignment(1, 1, timeout_ms=2_000)], 0.0)
+
+    assert agent.tick({0: (run.number, 0, 0.0)}, 4.0, {0: Stage.LOADING}) == []
+    assert reports(agent) == []
+    assert agent.tick({0: (run.number, 0, 4.0)}, 5.9) == []
+    assert reports(agent) == [("started", 1, 0, 1)]
+    assert Kill(0) in agent.tick({0: (run.number, 0, 4.0)}, 6.0)
+
+
+@pytest.mark.parametrize(
+    ("stage", "limit_s", "error"),
+    [
+        (Stage.STARTING, 2, "timed out after 2 s"),
+        (Stage.LOADING, 600, "timed out after 600 s while its code was being imported"),
+    ],
+)
+def test_a_task_with_a_timeout_cannot_hang_before_its_function(stage, limit_s, error):
+    agent = leased(until=1e6)
+    (run,) = agent.assign([assignment(1, 1, timeout_ms=2_000)], 0.0)
+
+    assert agent.tick({0: (run.number, 0, 0.0)}, limit_s - 0.1, {0: stage}) == []
+    assert Kill(0) in agent.tick({0: (run.number, 0, 0.0)}, limit_s, {0: stage})
+    agent.worker_died(0, run.number, 0, "killed", limit_s)
+
+    assert [report.error for report in agent.outbox.take().reports] == [error]
+
+
+def test_calls_that_share_a_process_begin_after_its_import():
+    agent = leased(until=1e6)
+    (run,) = agent.assign([assignment(1, 2, timeout_ms=2_000, worker="w")], 0.0)
+
+    assert agent.tick({}, 4.0, {run.slot: Stage.LOADING}) + agent.tick({}, 4.1) == []
+    assert reports(agent) == []
+    assert agent.tick({}, 6.0) == []
+    assert reports(agent) == [("started", 1, 0, 2)]
+    assert len(agent.tick({}, 6.2)) == 2
+
+
+@pytest.mark.parametrize("seat", [0, 7])
+def test_the_tasks_behind_a_slow_task_move_to_an_idle_slot_or_to_the_leader(seat):
+    agent = leased(slots=2)
+    (first,) = agent.assign([assignment(1, 1)], 0.0)
+    agent.succeeded(first.slot, first.number, [b""], 1, 0.0)
+    agent.batch_ended(first.slot, first.number, 0.0)
+    (run,) = agent.assign([assignment(2, 9, start=1, seat=seat)], 0.0)
+    positions = {run.slot: (run.number, 1, 0.0)}
+
+    assert agent.tick(positions, 0.06) == [Skip(run.slot, run.number)]
+    moved = [(one.slot, one.start, one.stop) for one in agent.tick(positions, 0.07)]
+
+    if seat:
+        assert (moved, reports(agent)[-1]) == ([], ("released", 2, 2, 9))
+    else:
+        assert moved == [(1, 2, 9)]
 
 
 def test_starts_nothing_without_a_lease():

@@ -328,6 +328,18 @@ async def test_a_worker_process_that_grew_is_recycled(start, leader, tasks):
 
 
 @pytest.mark.tier(2)
+@pytest.mark.parametrize("sharing", [{}, {"worker": "w", "calls_per_worker": 2}])
+async def test_a_slow_import_does_not_count_toward_the_timeout_of_a_task(start, leader, tmp_path, sharing):
+    source = f"import time\ntime.sleep({1.5 * TASK_TIMEOUT_MS / 1_000})\nasync def same(x): return x"
+    (tmp_path / "heavy.py").write_text(source)
+    await start(leader)
+
+    leader.assign(python(1, "heavy:same", path=[tmp_path], timeout_ms=TASK_TIMEOUT_MS, **sharing))
+    await leader.until(lambda: leader.ends(1))
+
+    assert leader.results(1) == {0: 0}
+
+
 async def test_a_slow_start_of_a_worker_process_does_not_count_toward_the_timeout_of_a_task(start, leader, tasks):
     executor = await start(leader)
     await eventually(lambda: descendants(executor.guardian))

@@ -1,6 +1,7 @@
 """The agent's input (assignments) and output (actions)."""
 
 from collections.abc import Callable, Iterable
+from enum import IntEnum
 from typing import TypeAlias, TypeGuard
 
 from msgspec import Raw, Struct
@@ -84,6 +85,14 @@ class Assignment(Struct, frozen=True):
         """The start directory of tasks within their copy of the client's files, or None if there is no copy."""
         files = self.spec.files
         return files.start if files is not None and files.has_directory else None
+
+
+class Stage(IntEnum):
+    """How far a worker process has come with its current task. The task begins only with its function."""
+
+    STARTING = 0  #: a new process starts its interpreter and enters its directory, within the task's time limit
+    LOADING = 1  #: it copies the files, imports the modules, calls `setup` and loads the arguments
+    RUNNING = 2
 
 
 class EndedAttempt(Struct, frozen=True):

@@ -8,6 +8,10 @@ the leader can start them on other executors shortly afterwards.
        │                  └──skipped, worker died──▶ waiting again (not started)
        └──revoked──▶ canceled        └──drained──▶ released
 
+A task that takes longer than expected ends its batch. The tasks behind it wait again, for another slot or executor.
+
+A task begins when its function begins. Until then, its start is not reported and its timeout does not run; see `Stage`.
+
 Async calls that share a process are not split into batches. They all run at once in the process that the leader has
 named, and that process occupies one slot as long as it runs any call; see `shared`.
 
@@ -47,13 +51,14 @@ from tiflow.exec.agent.actions import (
     Replicate,
     Run,
     Skip,
+    Stage,
     Terminate,
     is_only_here,
 )
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.devices import Holder, Share, Warm, choose
 from tiflow.exec.agent.outbox import Outbox, Used
-from tiflow.exec.agent.shared import STARTED_AFTER_S, Call, Death, SharedProcess, Verdict
+from tiflow.exec.agent.shared import LOAD_S_MAX, STARTED_AFTER_S, Call, Death, SharedProcess, Verdict
 from tiflow.spec.failures import cut
 from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import (
@@ -116,9 +121,12 @@ class _Batch(Struct):
     since: float  #: start time of `current`
     check_at: float  #: when to check whether `current` must be reported as started
     seen: bool = False  #: whether the worker has reported `current`; else it is inferred from the ended tasks
+    stage: Stage = Stage.RUNNING  #: of `current`, if it was seen
+    slow_index: int = -1  #: last task that has occupied the slot for STARTED_AFTER_S; -1: none
     reported_index: int = -1  #: last task that was reported as started; -1: none
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
     timed_out: int = -1  #: the task that has exceeded its time limit
+    timeout_error: str = ""
     #: The first task that had not ended when the agent decided to stop the batch; infinite without a stop. A signal
     #: reaches whichever task runs when it arrives, and that task may handle the signal and return half a result. So
     #: the outcomes of this task and all later ones do not count. Earlier tasks cannot have noticed the stop, and
@@ -134,7 +142,10 @@ class _Batch(Struct):
 
     @property
     def timeout_s(self) -> float:
-        return self.placement.assignment.spec.timeout_ms / 1_000
+        timeout_s = self.placement.assignment.spec.timeout_ms / 1_000
+        if timeout_s and self.stage is Stage.LOADING:
+            return max(timeout_s, LOAD_S_MAX)
+        return timeout_s
 
     @property
     def timeout_at(self) -> float:
@@ -277,14 +288,8 @@ class Agent:
         for placement_id, index in tasks:
             self._blocked.setdefault(placement_id, set()).add(index)
         for slot, batch in enumerate(self._batches):
-            if (
-                batch is not None
-                and batch.truncate_at is None
-                and batch.next + 1 < batch.stop
-                and self._is_blocked(batch)
-            ):
-                batch.truncate_at = now + TRUNCATE_AFTER_S
-                actions.append(Skip(slot, batch.number))
+            if batch is not None and batch.next + 1 < batch.stop and self._is_blocked(batch):
+                actions += self._truncate(slot, batch, now)
         for batch in filter(None, self._batches):
             is_stalled = batch.placement.assignment.placement in stalled and self._is_blocked(batch)
             batch.resumed_at = math.inf if is_stalled else min(batch.resumed_at, now)
@@ -296,6 +301,13 @@ class Agent:
             for placement in [one for one in self._placements.values() if one.assignment.project in projects]:
                 self._end_waiting(placement, "released")
         return actions + self._fill(now)
+
+    def _truncate(self, slot: int, batch: _Batch, now: float) -> list[Action]:
+        """End a batch after its running task. `tick` takes the later tasks back once they can no longer start."""
+        if batch.truncate_at is not None:
+            return []
+        batch.truncate_at = now + TRUNCATE_AFTER_S
+        return [Skip(slot, batch.number)]
 
     def _stalled_projects(self) -> set[str]:
         return {one.placement.assignment.project for one in self._batches if one and one.resumed_at == math.inf}
@@ -660,21 +672,30 @@ class Agent:
 
     # ---- time
 
-    def tick(self, positions: Mapping[int, tuple[int, int, float]], now: float) -> list[Action]:
-        """Handle timeouts. `positions`: slot → (batch number, running task, its start time)."""
+    def tick(
+        self, positions: Mapping[int, tuple[int, int, float]], now: float, stages: Mapping[int, Stage] | None = None
+    ) -> list[Action]:
+        """Handle timeouts and slow tasks.
+
+        Args:
+            positions: By slot, the number of the batch, its current task, and when that task entered its stage.
+            stages: By slot. The default is RUNNING.
+        """
+        stages = stages or {}
         actions = self._check_lease(now)
         for slot, (number, current, since) in positions.items():
             batch = self._batch_in(slot, number)
             if batch is not None and batch.next <= current < batch.stop:
                 batch.current, batch.since, batch.seen = current, since, True
+                batch.stage = stages.get(slot, Stage.RUNNING)
                 if batch.truncate_at is not None and now >= batch.truncate_at and current + 1 < batch.stop:
                     self._put_back(batch, current + 1)
                     batch.stop = current + 1
         for slot, batch in enumerate(self._batches):
             if batch is not None:
                 actions += self._check_times(slot, batch, now)
-        for process in self._shared.values():
-            actions += process.tick(self.outbox, now)
+        for slot, process in self._shared.items():
+            actions += process.tick(self.outbox, now, is_loading=stages.get(slot, Stage.RUNNING) is not Stage.RUNNING)
         return actions + self._fill(now)
 
     def next_tick(self) -> float | None:
@@ -685,7 +706,7 @@ class Agent:
                 times.append(self.lease_until)
                 if batch.reported_index != batch.current and not batch.reason:
                     times.append(batch.check_at)
-                if batch.timeout_s and batch.seen and not batch.reason:
+                if batch.seen and batch.timeout_s and not batch.reason:
                     times.append(batch.timeout_at)
                 if batch.kill_at is not None:
                     times.append(batch.kill_at)
@@ -846,7 +867,7 @@ class Agent:
             while placement.waiting and free > 0:
                 ahead = self._batch_on(placement.assignment.seat) if placement.assignment.seat else None
                 if ahead is not None:
-                    if ahead.reported_index == ahead.current:
+                    if ahead.slow_index == ahead.current:
                         behind_long_tasks.append(placement)
                     break
                 devices = self._devices_for(placement.assignment)
@@ -923,7 +944,7 @@ class Agent:
             for placement in [one for one in self._placements.values() if one.assignment.attempt == 1]:
                 if not placement.assignment.spec.gang:  # a gang is only waiting for its peers
                     self._end_waiting(placement, "released")
-        elif all(batch is None or batch.reported_index == batch.current for batch in self._batches):
+        elif all(batch is None or batch.slow_index == batch.current for batch in self._batches):
             for placement in [one for one in self._placements.values() if one.assignment.tentative]:
                 self._end_waiting(placement, "released")
 
@@ -1057,17 +1078,29 @@ class Agent:
         if batch.reason:
             return []
         if batch.reported_index != batch.current and now >= batch.check_at:
-            if batch.seen and now >= batch.since + STARTED_AFTER_S:
-                batch.reported_index = batch.current
-                self.outbox.started(batch.placement.assignment.placement, batch.current, batch.current + 1)
-            else:
-                batch.check_at = (batch.since if batch.seen else now) + STARTED_AFTER_S
+            self._check_start(batch, now)
         # the time limit counts from the start of the task, not of its worker process
         if batch.timeout_s and batch.seen and now >= batch.timeout_at:
-            batch.timed_out = batch.current
+            batch.timed_out, batch.timeout_error = batch.current, f"timed out after {batch.timeout_s:g} s"
+            if batch.stage is Stage.LOADING:
+                batch.timeout_error += " while its code was being imported"
             grace_s = batch.placement.assignment.spec.grace_ms / 1_000
             return self._stop_slot(slot, batch, "timeout", grace_s, now, "timeout")
+        if batch.slow_index == batch.current and batch.current + 1 < batch.stop:
+            return self._truncate(slot, batch, now)
         return []
+
+    def _check_start(self, batch: _Batch, now: float) -> None:
+        """Report the current task as started once its function has run for a moment."""
+        if not batch.seen:
+            batch.check_at = now + STARTED_AFTER_S
+        elif now < batch.since + STARTED_AFTER_S:
+            batch.check_at = batch.since + STARTED_AFTER_S
+        elif batch.stage is not Stage.RUNNING:
+            batch.slow_index, batch.check_at = batch.current, now + STARTED_AFTER_S
+        else:
+            batch.slow_index = batch.reported_index = batch.current
+            self.outbox.started(batch.placement.assignment.placement, batch.current, batch.current + 1)
 
     def _record(
         self, batch: _Batch, tasks: int, kind: str, run_us: int, used: Used, error: str = "", code: int | None = None
@@ -1158,7 +1191,7 @@ def _outcome(batch: _Batch, error: str) -> tuple[str, str]:
         case "timeout" if batch.next != batch.timed_out:  # that task ended just before it was stopped
             return "released", ""
         case "timeout":
-            return "failed", f"timed out after {batch.timeout_s:g} s"
+            return "failed", batch.timeout_error
         case _:
             return "failed", error
 

@@ -20,6 +20,8 @@ from tiflow.spec.failures import cut
 from tiflow.spec.model import RUN_ALONE, TIMED_OUT
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
+#: The time limit for loading a task that has a shorter timeout. Without it, an import could hang forever.
+LOAD_S_MAX = 600.0
 TICK_S = 0.02  #: minimum interval between two checks of the times, because each check visits all calls
 GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which saves the other calls
 #: A call may be repeated this often because of other calls, and then runs alone. Otherwise a long call might never
@@ -33,6 +35,7 @@ class Call(Struct):
     id: int
     assignment: Assignment
     index: int
+    sent_at: float
     since: float
     timeout_at: float
     is_reported: bool = False  #: whether the leader was told that it has started
@@ -82,12 +85,13 @@ class SharedProcess:
         self.is_closed = False  #: whether further calls need another process
         self.tick_at = math.inf  #: when `tick` must be called
         self._is_killed = False
+        self._was_loading = False
         self._calls_total = 0
 
     def add(self, run: Run, now: float) -> None:
         for index in range(run.start, run.stop):
             id = call_id(run.number, index)
-            self.calls[id] = Call(id, run.assignment, index, now, _timeout_at(run.assignment, now))
+            self.calls[id] = Call(id, run.assignment, index, now, now, _timeout_at(run.assignment, now))
         self._calls_total += run.stop - run.start
         self.tick_at = min(self.tick_at, self.calls[id].due_at)
 
@@ -131,10 +135,15 @@ class SharedProcess:
                 call.timeout_at = _timeout_at(call.assignment, now)
                 self.tick_at = min(self.tick_at, call.timeout_at)
 
-    def tick(self, outbox: Outbox, now: float) -> list[Action]:
-        """Report the calls that have run for a moment as started, and handle timeouts."""
+    def tick(self, outbox: Outbox, now: float, *, is_loading: bool = False) -> list[Action]:
+        """Report the calls that have run for a moment as started, and handle timeouts.
+
+        `is_loading` means that no call has begun, because the process is still loading its first one."""
         if now < self.tick_at:
             return []
+        if is_loading or self._was_loading:
+            self._postpone_calls(now)
+        self._was_loading = is_loading
         due = [call for call in self.calls.values() if call.due_at <= now]
         if self._is_killed or any(call.kill_at <= now for call in due):
             self.tick_at = math.inf
@@ -146,6 +155,12 @@ class SharedProcess:
         actions = self.stop([call for call in due if call.timeout_at <= now], "timeout", "timeout", now)
         self.tick_at = max(now + TICK_S, min(call.due_at for call in self.calls.values()))
         return actions
+
+    def _postpone_calls(self, now: float) -> None:
+        """Let the calls begin now, unless they have waited too long for that."""
+        for call in self.calls.values():
+            if not call.reason and now < call.sent_at + LOAD_S_MAX:
+                call.since, call.timeout_at = now, _timeout_at(call.assignment, now)
 
     def verdict_of(self, call: Call, end: CallEnd) -> Verdict | None:
         """Decide how to report a call that has ended. Return None if its own result or exception applies.

@@ -7,7 +7,7 @@ from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import structlog
 
-from tiflow.exec.agent.actions import Action, Perform, Run
+from tiflow.exec.agent.actions import Action, Perform, Run, Stage
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
@@ -101,6 +101,10 @@ class Driver(ABC, Generic[P]):
     @abstractmethod
     def positions(self) -> dict[int, Position]:
         """Return the running task of each slot."""
+
+    def stages(self) -> dict[int, Stage]:
+        """Return the stage of each slot. By default, a task begins with its process."""
+        return {}
 
     def running_tasks(self) -> list[RunningTasks]:
         found = []

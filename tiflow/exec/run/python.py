@@ -6,7 +6,7 @@ from itertools import groupby
 
 import structlog
 
-from tiflow.exec.agent.actions import Action, Perform, Run
+from tiflow.exec.agent.actions import Action, Perform, Run, Stage
 from tiflow.exec.agent.outbox import Used
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
@@ -68,6 +68,9 @@ class PythonDriver(Driver[WorkerProcess]):
         if worker is None or worker.run is None or worker.run.number != number:
             return 0
         return worker.ends_written
+
+    def stages(self) -> dict[int, Stage]:
+        return {slot: process.stage for slot, process in self.busy.items()}
 
     def positions(self) -> dict[int, Position]:
         positions = {}

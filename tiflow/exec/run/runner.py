@@ -8,7 +8,18 @@ from typing import Any
 
 import structlog
 
-from tiflow.exec.agent.actions import Action, Assignment, Cancel, Kill, KillAll, Replicate, Run, Skip, Terminate
+from tiflow.exec.agent.actions import (
+    Action,
+    Assignment,
+    Cancel,
+    Kill,
+    KillAll,
+    Replicate,
+    Run,
+    Skip,
+    Stage,
+    Terminate,
+)
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.shares import DiskShares
@@ -245,10 +256,12 @@ class Runner:
     def _tick(self) -> None:
         actions: list[Action] = []
         positions: dict[int, Position] = {}
+        stages: dict[int, Stage] = {}
         for driver in self._drivers:
             actions += driver.poll()
+            stages |= driver.stages()  # first, or a task that has just begun would have the time of its loading
             positions |= driver.positions()
-        self.perform(actions + self._agent.tick(positions, now()))
+        self.perform(actions + self._agent.tick(positions, now(), stages))
 
     # ---- state
 

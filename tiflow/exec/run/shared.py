@@ -12,7 +12,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.task_variables import CALL_TOKEN
-from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, call_id
+from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, Stage, call_id
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.agent.shared import Death
 from tiflow.exec.context import ExecutorContext
@@ -90,6 +90,9 @@ class SharedDriver(Driver[WorkerProcess]):
 
     def poll(self, *, blocks: bool = False) -> list[Action]:
         return [action for slot in list(self.busy) for action in self._read(slot)]
+
+    def stages(self) -> dict[int, Stage]:
+        return {slot: process.stage for slot, process in self.busy.items()}
 
     def positions(self) -> dict[int, Position]:
         return {}

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tiflow.base.files import memory_file
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.actions import Assignment, Run, Stage
 from tiflow.exec.agent.devices import Share
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.context import ExecutorContext
@@ -260,6 +260,11 @@ class WorkerProcess:
     def has_started(self) -> bool:
         """Whether the process has come far enough to run tasks."""
         return bool(self._words[worker.SERVING])
+
+    @property
+    def stage(self) -> Stage:
+        """The stage of the current task. In a shared process, it is the stage of the first call."""
+        return Stage(min(self._words[worker.STAGE], Stage.RUNNING))  # a task may have overwritten the word
 
     def position(self) -> tuple[int, float] | None:
         """Return the current or last task of the batch and its start time (s, CLOCK_BOOTTIME); None: no task has

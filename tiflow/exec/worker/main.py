@@ -22,6 +22,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
+from tiflow.exec.agent.actions import Stage
 from tiflow.exec.data import layout, outputs
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
@@ -66,7 +67,7 @@ STACK_SIGNAL = signal.SIGURG
 
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
-STARTED_NS = 1  #: start time of that task, CLOCK_BOOTTIME
+STARTED_NS = 1  #: when that task entered its stage, CLOCK_BOOTTIME
 FILLED = 2  #: number of the Ends << 32 | their size; updated by the worker after the data, reset to 0 by the agent
 DONE = 3  #: number of the last completed batch
 SKIP = 4  #: set by the agent: batches up to this number start no further tasks
@@ -88,7 +89,8 @@ SERVING = 18  #: set by the worker before its first task: its interpreter has st
 #: only when the process and all its descendants are gone, so that the work cannot overlap with the next attempt.
 FILLED_AT_EXIT = 19
 TOLD = 20  #: set by the worker after the data: a serial number << 32 | the size of the request at TOLD_AT, or 0
-WORDS = 21
+STAGE = 21  #: set by the worker: LOADING before STARTED_NS, and RUNNING after it; see `Stage`
+WORDS = 22
 ENDS_AT = WORDS * 8
 TOLD_AT = SHARED_BYTES // 2  #: see `running.Process.tell`; a workflow has only one End, which cannot reach this far
 
@@ -426,6 +428,7 @@ class Worker:
                 self._check_left_threads()
             if count > 1:
                 self._restore_handler()
+            words[STAGE] = Stage.LOADING
             words[STARTED_NS] = boot_ns()
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
@@ -529,6 +532,7 @@ class Worker:
             if batch.spec.files is not None:
                 self._sent = SentDirectory(self._settings.work_dir, batch.spec.files.start)
             self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
+            self.words[STAGE] = Stage.LOADING
             if not self._settings.is_limited and (batch.spec.ulimits != _UNLIMITED or self._settings.lent):
                 apply_ulimits(batch.spec.ulimits, self._settings.cgroup, self._settings.lent)
             if batch.spec.packages is not None or batch.spec.files is not None:
@@ -622,6 +626,8 @@ class Worker:
         self.functions.note_imports()
         if self._kept_children is None:
             self._kept_children = unfinished.children()
+        self.words[STARTED_NS] = boot_ns()
+        self.words[STAGE] = Stage.RUNNING
         return found
 
     def _run_task(self, batch: Batch, index: int) -> End:
