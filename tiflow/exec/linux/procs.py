@@ -81,16 +81,13 @@ def limit(*, memory_bytes: int, open_files: int, nice: int) -> None:
 
 #: returns the nanoseconds since the machine started, including the time during which it was suspended
 boot_ns: Callable[[], int] = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
+#: returns the same time in seconds; this is the common clock of agent and guardian
+now: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 #: `signal.signal` and `signal.pthread_sigmask` without their conversions to enums, which are slow in a new process
 set_handler: Callable[[int, object], object] = _signal.signal
 get_handler: Callable[[int], object] = _signal.getsignal
 set_mask: Callable[[int, Iterable[int]], object] = _signal.pthread_sigmask
 DEFAULT_HANDLER: object = _signal.SIG_DFL
-
-
-def now() -> float:
-    """Return the time in seconds (CLOCK_BOOTTIME), the common clock of agent and guardian."""
-    return boot_ns() / 1e9
 
 
 def fork_for_exec() -> int:

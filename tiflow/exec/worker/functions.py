@@ -93,7 +93,7 @@ class Functions:
         if not self.is_reusable or self._modules is None or self._group == (batch.job_uid, batch.spec.name):
             return
         if self._group[0] != batch.job_uid:
-            importlib.invalidate_caches()  # the job may need a file that is new
+            self._modules.expect_new_files()
         try:
             sources = _code_of(batch)[1]
         except Exception:  # noqa: BLE001  the first task of a new process reports that the code is damaged
@@ -152,7 +152,7 @@ class Functions:
             function, arguments = self._pickle_loader().find(work, item)
         if function is None:
             function = self._found.get(work.function) or self._find(work.function)
-            if work.options is not None and work is not self._checked:
+            if work.options is not None and work != self._checked:
                 check_named(work.function, function, work.options)
                 self._checked = work
         if self._has_asyncio_tasks:

@@ -132,10 +132,12 @@ _NONE = _encode(None)
 _variables: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
 
 
-def _set_variable(name: bytes, value: bytes) -> None:
-    """Set an environment variable. Doing so through `os.environ` takes as long as the rest of a short task."""
-    os.putenv(name, value)
-    _variables[name] = value
+def _set_variables(variables: dict[str, str]) -> None:
+    """Set environment variables. Setting one through `os.environ` takes as long as the rest of a short task."""
+    for name, value in variables.items():
+        encoded_name, encoded_value = name.encode(), value.encode()
+        os.putenv(encoded_name, encoded_value)
+        _variables[encoded_name] = encoded_value
 
 
 class _NoFiles(Exception):
@@ -433,9 +435,9 @@ class Worker:
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
                 break
-            _set_variable(b"TIFLOW_INDEX", b"%d" % index)
+            _set_variables({"TIFLOW_INDEX": str(index)})
             if has_item_keys:
-                _set_variable(b"TIFLOW_ITEM_KEY", item_key(batch.items[index - batch.start]).encode())
+                _set_variables({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
             result = self._run_stoppable_task(batch, index)
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
@@ -551,8 +553,7 @@ class Worker:
         before, self._variables = self._variables, batch.variables | self._paths
         for name in before.keys() - self._variables.keys():  # variables of another job, such as TIFLOW_EVENT
             os.environ.pop(name, None)
-        for name, value in self._variables.items():
-            _set_variable(name.encode(), value.encode())
+        _set_variables(self._variables)
         if not before:
             time.tzset()  # the C library has read TZ when the guardian started
         return self._work_dir

@@ -4,6 +4,7 @@ A job may bring the sources of modules (`tiflow.python.code`). All other modules
 A process never unloads a module of the user. If a task needs another version of one, a new process runs the task.
 """
 
+import importlib
 import os
 import sys
 from contextlib import suppress
@@ -21,6 +22,19 @@ class _Imported(NamedTuple):
     source: bytes
     #: state of the file when it contained `source` or did not exist; None if its content was different
     file_state: tuple[int, ...] | None
+
+
+class _CacheInvalidator:
+    """A finder that finds nothing. It makes the other finders read their directories again before the next import,
+    so that a job that imports nothing new does not pay for that."""
+
+    def __init__(self) -> None:
+        self.is_due = False
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        if self.is_due:
+            self.is_due = False
+            importlib.invalidate_caches()
 
 
 class Modules:
@@ -50,7 +64,12 @@ class Modules:
             del sys.modules[name]
         self._preloaded = set(sys.modules)
         self._finder = code.Finder(self._directories)
-        sys.meta_path.insert(0, self._finder)
+        self._invalidator = _CacheInvalidator()
+        sys.meta_path[:0] = [self._invalidator, self._finder]
+
+    def expect_new_files(self) -> None:
+        """Let later imports find the files that were created since the last import."""
+        self._invalidator.is_due = True
 
     def use(self, sources: code.Sources) -> None:
         """Import these modules from their sources from now on, and all others from their files."""

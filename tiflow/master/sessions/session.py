@@ -98,9 +98,9 @@ class Session:
         """Send a message at once, or within DELAY_S."""
         self.queue(message)
         if urgent or not self.merges:
-            self._flush()
+            self.flush()
         elif self._delay is None:
-            self._delay = asyncio.get_running_loop().call_later(DELAY_S, self._flush)
+            self._delay = asyncio.get_running_loop().call_later(DELAY_S, self.flush)
 
     def queue(self, message: pb.LeaderMessage) -> None:
         """Queue a message until the next one is sent. If the queue is full, close the session: the executor
@@ -115,7 +115,8 @@ class Session:
         self._outbox.append(message)
         self._unsent_bytes += message.ByteSize()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Send the queued messages now."""
         self._turns.call(self._ready.set)
 
     def close(self, last: pb.LeaderMessage | None = None) -> None:
@@ -124,7 +125,7 @@ class Session:
             self._outbox.append(last)
             self._unsent_bytes += last.ByteSize()
         self.closed = True
-        self._flush()
+        self.flush()
 
     async def messages(self) -> AsyncIterator[pb.LeaderMessage]:
         """Yield the messages to write to the stream, until the session is closed and its queue is empty."""

@@ -65,6 +65,7 @@ class SessionReader:
                 self._progress.take(session, message.progress.tasks)
             elif kind == "draining":
                 session.draining = True
+                session.flush()  # the executor exits only after its reports are acknowledged
                 self._term.review_session(session)
             elif kind == "held":
                 fences = [call.lease.fence for call in leased_calls(self._machine.state, session) if call.lease]

@@ -60,9 +60,13 @@ class TaskReports:
 
         if self.pending and self.pending[0] is batch:
             self.pending.popleft()
+            acknowledgement = pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq))
             load = self._term.machine.state.index.loads.get(session.executor_uid)
-            has_tasks = load is not None and bool(load.seats)  # if so, the executor will report again
-            session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq)), urgent=has_tasks)
+            has_tasks = load is not None and bool(load.seats)
+            if has_tasks or session.draining or not session.merges:
+                session.send(acknowledgement)
+            else:  # an idle executor waits for nothing, so this goes with its next assignment or lease
+                session.queue(acknowledgement)
 
     def _wait_for_space(self) -> None:
         """Propose all pending batches again later. Closing the session would make the executor lose its lease."""
