@@ -10,7 +10,7 @@ the leader can start them on other executors shortly afterwards.
 
 A task that takes longer than expected ends its batch. The tasks behind it wait again, for another slot or executor.
 
-A task begins when its function begins. Until then, its start is not reported and its timeout does not run; see `Stage`.
+A task begins with its function. Until then, its start is not reported and its timeout does not run; see `Stage`.
 
 Async calls that share a process are not split into batches. They all run at once in the process that the leader has
 named, and that process occupies one slot as long as it runs any call; see `shared`.
@@ -97,6 +97,7 @@ class _Placement(Struct):
     unreported: "_Unreported | None" = None  #: the task whose result or exception is being replicated
     is_outdated: bool = False  #: whether its app has a new version, so that only its running tasks stay here
     calls: int = 0  #: number of its tasks that run in shared processes
+    batches: int = 0  #: number of its batches in slots
 
     @property
     def waiting_indexes(self) -> list[int]:
@@ -192,7 +193,7 @@ class Agent:
         actions = self._check_lease(now)
         if self.lapsed:
             return actions
-        reported = self.outbox.placements()
+        reported = self.outbox.placements() if self.outbox else {}
         for assignment in assignments:
             if assignment.placement not in self._placements and assignment.placement not in reported:
                 waiting = deque(_left(assignment))
@@ -436,7 +437,9 @@ class Agent:
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
-            self._paces.measure(pace_key(batch.placement.assignment), batch.next - batch.start, batch.run_us)
+            assignment = batch.placement.assignment
+            if not assignment.is_whole_job:  # such jobs would only push the measurements of maps out
+                self._paces.measure(pace_key(assignment), batch.next - batch.start, batch.run_us)
             self._free_slot(slot, batch)
         return actions + self._fill(now)
 
@@ -746,7 +749,7 @@ class Agent:
 
     @property
     def busy_slots(self) -> int:
-        return sum(batch is not None for batch in self._batches) + len(self._shared)
+        return len(self._batches) - self._batches.count(None) + len(self._shared)
 
     @property
     def waiting_tasks(self) -> int:
@@ -834,7 +837,7 @@ class Agent:
     def _fill(self, now: float) -> list[Action]:
         if self._killing or self.draining or self.unhealthy or now >= self.lease_until:
             return []
-        actions = self._start_members(now)
+        actions = self._start_members(now) if self._claims else []
         free: int | None = None
         oldest: _Placement | None = None  # the oldest placement that is left without a slot
         behind_long_tasks: list[_Placement] = []
@@ -934,7 +937,9 @@ class Agent:
         return None
 
     def _free_slots(self) -> int:
-        batches = sum(batch is not None and not self._is_blocked(batch) for batch in self._batches)
+        batches = len(self._batches) - self._batches.count(None)
+        if self._blocked:
+            batches -= sum(map(self._is_blocked, filter(None, self._batches)))
         claims = sum(map(len, self._claims.values()))
         return self._slots - batches - claims - sum(map(self._has_slot, self._shared.values()))
 
@@ -962,10 +967,13 @@ class Agent:
             self._batches.append(None)
         slot = self._batches.index(None)
         start, end = placement.waiting.popleft()
-        stop = min(end, start + self._batch_tasks(placement.assignment))
+        stop = start + 1
+        if stop < end:
+            stop = min(end, start + self._batch_tasks(placement.assignment))
         if stop < end:
             placement.waiting.appendleft((stop, end))
         run = self._run(slot, placement.assignment, start, stop, devices)
+        placement.batches += 1
         self._batches[slot] = _Batch(
             run.number, placement, start, start, stop, start, now, now + STARTED_AFTER_S, devices=devices
         )
@@ -996,6 +1004,7 @@ class Agent:
     def _free_slot(self, slot: int, batch: _Batch) -> None:
         """End a batch; its tasks that did not start wait again, or are released."""
         self._batches[slot] = None
+        batch.placement.batches -= 1
         if batch.next < batch.stop:
             self._put_back(batch, batch.next)
         self._drop_if_done(batch.placement.assignment.placement)
@@ -1016,11 +1025,10 @@ class Agent:
 
     def _drop_if_done(self, placement_id: int) -> None:
         placement = self._placements.get(placement_id)
-        if placement is None or placement.waiting or placement.unreported or placement.calls:
+        if placement is None or placement.waiting or placement.unreported or placement.calls or placement.batches:
             return
-        if not any(batch is not None and batch.placement is placement for batch in self._batches):
-            del self._placements[placement_id]
-            self._deaths.pop(placement_id, None)
+        del self._placements[placement_id]
+        self._deaths.pop(placement_id, None)
 
     def _end_waiting(self, placement: _Placement, kind: str) -> None:
         for start, stop in placement.waiting:

@@ -54,8 +54,9 @@ class Gangs:
 
     def release_unless(self, is_needed: Callable[[int], bool]) -> None:
         """Release the ports of the placements that are no longer needed."""
-        for placement in [one for one in self._claims if not is_needed(one)]:
-            self._claims.pop(placement).close()
+        for placement in list(self._claims):
+            if not is_needed(placement):
+                self._claims.pop(placement).close()
 
     async def _join(self, request: api.JoinGang) -> tuple[str, int]:
         """Poll the leader until the round starts. If the round fails first, a revocation cancels this call."""

@@ -138,8 +138,8 @@ class Driver(ABC, Generic[P]):
 
     # ---- for subclasses
 
-    def _variables(self, run: Run) -> dict[str, str]:
-        """Return the environment variables of a batch."""
+    def _variables(self, run: Run, env: dict[str, str] | None = None) -> dict[str, str]:
+        """Return the environment variables of a batch. `env` has the variables that its job sets."""
         assignment = run.assignment
         variables = self._context.cluster.variables | assignment.variables
         if assignment.spec.threads:
@@ -149,6 +149,8 @@ class Driver(ABC, Generic[P]):
             variables["RANK"] = str(run.start)
         if assignment.spec.cause:
             variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
+        if env:
+            variables |= env
         return variables | self._gpu_variables(run) | identity_variables(run)
 
     def _gpu_variables(self, run: Run) -> dict[str, str]:

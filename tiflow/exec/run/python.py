@@ -16,7 +16,7 @@ from tiflow.exec.guardian.protocol import (
     Exited,
 )
 from tiflow.exec.linux.procs import now
-from tiflow.exec.run.driver import Driver, Position, identity_variables
+from tiflow.exec.run.driver import Driver, Position
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.image_entry import UNUSABLE_EXIT_CODE
@@ -34,8 +34,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def start(self, run: Run) -> list[Action]:
         self._outputs.reset(run.slot)
-        variables = self._variables(run) | run.assignment.spec.env
-        self.workers.start(run, variables | self._gpu_variables(run) | identity_variables(run))
+        self.workers.start(run, self._variables(run, run.assignment.spec.env))
         return []
 
     def skip(self, slot: int, number: int) -> None:
@@ -113,15 +112,16 @@ class PythonDriver(Driver[WorkerProcess]):
         return actions
 
     def _report_successes(self, run: Run, ends: list[End]) -> list[Action]:
-        return self._agent.succeeded(
-            run.slot,
-            run.number,
-            [end.result for end in ends if end.result is not None],
-            sum(end.run_us for end in ends),
-            now(),
-            cpu_us=sum(end.cpu_us for end in ends),
-            memory_bytes=max(end.memory_bytes for end in ends),
-        )
+        results = []
+        run_us = cpu_us = memory_bytes = 0
+        for end in ends:
+            assert end.result is not None
+            results.append(end.result)
+            run_us += end.run_us
+            cpu_us += end.cpu_us
+            memory_bytes = max(memory_bytes, end.memory_bytes)
+        used = Used(cpu_us=cpu_us, memory_bytes=memory_bytes)
+        return self._agent.succeeded(run.slot, run.number, results, run_us, now(), **used)
 
     def _report_failure(self, run: Run, end: End) -> list[Action]:
         used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)

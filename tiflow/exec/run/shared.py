@@ -67,7 +67,7 @@ class SharedDriver(Driver[WorkerProcess]):
             calls = [call_id(run.number, index) for index in range(run.start, run.stop)]
             return self._agent.calls_ended(run.slot, (), now(), refused=calls)
         own = identity_variables(run)
-        common = self._variables(run) | run.assignment.spec.env | self._gpu_variables(run)
+        common = self._variables(run, run.assignment.spec.env)
         common = {name: value for name, value in common.items() if name not in own}
         self._channels[run.slot].begin(run, common | {"TIFLOW_PROJECT": own["TIFLOW_PROJECT"]}, own)
         return []

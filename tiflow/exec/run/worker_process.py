@@ -30,7 +30,7 @@ from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
 from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
-from tiflow.spec.model import Python
+from tiflow.spec.model import KeptResult, Python
 from tiflow.spec.steps import REQUEST_BYTES_MAX
 from tiflow.views.attempts import STACK_S_MAX
 
@@ -65,6 +65,14 @@ def batch_of(run: Run, variables: dict[str, str]) -> functions.Batch:
         assignment.placement,
         is_shared=bool(assignment.worker),
     )
+
+
+def _have_files(ends: list[End]) -> bool:
+    """Whether some of these tasks have stored their result or exception outside the shared memory."""
+    for end in ends:  # noqa: SIM110  a generator is slower, and there may be thousands
+        if type(end.result or end.exception) is KeptResult:
+            return True
+    return False
 
 
 class WorkerProcess:
@@ -302,8 +310,12 @@ class WorkerProcess:
 
         With `blocks`, wait for these moves. Raises worker.Damaged once, if the shared memory is invalid."""
         assert self.run is not None
-        first, ends = persist.task_of(self.run, self.next_index), self._read_ends()
-        if not self.run.assignment.spec.outputs:
+        ends = self._read_ends()
+        has_outputs = bool(self.run.assignment.spec.outputs)
+        if not (has_outputs or _have_files(ends)):
+            return ends
+        first = persist.task_of(self.run, self.next_index - len(ends))
+        if not has_outputs:
             return persist.store_ends(self.box.path, first, ends, has_outputs=False)
         if ends:
             self._persisting.append(
@@ -331,7 +343,7 @@ class WorkerProcess:
             raise
         if ends and is_durable and self._must_wait_for_room(self.run, ends[0]):
             return []
-        if ends and self._logged_index < self.run.start + self._ends + len(ends):
+        if ends and self._masks and self._logged_index < self.run.start + self._ends + len(ends):
             self._flush_masks()
         for index, end in enumerate(ends, self.next_index):
             if end.trace:  # not through the pipe, whose data a client prints even if it handles the exception
@@ -355,6 +367,8 @@ class WorkerProcess:
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
         """Try to move a durable result out of the box. If the disk is full, call `on_ends` again later."""
+        if self._next_try is None and type(end.result) is not KeptResult:
+            return False
         has_waited = self.holds_back_end
         self._cancel_next_try()
         try:
@@ -427,6 +441,8 @@ class WorkerProcess:
         return self._last_line.text() if index == self._logged_index else ""
 
     def _close_logs(self) -> None:
+        if self._logged_index < 0:  # no task has written anything
+            return
         self._flush_masks()
         for stream in streams.NAMES:
             log = self._logs.get((self._logged_index, stream))
