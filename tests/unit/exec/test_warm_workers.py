@@ -106,6 +106,17 @@ async def test_a_warm_process_never_runs_another_version_of_a_module(start, lead
     assert await run("version") == [20, 20]
 
 
+async def test_a_warm_process_finds_a_module_that_is_newer_than_its_listing(start, leader, run, tmp_path):
+    await start(leader)
+    warm = await run("pid")
+    listed = tmp_path.stat()
+    (tmp_path / "library.py").write_text("VERSION = 1")
+    os.utime(tmp_path, ns=(listed.st_atime_ns, listed.st_mtime_ns))  # as on a file system with coarse times
+
+    assert await run("library") == [1, 1]
+    assert await run("pid") == warm
+
+
 async def test_setup_variables_context_and_event_loop(start, leader, run):
     await start(leader)
 

@@ -63,6 +63,25 @@ async def test_executors_learn_of_cancellations_drains_and_ends(stage: Stage):
     await stage.until(lambda: list(stage.received[-1].ended.job_uids) == [stage.job.uid])
 
 
+async def test_each_session_receives_a_template_once(stage: Stage):
+    assert [(one.template, bool(one.group)) for one in stage.assignments()] == [(1, True), (1, False)]
+
+    await reconnect(stage)
+
+    assert [(one.template, bool(one.group)) for one in stage.assignments()] == [(1, True), (1, False)]
+
+
+async def test_the_last_acknowledgement_waits_for_another_message_unless_the_executor_leaves(stage: Stage):
+    stage.session.merges = True
+    stage.send(7, stage.event(0), stage.event(1))
+    await stage.until(lambda: any(one.HasField("events_ack") for one in stage.session._outbox))
+
+    stage.sent.put_nowait(pb.ExecutorMessage(draining=pb.Draining()))
+
+    await stage.until(lambda: not stage.session._outbox)
+    assert 7 in [one.events_ack.seq for first in stage.received for one in (first, *first.more)]
+
+
 async def test_a_new_session_receives_what_it_has_missed_and_assignments_come_before_revocations(stage: Stage):
     first, second = (one.placement for one in stage.assignments())
     stage.leader.registration.close_session(stage.session)

@@ -12,7 +12,8 @@ returns the assignment with its own additions:
     gangs            waits until the other executors of a gang are ready, too
 
 The preparer then tells the state machine that the assignment is ready, or fails or releases its tasks. A preparation
-is canceled when its tasks are revoked. Assignments that need the same download or build share it.
+is canceled when its tasks are revoked. Assignments that need the same download or build share it. Later
+assignments of the same template skip the steps, unless their result depends on the job or its files have changed.
 
 `step.py` has the rules for steps: which errors they raise, and how they tell users what they are doing. An
 unexpected exception in a step is logged and fails the tasks of that job; it does not stop the executor.
